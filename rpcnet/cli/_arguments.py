@@ -1,4 +1,11 @@
-"""The arguments of the application of ``rpcnet run``, and what a reload does with a changed settings file."""
+"""The arguments that ``rpcnet run`` passes to the application, and what a reload does with a changed settings file.
+
+The arguments come from the table ``[arguments]`` of the file of ``--config``, and from ``NAME=VALUE`` words on the
+command line, which override the file. They may contain passwords, so they are wrapped in ``Hidden``.
+
+A reload (SIGHUP or ``rpcnet reload``) replaces the worker processes, but not the node. So the new processes can get
+changed arguments, while every other change in the file needs a restart, and causes a warning.
+"""
 
 from __future__ import annotations
 
@@ -19,16 +26,17 @@ log = logging.getLogger("rpcnet.cli")
 
 
 class ArgumentSource:
-    """The settings file, and the ``NAME=VALUE`` words that override its arguments.
+    """Reads the application's arguments from the settings file and the command line, at the start and at each reload.
 
     Raises:
-        ConfigError: one of them is invalid.
+        ConfigError: the file or one of the words is invalid.
     """
 
     def __init__(self, file: Path | None, words: Sequence[str] | None) -> None:
         self._file = file and _through_link(file)
         self._words = words
         self._keys = keys_in(self._file)
+        """The other settings in the file, as they were at the start."""
         self.at_start = self._read()
 
     def _read(self) -> Arguments:
@@ -39,13 +47,15 @@ class ArgumentSource:
         """Read the file again, warn of the changes that need a restart, and replace the worker processes.
 
         Args:
-            pools: those of the node.
-            passes_arguments: whether the arguments are for the pools, and not for a function that has created them.
+            pools: the pools of worker processes of the node.
+            passes_arguments: whether the worker processes get the arguments, as with ``--workers``. Otherwise the
+                arguments went to a function of the application that has created the pools, and that does not run again.
         """
         try:
-            keys, arguments = keys_in(self._file), self._read()
-        except Exception as error:  # noqa: BLE001 - it would end the node
-            log.warning("%s; the previous settings stay in force", str(error))  # its frames have the file
+            keys, arguments = keys_in(self._file), self._read()  # Both must succeed before anything changes.
+        except Exception as error:  # noqa: BLE001 - a mistake in the file must not end the node
+            # Log only the text. The frames of the exception hold the content of the file, which may be secret.
+            log.warning("%s; the previous settings stay in force", str(error))
         else:
             changed = [key for key in self._keys | keys if self._keys.get(key) != keys.get(key)]
             if passes_arguments:
@@ -60,7 +70,12 @@ class ArgumentSource:
 
 
 def _through_link(file: Path) -> Path:
-    """Return a path that follows the working directory to the next release, as worker processes do."""
+    """Return the path of a file through the name by which the shell has entered the working directory.
+
+    Deployments often run in a symbolic link such as ``/srv/current``, and point that link at each new release. The real
+    working directory stays in the old release, but ``$PWD`` still names the link. So through ``$PWD``, a reload reads
+    the file of the new release, from which the new worker processes also import their code.
+    """
     with suppress(KeyError, OSError):
         if file.is_file() and (named := Path(os.environ["PWD"], file)).samefile(file):
             return named

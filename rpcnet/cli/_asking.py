@@ -1,12 +1,20 @@
-"""Connect a command to a node: options, connection, and exit.
+"""The common part of all commands that ask a running node something: options, connection, timeout and exit code.
+
+Such a command is decorated with ``@asking``. That adds the options ``--node``, ``--seed``, ``--timeout`` and so on, and
+passes their values to the command as a ``Question``. The command defines an async function that makes its calls, and
+gives it to ``Question.ask``, which does the rest. ``event.py`` is a short example.
+
+A *seed* is any node through which the cluster can be found. A *relay* is a ``ws://`` address that tunnels to a cluster.
 
 The rules of this file:
 
-* ``--node`` selects the node: a value with a colon is an address to dial; anything else is a name that the seeds know.
-  Without it, one of the seeds is asked; without seeds, the node at :data:`LOCAL`.
-* A relay stands for its cluster, so as ``--node`` it counts as the only seed.
-* A command that changes a node never lets the seeds determine which one: it is the named node or the local one.
-* SIGINT and SIGTERM cancel the request, also at the node; a second signal ends the process immediately.
+* ``--node`` selects the node to ask. A value with a colon is an address to dial. Any other value is a name, which is
+  looked up through the seeds. Without ``--node``, a seed is preferred. Without seeds, the command asks the node at
+  :data:`LOCAL`.
+* A relay leads to a whole cluster and not to one node. So a relay in ``--node`` is treated as the only seed.
+* A command that changes a node, such as ``leave``, must not pick an arbitrary node. It uses the node that ``--node``
+  names, or else the local node, even if there are seeds.
+* SIGINT and SIGTERM cancel the request, also at the node. A second signal ends the process immediately.
 * The timeout counts from the start of the command. The remaining time is sent as the deadline of the call.
 """
 
@@ -49,14 +57,14 @@ from ._versions import Member, Members, StubMaker
 __all__ = ["Asked", "Question", "StubMaker", "asking"]
 
 Asked = Callable[[StubMaker], Awaitable[None]]
-"""The work of a command once it has reached a node."""
+"""The work of a command. It gets a function that creates stubs for the selected node."""
 AskedOfMembers = Callable[[Members], Awaitable[None]]
 """The work of a command that may ask several nodes."""
 
 
 @attrs.frozen(kw_only=True)
 class Question:
-    """The options that select a node and a timeout."""
+    """The values of the options that all asking commands share, and the methods that run such a command."""
 
     context: typer.Context
     node: Annotated[
@@ -111,9 +119,9 @@ class Question:
 
         Args:
             ask: makes the request.
-            serving: a service or method that the node must have, if the seeds determine the node.
-            changes_it: whether the request changes the node itself, so that it must be a specific one.
-            needs_reader: whether to end when the reader of standard output has gone.
+            serving: a service or method that the node should have, if the command has to choose the node.
+            changes_it: whether the request changes the node itself, so that the command must not choose the node.
+            needs_reader: whether to end when the reader of standard output has gone, as after ``| head``.
 
         Raises:
             typer.Exit: always; with the codes of ``_outcomes.py``, or 128 + n for a signal.
@@ -149,6 +157,7 @@ class Question:
         self._run(reach)
 
     def _run(self, reach: Callable[[], Awaitable[None]], *, needs_reader: bool = True) -> NoReturn:
+        """Run ``reach``, which connects and asks, in Trio. Report its error, and exit with the matching code."""
         warn_of_unused_secret(self.context)
         if self.node is not None and ":" in self.node and is_on_command_line(self.context, "seeds"):
             warn_unused("--seed", f"{source_of(self.context, 'node') or 'the node'} is an address")
@@ -168,6 +177,7 @@ class Question:
         ask: Callable[[], Awaitable[None]],
         needs_reader: bool,  # noqa: FBT001 - for trio.run
     ) -> int:
+        """Run ``ask`` until it ends, a signal arrives, or the output loses its reader. Return the exit code."""
         code = 0
         with ending_signals() as signals, trio.CancelScope() as scope:
 
@@ -190,7 +200,7 @@ class Question:
 
     async def _with_timeout(self, reach: Callable[[], Awaitable[None]]) -> None:
         timeout = float("inf") if self.timeout is None else self.timeout
-        if not timeout > 0:
+        if not timeout > 0:  # This also rejects NaN.
             raise rpcnet.ConfigError(f"--timeout {timeout:g}: must be above 0")
         with trio.move_on_after(timeout) as limit:
             await reach()
@@ -227,10 +237,11 @@ class Question:
     async def _reached_members(
         self, where: str | None, config: rpcnet.RpcConfig | None
     ) -> AsyncGenerator[Members, None]:
-        """Connect to the node at the given address, or to the local one if no option selects a node.
+        """Yield the nodes that the options allow a command to ask.
 
-        The others are looked up on demand. This may only happen in the task and scopes in which this context was
-        entered, since it closes their connections.
+        If ``--node`` is an address, or no option selects a node, this first connects directly to that address or to the
+        local node. The rest of the cluster is only looked up when the command needs it. That must happen in the task
+        and the cancel scopes in which this context was entered, because this context closes the connections.
         """
         seeds = split_seeds(self.seeds)
         selector = Selector.parse(where or "")
@@ -244,6 +255,7 @@ class Question:
                 first = Member(connection.server, connection.stub)
 
             async def find() -> Sequence[Member]:
+                """Return all eligible nodes. Live nodes come first, and among them the seeds."""
                 if first is not None and is_address:
                     return [first]
                 try:
@@ -251,7 +263,7 @@ class Question:
                 except rpcnet.JoinError:
                     if first is None:
                         raise
-                    return [first]  # a server without a cluster
+                    return [first]  # The local process is a server without a cluster.
                 nodes = [node for node in client.registry.where(selector) if self.node in (None, node.name, node.id)]
                 if not nodes:
                     raise self._no_workers_error(client.registry.nodes(), where)
@@ -271,7 +283,7 @@ class Question:
         return rpcnet.NoWorkers(f"no live node{named} matches {where!r}; there is: {there}")
 
     def _chosen(self, nodes: Sequence[rpcnet.NodeInfo], serving: str, seeds: Sequence[str]) -> rpcnet.NodeInfo:
-        """Return the named node or, without a name, a live one that serves the method, preferably a seed."""
+        """Return the named node. Without a name, prefer a node that serves the method, is alive, and is a seed."""
         if self.node is not None:
             named = [node for node in nodes if self.node in (node.name, node.id)]
             if not named:
@@ -290,7 +302,7 @@ def _hints() -> Iterator[None]:
     except (rpcnet.Unauthenticated, rpcnet.SecurityError) as error:
         error.add_note("both sides need the same RPCNET_SECRET and --cluster, or certificates of the same authority")
         if isinstance(error, rpcnet.Unauthenticated) and (mistake := mistake_in_default_secret()):
-            error.add_note(mistake)  # the log is not shown
+            error.add_note(mistake)  # This is also in the log, but commands do not show their log.
         raise
     except (rpcnet.Unavailable, rpcnet.JoinError) as error:
         error.add_note(NO_NODE_HINT)

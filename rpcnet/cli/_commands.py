@@ -53,15 +53,15 @@ GROUPS = {
         "sim": "Simulate large clusters in virtual time.",
     },
 }
-"""A summary of each command, by task and in the order of the help.
+"""The summary of each command, grouped under the headings of the help, and in its order.
 
-The module of a command has a function, or a group of commands, of the same name.
+The command ``NAME`` is the attribute ``NAME`` of the module ``NAME.py``: a function, or a ``Typer`` with subcommands.
 """
 SUMMARIES = {name: summary for group in GROUPS.values() for name, summary in group.items()}
 
 
 class Commands(MutableMapping[str, Any]):
-    """The commands of ``rpcnet`` by name, as a mapping for typer."""
+    """The commands of ``rpcnet`` by name, as a mapping for typer that imports each command on first use."""
 
     def __init__(self) -> None:
         self._made: dict[str, Any] = dict.fromkeys(SUMMARIES)
@@ -86,6 +86,7 @@ class Commands(MutableMapping[str, Any]):
 
 
 def _import(name: str) -> Any:
+    """Import the module of a command, and return the command as an object of Click, on which typer is built."""
     with importing():
         module = importlib.import_module(f".{name}", __package__)
     found = getattr(module, name)
@@ -107,8 +108,8 @@ class AllCommands(TyperGroup):
     def format_commands(self, _: Any, formatter: Any) -> None:
         """List the commands in the help, without importing them."""
         width = max(map(len, SUMMARIES))
-        for task, group in GROUPS.items():
-            with formatter.section(task):
+        for heading, group in GROUPS.items():
+            with formatter.section(heading):
                 formatter.write_dl([(name.ljust(width), summary) for name, summary in group.items()])
 
     def shell_complete(self, ctx: Any, incomplete: str) -> Any:
@@ -129,10 +130,11 @@ class AllCommands(TyperGroup):
         words = _normalize_arguments(sys.argv[1:] if args is None else args)
         if not standalone_mode:
             return super().main(words, prog_name, complete_var, False, windows_expand_args, **extra)  # noqa: FBT003
+        # Turn off Click's standalone mode, in which it would print errors and exit by itself.
         try:
             code = super().main(words, prog_name, complete_var, False, windows_expand_args, **extra)  # noqa: FBT003
         except typer.Abort:
-            code = 130
+            code = 130  # 128 + SIGINT
         except Exception as error:  # noqa: BLE001 - this is the last place that can report it
             code = _report(error)
         sys.exit(code if isinstance(code, int) else 0)
@@ -150,6 +152,7 @@ def _normalize_arguments(words: Sequence[str]) -> list[str]:
 
 
 def _report(error: Exception) -> int:
+    """Print an error that no command has handled, and return the exit code."""
     from rpcnet import ConfigError, SecurityError  # noqa: PLC0415 - only errors need these
 
     from ._outcomes import exit_code, show_traceback  # noqa: PLC0415

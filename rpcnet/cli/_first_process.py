@@ -1,8 +1,9 @@
-"""Do the work of an init program if a command that serves is process 1, as in a container.
+"""Does the work of an init program if a command that serves is process 1, as in a container.
 
-Process 1 inherits every process whose parent has ended, and must wait for it, or it stays a zombie. The node cannot do
-that itself: waiting for any child would take exit codes away from ``subprocess`` in its handlers. So process 1 forks
-before anything is imported. The child runs the command; the parent only passes signals on and waits.
+Process 1 inherits every process whose parent has ended. It must wait for each such orphan, or the orphan stays a
+zombie. The node cannot do that itself: waiting for any child would take exit codes away from ``subprocess`` in its
+handlers. So process 1 forks before anything is imported. The child runs the command, and the parent only forwards
+signals and waits.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import signal
 import sys
 
 _FROM_KERNEL = 0x80
-"""``SI_KERNEL``: a terminal has sent the signal to its whole process group, so the child has it already."""
+"""``SI_KERNEL``: a terminal has sent the signal to its whole process group, so the child has already received it."""
 
 
 def leave_process_one() -> None:
@@ -28,6 +29,7 @@ def leave_process_one() -> None:
     if not child:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         return
+
     while True:
         received = signal.sigwaitinfo(awaited)
         if received.si_signo in passed_on and received.si_code != _FROM_KERNEL:

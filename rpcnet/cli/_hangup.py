@@ -1,9 +1,16 @@
-"""SIGHUP to ``rpcnet run``: it reloads the worker processes, and keeps its usual meaning if there are none.
+"""Handles SIGHUP for ``rpcnet run``.
 
-Which of the two applies is only known when the application has been loaded. Until then the signal is held back. This
-file imports nothing heavy, so that this begins as early as possible.
+If the application has worker processes, SIGHUP reloads them. Otherwise the signal keeps its usual meaning, and normally
+ends the process. Which case applies is only known once the application has been loaded, and a reload that is requested
+during the start must not kill the node. So there are three steps:
 
-The SIGHUP of a closed terminal is no request to reload: the node drains and ends, as after SIGTERM.
+1. ``hold_hangup`` installs a handler that only remembers the signal. This file imports nothing heavy, so that this can
+   happen as early as possible.
+2. With worker processes, ``reloading_on_hangup`` then installs the handler that reloads.
+3. Without them, ``release_hangup`` restores the previous handler, and raises a remembered signal again.
+
+A terminal that is closed also sends SIGHUP. That is not a request to reload: the node drains and ends, as after
+SIGTERM.
 """
 
 from __future__ import annotations
@@ -20,18 +27,24 @@ from rpcnet._util.terminal import detach_closed_terminal
 
 
 class _Hangup:
+    """A handler for SIGHUP. Without ``reloads``, it only remembers the signal."""
+
     def __init__(self) -> None:
         self.reloads: Sequence[Callable[[], None]] = ()
+        """The functions to call for each signal."""
         self.worker_pids: Callable[[], Iterable[int]] = tuple
+        """Returns the ids of the worker processes."""
         self.usual: Any = None
+        """The handler from before the signal was held back."""
         self.has_come = False
 
     def __call__(self, number: int, _: object) -> None:
         self.has_come = True
         if detach_closed_terminal():
-            self.reloads = ()  # the kernel and the shell each send a signal
+            self.reloads = ()  # The kernel and the shell each send a SIGHUP, and the second must not reload either.
             signal.raise_signal(signal.SIGTERM)
-            for pid in self.worker_pids():  # so that their running calls can still print
+            # Let the worker processes detach from the terminal too, so that a `print` in a running call does not fail.
+            for pid in self.worker_pids():
                 with suppress(ProcessLookupError):
                     os.kill(pid, number)
         for reload in self.reloads:
@@ -39,14 +52,14 @@ class _Hangup:
 
 
 def hold_hangup() -> None:
-    """Hold SIGHUP back, unless that is done already."""
+    """Hold SIGHUP back: remember the signal instead of acting on it. This does nothing the second time."""
     if sys.platform != "win32" and not isinstance(signal.getsignal(signal.SIGHUP), _Hangup):
         hangup = _Hangup()
         hangup.usual = handle_except_in_forks(signal.SIGHUP, hangup)
 
 
 def release_hangup() -> None:
-    """Give SIGHUP its usual meaning again, also for one that was held back."""
+    """Give SIGHUP its usual meaning again. If a signal was held back, it takes effect now."""
     if sys.platform != "win32" and isinstance(hangup := signal.getsignal(signal.SIGHUP), _Hangup):
         signal.signal(signal.SIGHUP, hangup.usual)
         if hangup.has_come:
@@ -57,7 +70,7 @@ def release_hangup() -> None:
 def reloading_on_hangup(
     reloads: Sequence[Callable[[], None]], worker_pids: Callable[[], Iterable[int]]
 ) -> Iterator[None]:
-    """Call functions on SIGHUP during a block; without any, release the signal."""
+    """Call the functions ``reloads`` at each SIGHUP during a block. If there are none, release the signal instead."""
     if sys.platform == "win32" or not reloads:
         release_hangup()
         yield

@@ -1,4 +1,7 @@
-"""Read single keys from a terminal, on POSIX systems and on Windows."""
+"""Reads single keys from a terminal, on POSIX systems and on Windows, so that ``q`` can end a live view.
+
+The parameter ``terminal`` is a file descriptor.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,8 @@ if sys.platform == "win32":
     async def read_keys(terminal: int) -> bytes:  # noqa: ARG001
         """Wait for a key. A checkpoint."""
         await trio.lowlevel.checkpoint()
-        while not msvcrt.kbhit():  # noqa: ASYNC110 - the console's handle also signals mouse and focus events
+        # This polls, because the handle of the console also signals mouse and focus events.
+        while not msvcrt.kbhit():  # noqa: ASYNC110 - see above
             await trio.sleep(_POLL_INTERVAL)
         return msvcrt.getch()
 
@@ -41,6 +45,6 @@ else:
             termios.tcsetattr(terminal, termios.TCSADRAIN, before)
 
     async def read_keys(terminal: int) -> bytes:
-        """Wait for keys; empty if the terminal is closed. A checkpoint."""
+        """Wait for keys, and return them; empty if the terminal is closed. A checkpoint."""
         await trio.lowlevel.wait_readable(terminal)
         return os.read(terminal, 64)

@@ -1,13 +1,16 @@
-"""Standard input and output of commands: lines of text or JSON.
+"""Standard input and output for commands that run in Trio: lines of text or JSON.
+
+Reading or writing a pipe can block for any time, and ``print`` would then block the event loop. So threads do the I/O.
 
 The rules of this file:
 
-* Threads read and write directly on the file descriptors, and are abandoned when the command is cancelled: no lock of
-  Python's own streams can keep the process from ending.
-* A slow reader slows down a command that ends on its own, and through it the stream from the node. If the reader has
-  gone, the command ends: on Linux even if there is nothing to print, elsewhere with the next line.
-* A serving command writes to a queue: no reader, slow or gone, affects its node.
-* Control characters in a node's data never reach a terminal.
+* The threads use the file descriptors directly, and are abandoned when the command is cancelled. An abandoned thread
+  that held a lock of ``sys.stdout`` or ``sys.stdin`` could keep the process from ending.
+* A command that asks a node uses the ``print_*`` functions, which wait for the reader. So a slow reader slows down the
+  command, and through it the stream from the node. If the reader has gone, the command ends: on Linux immediately, and
+  on other systems when it prints its next line.
+* A command that runs a node uses the queue ``Output``, so that a reader that is slow or gone cannot affect the node.
+* Data from a node may contain control characters, which a terminal would interpret. They are always escaped.
 """
 
 from __future__ import annotations
@@ -54,7 +57,7 @@ _FLUSH_SECONDS = 1.0
 
 
 class Output:
-    """A queue of lines for a descriptor.
+    """A queue of lines to print. A task must run :meth:`run`, which writes them.
 
     Args:
         as_json: print a JSON object per line instead of text.
@@ -66,14 +69,18 @@ class Output:
         self._descriptor = descriptor
         self._send, self._receive = trio.open_memory_channel[tuple[bytes, bool]](math.inf)
         self._room = trio.Semaphore(_WAITING)
+        """Limits the lines from :meth:`tell`. Each item in the channel says whether its line has acquired this."""
         self._written = trio.Event()
 
     def say(self, text: str, data: Mapping[str, Any]) -> None:
-        """Queue a line without waiting; for the few messages about the process itself."""
+        """Queue a line without waiting. This is for the few messages about the process itself.
+
+        Only one of ``text`` and ``data`` is printed, depending on ``as_json``.
+        """
         self._send.send_nowait((self._line(text, data), False))
 
     async def tell(self, text: str, data: Mapping[str, Any]) -> None:
-        """Queue a line when there is room for it. A checkpoint; if cancelled, nothing is queued."""
+        """Queue a line like :meth:`say`, but wait for room first. A checkpoint; if cancelled, nothing is queued."""
         await self._room.acquire()
         self._send.send_nowait((self._line(text, data), True))
 
@@ -95,14 +102,14 @@ class Output:
         self._written.set()
 
     async def finish(self) -> None:
-        """Accept no more lines, and wait for a limited time until the others are written. A checkpoint."""
+        """Accept no more lines, and wait for a limited time until the queued lines are written. A checkpoint."""
         self._send.close()
         with trio.move_on_after(_FLUSH_SECONDS):
             await self._written.wait()
 
 
 def write_all(descriptor: int, line: bytes) -> None:
-    """Write all of it; blocks, also if the descriptor is non-blocking."""
+    """Write all bytes to a descriptor. This blocks, even if the descriptor is non-blocking."""
     while line:
         try:
             line = line[_write(descriptor, line) :]
@@ -118,7 +125,7 @@ if sys.platform == "win32":
             with open(descriptor, "wb", buffering=0, closefd=False) as file:
                 return file.write(data)
         except OSError as error:
-            if error.errno == errno.EINVAL:  # how Windows reports a pipe without a reader
+            if error.errno == errno.EINVAL:  # This is how Windows reports a pipe without a reader.
                 raise BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE)) from error
             raise
 
@@ -154,10 +161,10 @@ async def write_output(data: bytes) -> None:
 
 
 async def wait_reader_gone(output: int = 1) -> None:
-    """Wait until the reader of a pipe has gone, as after ``| head``; never returns for other files or systems."""
+    """Wait until the reader of a pipe has gone, as after ``| head``. Except for a pipe on Linux, this waits forever."""
     if sys.platform != "linux" or not stat.S_ISFIFO(os.fstat(output).st_mode):
         await trio.sleep_forever()
-    await trio.lowlevel.wait_readable(output)  # the writing end becomes readable when the reader has gone
+    await trio.lowlevel.wait_readable(output)  # The writing end becomes readable when the reader has gone.
 
 
 class InputLines:
@@ -199,8 +206,9 @@ async def read_input() -> bytes:
 
 
 def _read() -> bytes:
+    """Read the next block of standard input; empty at its end. This blocks."""
     while True:
         try:
             return os.read(0, _CHUNK)
-        except BlockingIOError:  # the parent process may have made the descriptor non-blocking
+        except BlockingIOError:  # The parent process may have made the descriptor non-blocking.
             select.select([0], [], [])

@@ -1,9 +1,13 @@
-"""Call a method from a node's description, and print its results.
+"""Calls a method without having its Python class, for ``rpcnet call`` and ``rpcnet bench``, and prints the results.
 
-An error names the method, the parameter, and the expected type.
+The command asks a node for the *description* of the method: its signature and types, as plain data. From that,
+``DescribedMethod`` builds a stub, converts the user's JSON to arguments, and converts results back to JSON.
 
-Only the node has the classes of protobuf messages. So a method with messages is called as a gateway would call it: the
-node reads the JSON of the arguments that have messages, and writes the JSON of results and errors.
+Two kinds of values need more than their description:
+
+* A *frame* is a table of a library such as pandas or Polars. The command needs that library to convert it to JSON.
+* Only the node has the classes of protobuf messages. So a method with messages is called as the HTTP gateway calls it:
+  the node parses the JSON of the arguments that contain messages, and writes the JSON of results and errors.
 """
 
 from __future__ import annotations
@@ -55,6 +59,7 @@ async def read_data(data: str) -> str:
 
 
 async def _save(results: AsyncIterator[bytes], files: Transfer, target: Path, progress_of: ProgressOf) -> None:
+    """Write a stream of bytes to the file of ``--output``, or to standard output."""
     progress = progress_of(target, start=files.start)
     if target == PIPE:
         async for block in counted(results, progress):
@@ -67,7 +72,7 @@ async def _save(results: AsyncIterator[bytes], files: Transfer, target: Path, pr
 
 
 def _without_optional_frames(method: MethodSchema) -> MethodSchema:
-    """Leave out the fields that also work without frames."""
+    """Return the method without the fields that also work without frames, because they have an ``older_type``."""
     definitions = {
         name: attrs.evolve(named, fields=tuple(field for field in named.fields if field.older_type is None))
         for name, named in method.definitions.items()
@@ -76,7 +81,11 @@ def _without_optional_frames(method: MethodSchema) -> MethodSchema:
 
 
 def _frame_readers(method: MethodSchema) -> dict[str, Callable[[Any], Any]]:
-    """Return a function for each kind of frame in a method. A missing library is reported before the call."""
+    """Return, for each kind of frame in a method, a function that converts a received frame to JSON data.
+
+    Raises:
+        InvalidInput: the library of a frame is missing, and the method cannot be called without it.
+    """
     readers: dict[str, Callable[[Any], Any]] = {}
     for name in (kind.format for kind in every_type(method) if kind.format in WITH_JSON_FORM):
         try:
@@ -88,6 +97,7 @@ def _frame_readers(method: MethodSchema) -> dict[str, Callable[[Any], Any]]:
 
 
 def _read_frame(custom: Any, sent: Any) -> Any:
+    """Decode a received frame with the custom type of its library, and return it as JSON data."""
     try:
         return custom.json.write(custom.decode(sent))
     except Exception as error:  # noqa: BLE001 - the libraries raise many kinds
@@ -109,7 +119,7 @@ class _ValuesWithMessages(Values):
 
 
 def _contract_and_values(description: Mapping[str, Any], method: MethodSchema) -> tuple[type, Values]:
-    """Return a service class with the method, and what converts its values."""
+    """Return a service class that has the method, and the converter between its values and JSON."""
     if not any(kind.message for kind in every_type(method)):
         return described_service(description), Values(method, frames=_frame_readers(method))
     from rpcnet._json.gateway_codec import inputs_with_messages, json_contract  # noqa: PLC0415 - rarely needed
@@ -123,9 +133,9 @@ class DescribedMethod:
     """A method of a node, ready to be called."""
 
     method: MethodSchema
-    """The node's description."""
+    """The signature and the types of the method, as the node has described them."""
     values: Values
-    """Converts values of its types."""
+    """Converts values of these types to and from JSON."""
     function: Callable[..., Any]
     """Calls the method."""
 
@@ -165,12 +175,13 @@ class DescribedMethod:
         return cls(method, values, vars(stub)[method.name])
 
     def arguments(self, words: Sequence[str], data: str | None) -> list[Any]:
-        """Return the arguments of a call, ready to be sent.
+        """Convert the ``KEY=VALUE`` words and the JSON of ``--data`` to the arguments of a call.
 
         Raises:
-            InvalidInput: they do not match the method, or are too large to be sent.
+            InvalidInput: the arguments do not match the method, or are too large to be sent.
         """
         args = arguments(self.method, self.values, words, data)
+        # Serialize the arguments once, only to find mistakes before the call.
         try:
             remote_method(self.function).target.codec.encode_arguments(tuple(args), {})
         except (rpcnet.InvalidArgument, rpcnet.ResourceExhausted) as error:
@@ -192,16 +203,17 @@ class DescribedMethod:
                                 await self._print(result)
                         else:
                             await _save(results, files, files.target, progress_of)
-            if not streams:
+            if not streams:  # A single result is printed only now, when the progress bar is gone.
                 await self._print(result)
         except rpcnet.ApplicationError as error:
             raise self._declared(error) from None
         except rpcnet.InvalidArgument as error:
-            if error.never_ran:  # the node has limits that its description does not include
+            if error.never_ran:  # The node has refused the input, by a limit that its description does not include.
                 raise InvalidInput(error.message) from None
             raise
 
     def _add_requests(self, args: list[Any], files: Transfer, progress_of: ProgressOf) -> None:
+        """If the method takes a stream, insert it into ``args``: the file of ``--input``, or lines of JSON."""
         if self.method.requests is None or self.method.requests_index is None:
             return
         requests: AsyncIterator[Any] = self._requests(self.method.requests)
@@ -238,6 +250,7 @@ class DescribedMethod:
         await print_json(data)
 
     def _declared(self, error: rpcnet.ApplicationError) -> Declared:
+        """Wrap an error that the method declares, together with its fields as JSON data, for ``_outcomes.py``."""
         name = type(error).__name__
         declared = self.method.errors[type(error).__name__].fields
         with JsonBudget(self.method.full_name):

@@ -1,4 +1,4 @@
-"""The endpoint of ``--metrics``. The extra ``prometheus`` is imported only if the option is used."""
+"""The HTTP endpoint of the option ``--metrics``. The extra ``prometheus`` is imported only if the option is used."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import rpcnet
 
 @contextmanager
 def needing_prometheus(setting: str) -> Iterator[None]:
-    """Turn a failed import into a ``ConfigError`` that says what to install."""
+    """Turn a failed import inside the block into a ``ConfigError`` that names the option and says what to install."""
     try:
         yield
     except ModuleNotFoundError as error:
@@ -21,12 +21,13 @@ def needing_prometheus(setting: str) -> Iterator[None]:
 
 @asynccontextmanager
 async def metrics_endpoint(setting: str, bind: str) -> AsyncGenerator[Callable[..., Awaitable[None]], None]:
-    """Listen for Prometheus, and yield the task that answers: ``await nursery.start(serve, node)`` returns the URL.
+    """Bind the address for Prometheus, and yield ``serve``, the async function that answers its requests.
 
-    So a mistake in the address is known before there is a node.
+    ``await nursery.start(serve, node)`` returns the URL. Binding is a separate step, so that a mistake in the address
+    is found before a node has joined its cluster.
 
     Args:
-        setting: the name of the address in errors.
+        setting: the name of the option, for error messages.
         bind: ``"host:port"``, of TCP; port 0 picks a free one.
 
     Raises:

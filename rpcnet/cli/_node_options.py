@@ -1,4 +1,8 @@
-"""The options of a node, shared by all commands that run one."""
+"""The options of the commands that run a node, ``rpcnet run`` and ``rpcnet agent``, and the node that they describe.
+
+Each field of ``NodeOptions`` is one option; ``sharing`` in ``_options.py`` adds them to a command. An option overrides
+its environment variable, which overrides the file of ``--config`` (``_settings.py``), which overrides the profile.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,7 @@ from ._settings import configured, read_file
 
 
 class Profile(enum.Enum):
-    """The profile to start from."""
+    """The set of default settings that a node starts from."""
 
     LOCAL = "local"
     LAN = "lan"
@@ -157,14 +161,14 @@ class NodeOptions:
 
     @property
     def output(self) -> Output:
-        """Where to print messages."""
+        """A new queue for the messages that the command prints."""
         return Output(as_json=self.as_json)
 
     def config(self) -> rpcnet.NodeConfig:
         """Return the profile's settings, overridden by the file and the options.
 
         Raises:
-            ConfigError: one is invalid; the message names it.
+            ConfigError: a setting is invalid; the message names it.
         """
         config = configured(getattr(rpcnet.NodeConfig, self.profile.value)(), self.file)
         return config if self.drain_timeout is None else attrs.evolve(config, drain_timeout=self.drain_timeout)
@@ -198,9 +202,10 @@ class NodeOptions:
 
 
 def _usual_bind(seeds: Collection[str]) -> str:
-    """Return the address at which commands look for a node, or any port of the loopback interface.
+    """Return the address for a node without ``--bind``: the address at which other commands look for a node.
 
-    The latter if that address is taken, or will be: it belongs to a seed that starts at the same time.
+    If that address is taken, any free port of the loopback interface is used. The same applies if the address is one of
+    the seeds, because that seed may be starting at the same time, and needs the address.
     """
     return f"{LOCAL.partition(':')[0]}:0" if LOCAL in seeds or is_taken(LOCAL) else LOCAL
 

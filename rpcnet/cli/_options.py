@@ -1,12 +1,12 @@
-"""Options shared by several commands, including those for security.
+"""Options that several commands share, and the functions that parse their values: seeds, tags and security.
 
 The rules of this file:
 
-* An invalid option raises a :class:`rpcnet.ConfigError` with option, value and rule. Checks that the node makes itself
-  (addresses, sizes, key material) are not repeated here.
-* There is no option for the secret, because any user can read the arguments of a process. It is passed in the
-  environment. Options name files, and only rpcnet reads their content.
-* Options that belong together are the fields of a class, see :func:`sharing`.
+* An invalid option raises a :class:`rpcnet.ConfigError` that names the option, the value and the rule. Checks that the
+  node makes itself, of addresses, sizes and key material, are not repeated here.
+* There is no option for the secret, because any user of the machine can read the arguments of a process. The secret is
+  passed in the environment. For certificates and keys, options name files.
+* A group of options that several commands have is a class with a field for each option; see :func:`sharing`.
 """
 
 from __future__ import annotations
@@ -58,20 +58,24 @@ KeyOption = Annotated[Path | None, typer.Option("--key", envvar="RPCNET_KEY", me
 
 SEED_VARIABLES = ["RPCNET_SEEDS", "RPCNET_SEED"]
 TAG_VARIABLES = ["RPCNET_TAGS", "RPCNET_TAG"]
-"""The first one that is set is used."""
+"""Of each of these lists, the first variable that is set is used."""
 
 _TAG = r"""
     (?P<key>[^\s=,"']+) \s*=\s*
     (?: "(?P<double>[^"]*)" (?=[\s,]|$) | '(?P<single>[^']*)' (?=[\s,]|$) | (?P<plain>.*?) )
     (?: (?:\s*,\s* %s) (?=[^\s=,"']+\s*=) | [\s,]*$ )
 """
+"""The pattern of one tag. Its three lines match: the key and ``=``; the value, in double quotes, single quotes or none;
+and either a separator that is followed by the next ``KEY=``, or the end. ``%s`` is the place for another separator.
+"""
 _BARE_TAG = re.compile(r"(\w[\w./-]*)\s*(?:,\s*|$)", re.ASCII)
+"""A key without a value, such as ``gpu`` in ``gpu,zone=eu``."""
 _TAG_AT_COMMAS = re.compile(_TAG % "", re.VERBOSE | re.DOTALL)
 _TAG_AT_SPACES = re.compile(_TAG % r"|\s+", re.VERBOSE | re.DOTALL)
 
 
 def tidy_environment() -> None:
-    """Strip stray quotes and spaces from the variables for options, and report variables that no option reads."""
+    """Strip stray quotes and spaces from the ``RPCNET_*`` variables, and report variables that no option reads."""
     for name in {*VARIABLES, *ALIASES} - {SECRET_VARIABLE}:
         value = read_variable(name)
         if value is not None:
@@ -97,13 +101,14 @@ def split_seeds(texts: Iterable[str] | None) -> tuple[str, ...]:
 
 
 def split_tags(text: str, *, at_spaces: bool = False) -> list[str]:
-    """Return the ``KEY=VALUE`` items of a string that may hold several.
+    """Split a string that may hold several tags into ``KEY=VALUE`` items.
 
-    A comma separates two tags if ``KEY=`` follows; any other comma belongs to the value, as does everything between
-    quotes. Keys without ``=`` at the start get an empty value.
+    A comma separates two tags only if ``KEY=`` follows it. Any other comma belongs to the value, as does everything
+    between quotes. Keys without ``=`` at the start get an empty value. So ``gpu,zones=a,b,role=worker`` has the tags
+    ``gpu=``, ``zones=a,b`` and ``role=worker``.
 
     Args:
-        text: for example ``zone=eu,role=worker``.
+        text: the string.
         at_spaces: whether spaces separate tags, too.
     """
     text = text.strip(" \t\r\n,")
@@ -115,7 +120,7 @@ def split_tags(text: str, *, at_spaces: bool = False) -> list[str]:
     while place < len(text):
         tag = (_TAG_AT_SPACES if at_spaces else _TAG_AT_COMMAS).match(text, place)
         if tag is None:
-            return [text]  # rejected by pairs()
+            return [text]  # The text is malformed, and `pairs` will report it.
         value = next(tag[form] for form in ("double", "single", "plain") if tag[form] is not None)
         found.append(f"{tag['key']}={value}")
         place = tag.end()
@@ -123,14 +128,14 @@ def split_tags(text: str, *, at_spaces: bool = False) -> list[str]:
 
 
 def read_tags(context: typer.Context, texts: list[str] | None) -> list[str] | None:
-    """Return the tags from an option, its variable or a file, one ``KEY=VALUE`` each; a callback of ``--tag``.
+    """Return the tags as a list of single ``KEY=VALUE`` items, whatever their source; the callback of ``--tag``.
 
     Raises:
-        ConfigError: the variable contains anything else.
+        ConfigError: the environment variable contains something other than tags.
     """
     source = context.get_parameter_source("tags")
-    if texts is None or source is None or source.name == "DEFAULT_MAP":  # from a file, where each tag is separate
-        return texts
+    if texts is None or source is None or source.name == "DEFAULT_MAP":
+        return texts  # "DEFAULT_MAP" means the settings file, whose tags are already separate.
     if source.name != "ENVIRONMENT":
         return [tag for text in texts for tag in split_tags(text)]
     name = next(name for name in TAG_VARIABLES if os.environ.get(name))
@@ -140,10 +145,10 @@ def read_tags(context: typer.Context, texts: list[str] | None) -> list[str] | No
 
 
 def pairs(option: str, texts: Iterable[str] | None) -> dict[str, str]:
-    """Return the KEY=VALUE texts of a repeated option as a dictionary.
+    """Return the ``KEY=VALUE`` texts of a repeated option as a dictionary. ``option`` is its name in error messages.
 
     Raises:
-        ConfigError: one is malformed, or a key is given twice.
+        ConfigError: a text is malformed, or a key is given twice.
     """
     found: dict[str, str] = {}
     for text in texts or ():
@@ -162,7 +167,7 @@ def security_of(
     """Return the security settings of the options; None for the default, which is a secret.
 
     Raises:
-        ConfigError: only some of the required files are given, or they belong to another cluster.
+        ConfigError: only some of the required files are given, or the files belong to another cluster.
         SecurityError: a file is unusable; the message names it.
     """
     if ca is not None and cert is not None and key is not None:
@@ -180,10 +185,12 @@ P = ParamSpec("P")
 
 
 def sharing(options: type[S]) -> Callable[[Callable[Concatenate[S, P], None]], Callable[..., None]]:
-    """Return a decorator that adds the options of a class to commands.
+    """Return a decorator that adds the fields of an attrs class to a command, as options.
 
-    The command takes an object of that class as its first argument, and gets an option for each of its fields, besides
-    its own. The annotation of a field configures its option for typer.
+    typer derives the options of a command from the signature of its function. So the decorator returns a function with
+    a made-up signature: the command's own parameters, followed by one parameter for each field, with the annotation of
+    that field. This function collects the fields in an instance of the class, and passes it as the command's first
+    argument.
     """
     attrs.resolve_types(options, include_extras=True)
     shared = [

@@ -1,12 +1,12 @@
-"""Report how a request to a node ended: as exit code, as a line and as data.
+"""Turns the error of a command into an exit code, and into a line of text or JSON for standard error.
 
 The rules of this file:
 
-* The status of a call maps to an exit code from 64 on, one per status, so that scripts can distinguish them. Other
-  errors have the codes of every command: 2 for invalid arguments, 1 otherwise.
-* A declared error is reported with its name and its fields, according to the node's description.
-* ``rpcnet --debug`` adds tracebacks and the log.
-* ``_quick_ping.py`` imports this file, so it needs neither typer nor Trio.
+* A failed call has a status, such as NOT_FOUND. Its exit code is 64 plus the number of that status, so that scripts can
+  tell the statuses apart. Other errors have the code 2 if an argument or a setting is invalid, and 1 otherwise.
+* An error that the method declares with ``raises=`` is reported with its name and its fields.
+* Tracebacks and the log are only shown with ``rpcnet --debug``.
+* This file must import neither typer nor Trio, because ``_quick_ping.py`` uses it and has to start quickly.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ def to_line(data: Any) -> str:
 
 
 def printable(text: str) -> str:
-    """Return text with all control characters escaped, except line ends."""
+    """Return text with all control characters escaped, except line ends, so that it is safe to print to a terminal."""
     return "".join(
         letter if letter.isprintable() or letter == "\n" else letter.encode("unicode_escape").decode()
         for letter in text
@@ -64,7 +64,7 @@ def printable(text: str) -> str:
 
 
 def one_line(text: str) -> str:
-    """Return text with all control characters escaped, line ends included. A node's name can contain any of them."""
+    """Return text with all control characters escaped, including line ends. Even a node's name can contain them."""
     return printable(text).replace("\n", "\\n")
 
 
@@ -82,15 +82,18 @@ _PASSING = frozenset(
 
 @attrs.frozen(eq=False)
 class Declared(Exception):
-    """A call ended with a declared error."""
+    """Wraps an error that the called method declares, so that it can be reported with its fields."""
 
     error: ApplicationError
     fields: Mapping[str, Any]
-    """Its fields as JSON data."""
+    """The fields of the error, as JSON data."""
 
 
 def may_pass(error: Exception) -> bool:
-    """Return whether a restart may help, because an address is still in use or the network is not up yet."""
+    """Return whether the cause of an error may be temporary, such as an address that is still in use.
+
+    A restart may help then, so the error gets the exit code 1 even if it is a ``ConfigError``.
+    """
     cause = error.__cause__
     if isinstance(cause, socket.gaierror):
         return cause.errno == socket.EAI_AGAIN
@@ -117,7 +120,7 @@ def report_error(error: Exception, *, as_json: bool) -> int:
 
 
 def error_line(error: Exception) -> str:
-    """Return one line: the status, the message, the id under which the node logged it, and advice."""
+    """Return an error as one line: its status, its message with the id from the node's log, and its notes."""
     return "; ".join([_line(error), *getattr(error, "__notes__", ())])
 
 

@@ -1,7 +1,15 @@
-"""``rpcnet run`` with an application that is a ``Node`` or a ``Server``, whose settings are its own.
+"""Reports the settings of ``rpcnet run`` that have no effect because the application creates its own node.
 
-An option for nodes is an error. A variable or a key of the file is compared with what the server has, because the
-application may have read it itself, and gets a warning if they differ.
+Usually ``rpcnet run`` creates the node from its options. But the application may itself be a ``Node`` or a ``Server``,
+which already has all its settings. No setting may be ignored silently, so each setting that the user has given is
+checked:
+
+* An option on the command line is an error, because it cannot have any effect.
+* The application may have read an environment variable or the settings file itself. So such a value is compared with
+  the value that the server has, and there is a warning only if they differ.
+* Middleware is an error wherever it is set. It may be what authenticates callers, so a warning is not enough.
+
+The *assembly* of a server is the private object that holds its parts and its settings.
 """
 
 # ruff: noqa: SLF001 - the command is part of the package
@@ -36,16 +44,18 @@ _OF_THE_COMMAND = ("file", "metrics", "log_level", "as_json")
 def check_own_server(
     context: typer.Context, options: NodeOptions, requests: RequestOptions, application: str, server: Server
 ) -> None:
-    """Report the settings of the command that a server does not have.
+    """Report each setting of the command that the application's own server does not use.
 
     Raises:
-        ApplicationConfigError: one of them is an option.
+        ApplicationConfigError: such a setting is on the command line, or is middleware.
     """
     reason = f"{application} is a {type(server).__name__}, whose settings are its own: set it there"
+    # The application may also be some other kind of server, whose settings are unknown.
     assembly = server._assembly if isinstance(server, (rpcnet.Node, rpcnet.Server)) else None
     in_effect = {} if assembly is None else _in_effect(options, assembly)
     if assembly is not None:
         in_effect |= {name: value == getattr(assembly.config.rpc, name) for name, value in requests.rpc().items()}
+
     unused = []
     for name in (*attrs.fields_dict(NodeOptions), *attrs.fields_dict(RequestOptions)):
         if name not in _OF_THE_COMMAND and (source := source_of(context, name)):
@@ -63,7 +73,7 @@ def check_own_server(
 
 
 def _in_effect(options: NodeOptions, assembly: ServerAssembly) -> dict[str, bool]:
-    """Return whether a server has the value of an option, by its name."""
+    """Return for each option, by its name, whether the server has the same value."""
     security = assembly._security
     found = {
         "name": options.name == (assembly._given_name or (security and security.name)),
@@ -92,7 +102,10 @@ def _distance(profile: Profile, config: rpcnet.NodeConfig) -> int:
 
 
 def _unused_keys(file: Path | None, assembly: ServerAssembly | None) -> Iterator[str]:
-    """Yield the keys of a file that are fields of ``NodeConfig``, and that a server does not have."""
+    """Yield the keys of the settings file, such as ``rpc.lanes``, for which the server has another value.
+
+    This covers the fields of ``NodeConfig``, except those that are also options, which the caller has checked.
+    """
     fields = attrs.fields_dict(rpcnet.NodeConfig).keys() - attrs.fields_dict(NodeOptions).keys()
     keys = [key for key in keys_in(file) if key.partition(".")[0] in fields]
     try:

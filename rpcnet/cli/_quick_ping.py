@@ -1,8 +1,9 @@
-"""``rpcnet ping`` with one datagram each way, for container probes, which run it every few seconds.
+"""A fast path for ``rpcnet ping``, with one datagram each way, for container probes that run it every few seconds.
 
-Importing typer, Trio and QUIC takes most of a second of CPU time, so this file needs none of them. It handles the
-options that probes use. For everything else, and if no answer arrives, ``ping.py`` asks over a connection and explains
-the problem.
+Importing typer, Trio and QUIC takes most of a second of CPU time, so this file uses none of them. It sends a health
+question over a plain UDP socket, protected by the cluster's gossip key, and it only knows the options that probes use.
+In all other cases, and if no answer arrives, the full command in ``ping.py`` takes over. That command asks over a QUIC
+connection, and can explain what is wrong.
 """
 
 from __future__ import annotations
@@ -40,10 +41,12 @@ _MAX_DATAGRAM_BYTES = 1200
 
 
 class _NotForUs(Exception):
-    """The arguments need the full command line."""
+    """The arguments need the full command."""
 
 
 class _Parser(argparse.ArgumentParser):
+    """A parser that raises an exception for arguments that it does not know, instead of ending the process."""
+
     def error(self, message: str) -> NoReturn:
         raise _NotForUs(message)
 
@@ -66,8 +69,9 @@ def quick_ping(words: list[str]) -> int | list[str]:
         words: the arguments after ``rpcnet ping``.
 
     Returns:
-        The exit code; or the arguments for a check over a connection, if the given ones or the security settings
-        require it, or if the node does not answer. Their timeout is the remaining time.
+        The exit code, if the check is done. Otherwise the arguments with which the full command must check: because
+        the options or the security settings need a connection, or because the node has not answered. The timeout among
+        these arguments is then the time that remains.
     """
     begun = time.monotonic()
     try:
@@ -77,19 +81,20 @@ def quick_ping(words: list[str]) -> int | list[str]:
     node = options.place or options.node or read_variable("RPCNET_NODE")
     if node is None and not (read_variable("RPCNET_SEEDS") or read_variable("RPCNET_SEED")):
         node = LOCAL
+    # The full command looks up nodes through seeds, and reports invalid options.
     if node is None or not options.timeout > 0 or (options.place and options.node):
         return words
     for problem in ignored_variables():
         print(f"rpcnet: {problem}", file=sys.stderr)
     try:
-        answer = _ask(node, options.service, options.timeout / 2)
+        answer = _ask(node, options.service, options.timeout / 2)  # The other half is for the full command.
         if answer is None or HealthFlags.UNKNOWN_SERVICE in answer[0]:
             left = max(0.001, options.timeout - (time.monotonic() - begun))
             return words if math.isinf(left) else [*words, "--timeout", f"{left:.3f}"]
         print(health_line(*answer, as_json=options.json), flush=True)
         check_flags(answer[0], ready=options.ready)
     except BrokenPipeError:
-        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # for Python's own flush at the end
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # Otherwise Python's own flush would fail again at exit.
         return BROKEN_PIPE_CODE
     except KeyboardInterrupt:
         return 128 + signal.SIGINT
@@ -102,7 +107,7 @@ def health_line(flags: HealthFlags, seconds: float, *, as_json: bool) -> str:
     """Return the output line of ``rpcnet ping``."""
     if not as_json:
         return f"{_word(flags)}, {seconds * 1000:.1f} ms"
-    state = {each: HealthFlags[each.upper()] in flags for each in ("live", "ready", "draining")}
+    state = {name: HealthFlags[name.upper()] in flags for name in ("live", "ready", "draining")}
     return to_line({**state, "seconds": seconds})
 
 
@@ -110,13 +115,14 @@ def check_flags(flags: HealthFlags, *, ready: bool) -> None:
     """Raise an error unless a node's answer means success.
 
     Raises:
-        RpcNetError: the node is not live, or not ready although it has to be.
+        RpcNetError: the node is not live, or ``ready`` is true and the node is not ready.
     """
     if (HealthFlags.READY if ready else HealthFlags.LIVE) not in flags:
         raise RpcNetError(f"the node is {_word(flags)}")
 
 
 def _word(flags: HealthFlags) -> str:
+    """Return the state of a node in words."""
     if HealthFlags.LIVE not in flags:
         return "not live"
     if HealthFlags.READY in flags:
@@ -125,10 +131,10 @@ def _word(flags: HealthFlags) -> str:
 
 
 def _ask(address: str, service: str, timeout: float) -> tuple[HealthFlags, float] | None:
-    """Return the answer and the round-trip time; None if there is no answer.
+    """Return the node's answer and the round-trip time; None if the question cannot be sent, or gets no answer.
 
     Raises:
-        Unavailable: no process listens there.
+        Unavailable: no process listens at the address.
         SecurityError: the secret is too weak, or others may read its file.
     """
     try:
@@ -155,7 +161,7 @@ def _ask(address: str, service: str, timeout: float) -> tuple[HealthFlags, float
 
 
 def _gossip_secret() -> bytes | None:
-    """Return the gossip key of the cluster; None for a client that has certificates and no gossip keys."""
+    """Return the gossip key of the cluster; None if it is unknown, as for a client that only has certificates."""
     if path := read_variable("RPCNET_GOSSIP_KEYS"):
         refuse_key_as_path(Path(path), "RPCNET_GOSSIP_KEYS")
         _, key = next(read_key_lines(Path(path)), ("", ""))

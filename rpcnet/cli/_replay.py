@@ -1,4 +1,4 @@
-"""``rpcnet sim replay``: show the saved trace of a simulated cluster.
+"""``rpcnet sim replay``: show a trace that ``rpcnet.testing.run`` has saved, as lines of text or as an SVG timeline.
 
 The exit code is 0, or 2 if the file does not contain a trace or an option is invalid.
 """
@@ -22,6 +22,7 @@ from rpcnet._simulator.traces.trace import MAX_AT, TraceEntry, TraceHeader, read
 from ._outcomes import one_line
 
 _STYLES = {"event": "", "fault": "bold", "message": "dim", "gap": "reverse", "call": "cyan", "log": "italic"}
+"""The style of a line on a terminal, by the kind of its entry."""
 _WORDS = {
     "NodeJoined": "green",
     "NodeRecovered": "green",
@@ -30,6 +31,7 @@ _WORDS = {
     "NodeLeft": "blue",
     **dict.fromkeys(LOST_WORDS, "red"),
 }
+"""The colour of the first word of an entry."""
 
 
 def replay(
@@ -70,7 +72,7 @@ def replay(
         else:
             _draw(file, header, Timeline(entries, selection=selection), svg)
     except BrokenPipeError:
-        raise  # the reader has closed the pipe; Click ends the command silently
+        raise  # The reader has closed the pipe, and Click ends the command silently.
     except OSError as error:
         _refuse(f"{error.filename or file}: {error.strerror}")
     except ConfigError as error:
@@ -78,16 +80,19 @@ def replay(
 
 
 def _refuse(message: str) -> NoReturn:
+    """Print an error, and end the command with code 2."""
     typer.echo(message, err=True)
     raise typer.Exit(2)
 
 
 def _about(header: TraceHeader) -> str:
+    """Return the heading that describes a trace."""
     seed = "an unknown seed" if header.seed is None else f"seed {header.seed}"
     return f"{seed}, {len(header.nodes)} nodes, rpcnet {header.rpcnet}"
 
 
 def _show(header: TraceHeader, entries: Iterable[TraceEntry], selection: Selection) -> None:
+    """Print the selected entries, one per line."""
     console = Console(highlight=False, soft_wrap=True)
     _say(console, Text(one_line(_about(header)), style="bold"))
     shown = 0
@@ -115,6 +120,7 @@ def _line(entry: TraceEntry) -> Text:
 
 
 def _draw(file: Path, header: TraceHeader, timeline: Timeline, path: Path) -> None:
+    """Write the picture of the trace in ``file`` to ``path``."""
     picture = draw_timeline(timeline, nodes=header.nodes, title=f"{file.name}: {_about(header)}")
     path.write_text(picture, encoding="utf-8")
     count = len(timeline.notes)

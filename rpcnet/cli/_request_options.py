@@ -1,4 +1,7 @@
-"""The options for middleware, metadata, the access log and tracebacks."""
+"""The options that affect every call: middleware, metadata, the access log, the preferred zone and tracebacks.
+
+``rpcnet run`` has all of them, and ``rpcnet gateway`` has some.
+"""
 
 from __future__ import annotations
 
@@ -21,10 +24,13 @@ def items_of(texts: Iterable[str] | None) -> tuple[str, ...]:
 
 
 def check_middleware_sources(context: typer.Context) -> None:
-    """Report an empty name, and middleware that an option or a variable overrides: it may authenticate callers.
+    """Check that no middleware is dropped unnoticed, because middleware may be what authenticates callers.
+
+    An option replaces the whole list from the environment variable or the settings file, and the variable replaces the
+    list from the file. Each middleware that is lost in this way gets a warning.
 
     Raises:
-        ConfigError: a name is empty, as with an unset variable of the shell.
+        ConfigError: a name is empty, as happens with an unset variable of the shell.
     """
     for name in ("middleware", "client_middleware"):
         given = context.params.get(name) or ()
@@ -39,7 +45,7 @@ def check_middleware_sources(context: typer.Context) -> None:
 
 @attrs.frozen
 class RequestOptions:
-    """Their values for ``rpcnet run``."""
+    """The values of these options for ``rpcnet run``. None or an empty tuple means that an option was not given."""
 
     middleware: tuple[str, ...] = attrs.field(converter=items_of)
     client_middleware: tuple[str, ...] = attrs.field(converter=items_of)
@@ -50,7 +56,7 @@ class RequestOptions:
     tracebacks: bool | None
 
     def rpc(self) -> dict[str, Any]:
-        """Return those that are fields of ``RpcConfig``, and were given."""
+        """Return the given options that are fields of ``RpcConfig``, by name."""
         names = ("propagate_metadata", "log_metadata", "access_log", "prefer_zone", "tracebacks")
         return {name: getattr(self, name) for name in names if getattr(self, name) not in (None, ())}
 

@@ -1,16 +1,26 @@
-"""Resume an interrupted transfer of a file, for ``rpcnet call --continue``.
+"""Resumes an interrupted transfer of a file, for ``rpcnet call --continue``.
+
+rpcnet has no protocol for this. The command relies on conventions that the user's service follows. For ``--output``,
+a service has methods like these, of which the second is optional::
+
+    async def download(self, name: str, start: int = 0) -> AsyncIterator[bytes]: ...
+    async def sha256(self, name: str) -> str: ...
+
+For ``--input``, it has methods like these, and the parameter ``sha256`` is optional::
+
+    async def upload(self, name: str, data: AsyncIterator[bytes], start: int = 0, sha256: str | None = None): ...
+    async def partial_size(self, name: str) -> int: ...
 
 The rules of this file:
 
-* A method can resume if it has a parameter for the position to start from: an int with one of the names in
-  ``POSITIONS``.
-* The side that saves the file knows this position: the command for ``--output``, and for ``--input`` the service, whose
-  method ``partial_size`` tells it.
-* The whole file is verified if the service can do that: its method ``sha256`` tells the hash of a file to download, and
-  a parameter ``sha256`` takes that of an upload.
-* Without a hash, a download checks that the end of the saved part matches the source, and a file that is not a part is
-  downloaded again. The user is told what could not be checked.
-* These methods get the arguments of the call that have the same names as their parameters.
+* A method can resume if it has a parameter for the position to start from: an int with a name from ``POSITIONS``.
+* The side that saves the file knows this position. For a download, that is the command, which has the unfinished file,
+  the *part*. For an upload, the command asks the service's method ``partial_size``.
+* The whole file is verified if the service supports that. For a download, its method ``sha256`` returns the expected
+  hash. For an upload, the command passes the hash as the parameter ``sha256``.
+* Without a hash, a download requests the end of the part again, the *overlap*, and checks that it matches. A finished
+  file cannot be checked, so it is downloaded again. The user is told what could not be checked.
+* ``partial_size`` and ``sha256`` get those arguments of the call that have the same names as their parameters.
 """
 
 from __future__ import annotations
@@ -46,7 +56,7 @@ def position_of(method: MethodSchema) -> str:
     """Return the name of the parameter for the position to start from.
 
     Raises:
-        InvalidInput: the method has none.
+        InvalidInput: the method has no such parameter.
     """
     for parameter in method.parameters:
         if parameter.name in POSITIONS and parameter.type.type == "int":
@@ -72,9 +82,9 @@ class Resumption:
     asked: DescribedMethod
     """The method to call."""
     args: list[Any]
-    """Its arguments."""
+    """The arguments from the command line, in the order of the method's parameters."""
     find: Callable[[str], Awaitable[DescribedMethod]]
-    """Returns another method of the same node."""
+    """Returns another method of the same node, given its full name."""
 
     async def prepare(self, files: Transfer) -> tuple[list[Any], Transfer] | None:
         """Find out where to start. A checkpoint.
@@ -100,18 +110,25 @@ class Resumption:
         return self._arguments(start, sha256), attrs.evolve(files, start=start)
 
     async def _prepare_download(self, files: Transfer, target: Path) -> tuple[list[Any], Transfer] | None:
+        """Do the work of :meth:`prepare` for ``--output``."""
         start = rpcnet.partial_size(target)
         sha256 = await self._ask(_HASH, "str")
         exists = await trio.Path(target).exists()
+
+        # With a hash, the whole file is verified at the end.
         if sha256 is not None:
             if not start and exists and sha256.lower() == await _hash_of(target):
                 return None
             return self._arguments(start), attrs.evolve(files, start=start, sha256=sha256)
+
+        # Without a hash and without a part, start from the beginning.
         reason = f"there is no method {self.asked.method.service}.{_HASH}"
         if not start:
             if exists:
                 _warn(f"cannot check whether {target} is complete, so it is downloaded again: {reason}")
             return self._arguments(0), files
+
+        # Without a hash, request the end of the part again, so that at least this overlap is checked.
         unchecked = max(0, start - _OVERLAP_BYTES)
         async with await trio.open_file(partial_path(target), "rb") as part:
             await part.seek(unchecked)
@@ -121,19 +138,23 @@ class Resumption:
         return self._arguments(unchecked), attrs.evolve(files, start=start, overlap=overlap)
 
     def _given(self) -> dict[str, Any]:
+        """Return the arguments from the command line, by name."""
         return {
             parameter.name: value for parameter, value in zip(self.asked.method.parameters, self.args, strict=False)
         }
 
     def _arguments(self, start: int, sha256: str | None = None) -> list[Any]:
+        """Return the arguments of the call, with the position to start from and, if given, the hash."""
         method = self.asked.method
         changed = {position_of(method): start} | ({} if sha256 is None else {_HASH: sha256})
         return in_order(self._given() | changed, method.parameters)
 
     async def _own_hash(self, source: Path | None) -> str | None:
         """Return the hash of the file to send, if the method takes it and the user has not given it."""
-        names = [parameter.name for parameter in self.asked.method.parameters if "str" in show(parameter.type)]
-        if source is None or _HASH not in names or self._given().get(_HASH):
+        string_parameters = [
+            parameter.name for parameter in self.asked.method.parameters if "str" in show(parameter.type)
+        ]
+        if source is None or _HASH not in string_parameters or self._given().get(_HASH):
             return None
         return await _hash_of(source)
 

@@ -1,4 +1,7 @@
-"""The program of each process of ``rpcnet gateway --processes``. Its last two arguments are descriptors."""
+"""The program of each child process of ``rpcnet gateway --processes``.
+
+The last two arguments are file descriptors from the parent: for its messages, and for the connections that it accepts.
+"""
 
 import sys
 

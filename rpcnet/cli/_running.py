@@ -1,13 +1,14 @@
-"""Run what a command does: signals that end it, and tasks beside it.
+"""Two helpers for commands that run in Trio: the signals that end a command, and tasks that run in its background.
 
-The rules of this file:
+The rules for signals:
 
-* SIGTERM and SIGINT have the same effect on a node. A signal that was ignored when the process began stays ignored, as
-  usual for processes started with ``nohup`` or in the background.
+* SIGTERM and SIGINT both ask the command to end gracefully. A signal that was ignored when the process began stays
+  ignored, as usual for processes that were started with ``nohup`` or in the background.
 * Windows cannot send SIGTERM to another process. Ctrl-Break, which process managers send there, counts as SIGTERM.
-* The second signal ends the process in the signal handler itself, so that it works even if the event loop is blocked,
-  for instance by the RPC handler that delays the drain.
-* Errors are raised without an exception group.
+* A second signal ends the process in the signal handler itself. So it works even if the event loop is blocked, for
+  example by the RPC handler that delays the graceful shutdown.
+
+The helpers for background tasks raise an error without an exception group, so that commands can catch it normally.
 """
 
 from __future__ import annotations
@@ -40,13 +41,15 @@ def receive_signals(*numbers: int) -> Iterator[AsyncIterator[int]]:
 
 @contextmanager
 def ending_signals(drain_timeout: float = 0.0) -> Iterator[AsyncIterator[int] | None]:
-    """Yield the first signal that asks this process to end. A second one ends it with code 128 + its number.
+    """Receive the first signal that asks this process to end. A second signal ends it with code 128 + its number.
+
+    The first signal also starts the *exit limit*, a deadline after which the process ends even if it is stuck.
 
     Args:
-        drain_timeout: the seconds that a command that serves gets before its exit limit counts.
+        drain_timeout: the seconds that the command needs for running calls, which are added to the exit limit.
 
     Yields:
-        an iterator with a single element; None if all these signals are ignored.
+        an iterator that yields the number of the first signal; None if all these signals are ignored.
     """
     obeyed = [number for number in _ENDING if signal.getsignal(number) is not signal.SIG_IGN]
     usual = {signal.SIGTERM: signal.getsignal(signal.SIGTERM), signal.SIGINT: signal.default_int_handler}
@@ -83,8 +86,11 @@ async def in_background(task: Callable[[], Awaitable[None]]) -> AsyncGenerator[N
 
 @asynccontextmanager
 async def started_in_background(task: Callable[..., Awaitable[object]]) -> AsyncGenerator[Any, None]:
-    """Start a task, yield the value that it reports as started, and cancel it at the end of the block."""
-    failures: list[Exception] = []  # raised again below, outside the nursery and its group
+    """Start a task, yield the value that it reports as started, and cancel the task at the end of the block.
+
+    If the block or the task fails, the first error is raised, without an exception group.
+    """
+    failures: list[Exception] = []  # They are raised again below, outside of the nursery and its group.
     try:
         async with trio.open_nursery() as nursery:
             try:
@@ -92,7 +98,7 @@ async def started_in_background(task: Callable[..., Awaitable[object]]) -> Async
             except Exception as error:  # noqa: BLE001 - see above
                 failures.append(error)
             nursery.cancel_scope.cancel()
-    except ExceptionGroup as group:  # the task has failed
+    except ExceptionGroup as group:  # The task has failed.
         failures += group.exceptions
     if failures:
         raise failures[0]

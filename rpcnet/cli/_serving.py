@@ -1,23 +1,34 @@
-"""Serve until a signal arrives: enter, report, wait, drain, exit.
+"""Runs the node of ``rpcnet run`` or ``rpcnet agent`` until it is told to stop, and then shuts it down gracefully.
 
-The rules of this file:
+The *server* is a ``Node``, a ``Server``, or a similar object of the application. It is an async context manager, and
+its life has these steps: enter its block, print that it is ready, wait for a signal, *drain*, and exit the block. To
+drain means to refuse new calls, so that callers try other nodes, while running calls get ``drain_timeout`` seconds.
+The *exit limit* (``_processes/exit_limit.py``) ends the process by force if the shutdown takes too long.
 
-* If the signal arrives while the server is still being entered, that is cancelled; nothing was served yet.
-* After that, only the server's own crash cancels it. The first signal drains: new calls are refused, so that callers
-  try other nodes, and running calls get ``drain_timeout`` seconds. Then the block exits, and does not wait again.
-* ``sys.exit`` in a signal handler of the application drains too, and then exits with its own code.
-* A node that was asked to leave the cluster has already drained, so nothing more is done.
-* The metrics address is bound before the server is entered, so that a mistake there does not cause a member to join and
-  leave again. It answers probes from then on, until the server has stopped.
+The rules for stopping:
+
+* If a signal arrives while the server is still being entered, the start is cancelled, because nothing was served yet.
+* After that, the first signal drains the server. The block then exits, and does not wait for calls a second time.
+* If a signal handler of the application calls ``sys.exit``, the server drains too. The process then exits with the
+  code that the signal handler has given.
+* After ``rpcnet leave``, the node drains and leaves the cluster by itself, and the command only has to end.
+
+The rules for errors and output:
+
+* The address for metrics is bound before the server is entered, so that a mistake in it does not make a node join and
+  leave again. That endpoint answers health probes from then on, until the server has stopped.
 * Exit code 2 means that a restart does not help: a setting, key material or the application is invalid. All other
-  errors have code 1, including an address that is still in use: a process manager may try again.
-* Errors that rpcnet raises on purpose are one line; only errors in user code get a traceback.
+  errors have code 1, including an address that is still in use, so that a process manager tries again.
+* An error that rpcnet raises on purpose is printed as one line. Only errors in the user's code get a traceback.
 * The log goes to standard error with timestamps, unless the application has configured logging itself.
-* If ``NOTIFY_SOCKET`` is set, systemd is notified that the server is ready, alive or stopping (sd_notify(3)). Failures
-  are logged once and never end the node.
-* Trio's own event loop feeds the watchdog of systemd, which therefore restarts a node whose loop is blocked. If the
-  queue is full, sending waits, because a lost message would restart a healthy node. Every message opens a new socket,
-  so that systemd itself may restart.
+
+The rules for systemd:
+
+* If ``NOTIFY_SOCKET`` is set, systemd is notified when the server is ready and when it stops (sd_notify(3)). A failure
+  to notify is logged once, and never ends the node.
+* The messages for systemd's watchdog are sent from Trio's event loop, so systemd restarts a node whose loop is blocked.
+  If the socket's queue is full, sending waits, because a lost message would restart a healthy node.
+* Every message opens a new socket, so that systemd itself may restart.
 """
 
 from __future__ import annotations
@@ -58,6 +69,7 @@ __all__ = ["LogLevel", "Server", "notify_service_manager", "run_until_signal", "
 
 log = logging.getLogger("rpcnet.cli")
 _SLOW_START = 2.0
+"""If the start takes longer than this many seconds, the command prints that the server is still starting."""
 
 
 class LogLevel(enum.Enum):
@@ -88,7 +100,7 @@ async def serve(
     Raises:
         ConfigError: metrics cannot be served at that address.
         RpcNetError: the server could not be entered, or crashed.
-        SystemExit: a signal handler of the application has raised it, and the server has stopped since.
+        SystemExit: a signal handler of the application has raised it. It is raised here after the server has stopped.
     """
     start_default_log()
     if isinstance(server, (rpcnet.Node, rpcnet.Server)):
@@ -112,7 +124,7 @@ async def serve(
 
 
 def _extra_leave_seconds(server: Server) -> float:
-    """Return by how much ``leave_timeout`` exceeds its default, which is all that the exit limit allows for."""
+    """Return by how much a node's ``leave_timeout`` exceeds the default. The exit limit only allows for the default."""
     if not isinstance(server, rpcnet.Node):
         return 0.0
     return max(server.config.leave_timeout - rpcnet.NodeConfig().leave_timeout, 0.0)
@@ -120,29 +132,33 @@ def _extra_leave_seconds(server: Server) -> float:
 
 @attrs.define(eq=False)
 class _Serving:
-    """One server, from start to end."""
+    """The state of one server, from its start to its end. The first fields are the arguments of :func:`serve`."""
 
     server: Server
     drain_timeout: float
     output: Output
     shows_events: bool
     serve_metrics: Callable[..., Awaitable[None]] | None
+    """The task that answers Prometheus; None without ``--metrics``."""
     signal_exit: SignalExit = attrs.field(factory=SignalExit, init=False)
+    """Delays a ``sys.exit`` in a signal handler of the application until the server has stopped."""
     _scope: trio.CancelScope = attrs.field(factory=trio.CancelScope, init=False)
     _asked: trio.Event = attrs.field(factory=trio.Event, init=False)
     _signal: signal.Signals | None = attrs.field(default=None, init=False)
+    """The signal that has requested the stop; None if the stop has another reason."""
     _entered: trio.Event = attrs.field(factory=trio.Event, init=False)
     _is_drained: bool = attrs.field(default=True, init=False)
+    """False while calls are being drained, and afterwards if some of them did not finish in time."""
 
     @property
     def exit_code(self) -> int:
-        """0 after SIGTERM or 'rpcnet leave' if all calls finished, 1 if not; 128 + n after another signal."""
+        """After SIGTERM or ``rpcnet leave``, 0 if all calls have finished, and 1 if not. After signal n, 128 + n."""
         if self._signal not in (None, signal.SIGTERM):
             return 128 + self._signal
         return 0 if self._is_drained else 1
 
     async def listen(self, signals: AsyncIterator[int] | None) -> None:
-        """Wait for the first signal, then request the end; returns immediately if all signals are ignored."""
+        """Wait for the first signal, and then request the stop. Return immediately if all signals are ignored."""
         if signals is None:
             return
         self._signal = signal.Signals(await anext(signals))
@@ -163,6 +179,7 @@ class _Serving:
                 await self._serve(url)
 
     async def _serve(self, metrics: str | None) -> None:
+        """Report that the entered server is ready, wait until it should stop, and drain it. ``metrics`` is a URL."""
         self.signal_exit.defer(partial(self._stop_from_signal_handler, trio.lowlevel.current_trio_token()))
         self._notify_ready(metrics)
         telling = partial(notify_service_manager, self._asked)
@@ -172,7 +189,7 @@ class _Serving:
                 await self._drain(self._signal)
 
     def _stop_from_signal_handler(self, token: trio.lowlevel.TrioToken) -> None:
-        """End the block of the server, which then drains by itself."""
+        """React to a ``sys.exit`` in a signal handler: end the block of the server, which then drains by itself."""
         exit_limit.start(self.drain_timeout + _extra_leave_seconds(self.server))
         token.run_sync_soon(self._asked.set)
 
@@ -190,7 +207,7 @@ class _Serving:
                         self._asked.set()
 
     def _start_exit_limit_after_leaving(self, node: rpcnet.Node) -> None:
-        """Give the exit what is left of the drain timeout, as after a signal."""
+        """Start the exit limit. The drain timeout counts from the moment when the node began to stop."""
         began_at = node._assembly.begin_stop()  # noqa: SLF001 - the command is part of the package
         seconds_left = max(began_at + self.drain_timeout - trio.current_time(), 0.0)
         exit_limit.start(seconds_left + _extra_leave_seconds(node))
@@ -222,6 +239,7 @@ class _Serving:
             self._say("starting: live, but not ready until the services have started", "starting")
 
     def _notify_ready(self, metrics: str | None) -> None:
+        """Print the line that says that the server is ready, and how other nodes can join it."""
         address = self.server.address
         name = getattr(self.server, "name", None)
         text = f"ready at {address}" if name is None else f"ready: {name} at {address}"
@@ -245,6 +263,7 @@ class _Serving:
         self._say(text, "stopped", drained=self._is_drained)
 
     def _say(self, text: str, event: str, **data: Any) -> None:
+        """Print ``text``, or with ``--json`` an object with the name of the event, the time and ``data``."""
         time = dt.datetime.now(dt.UTC).isoformat(timespec="milliseconds")
         self.output.say(text, {"event": event, "time": time, **data})
 
@@ -255,13 +274,13 @@ def run_until_signal(
     log_level: LogLevel | None = None,
     middleware: Callable[[], Sequence[object]] = tuple,
 ) -> None:
-    """Run a function that serves and returns the exit code; end the command with that code.
+    """Start an event loop, run a serving function in it, and end the command with the exit code that it returns.
 
     Args:
         serve: the function.
-        application: imports what it serves, which decides about the event loop.
-        log_level: for the root logger, unless the application sets another.
-        middleware: imports the middleware, which may need asyncio too.
+        application: imports and returns the application, which determines whether an asyncio loop is needed.
+        log_level: the level for the root logger, unless the application sets another.
+        middleware: imports and returns the middleware, which may need asyncio too.
 
     Raises:
         typer.Exit: always.
@@ -281,7 +300,10 @@ def run_until_signal(
 
 
 async def _serve_and_note_end(serve: Callable[[], Awaitable[int]]) -> int:
-    """Report the end from inside the event loop, because asyncio waits for threads before it closes."""
+    """Run the serving function, print its error, and tell the exit limit that the server has stopped.
+
+    This happens inside the event loop, because asyncio waits for its threads before it closes, which may take forever.
+    """
     code = 1
     try:
         code = await serve()
@@ -308,7 +330,7 @@ def _report_failure(error: Exception) -> int:
         text = str(error)
     else:
         text = users_traceback(error)
-    exit_limit.note_stopped(code)  # Printing blocks if nobody reads the log.
+    exit_limit.note_stopped(code)  # This comes first, because printing blocks if nobody reads the log.
     typer.echo(text, err=True)
     return code
 
@@ -325,17 +347,19 @@ async def notify_service_manager(asked_to_stop: trio.Event) -> None:
         await manager.tell(b"READY=1")
         await manager.feed_watchdog(asked_to_stop)
         await manager.tell(b"STOPPING=1")
-        await manager.feed_watchdog(trio.Event())
+        await manager.feed_watchdog(trio.Event())  # Nothing sets this event, so this continues during the shutdown.
 
 
 class _Manager:
+    """The connection to systemd, at the path from ``NOTIFY_SOCKET``."""
+
     def __init__(self, path: str) -> None:
         self._path = path
         self._has_failed = False
 
     async def tell(self, message: bytes) -> None:
         """Send a message; wait while the queue is full."""
-        if sys.platform == "win32":  # it has neither systemd nor such sockets
+        if sys.platform == "win32":  # Windows has neither systemd nor such sockets.
             return
         try:
             with trio.socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:

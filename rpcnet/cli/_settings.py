@@ -1,12 +1,21 @@
-"""Read a node's settings from a TOML file: ``--config``.
+"""Reads the TOML file of ``--config``, for ``rpcnet run`` and ``rpcnet agent``.
+
+A file has three kinds of content, and each has its own function::
+
+    bind = "0.0.0.0:7946"  # an option of the command: `read_file` makes it the option's default
+    [gossip]  # a *part* of NodeConfig: `configured` applies it to the profile
+    max_members = 500
+    [arguments]  # arguments for the application: `arguments_in`
+    model = "small"
 
 The rules of this file:
 
-* Settings that are also options have the option's name; options and the environment override the file. The settings of
-  :class:`rpcnet.NodeConfig` have the same names as there, with its parts as tables: ``[gossip]`` and so on.
-* Names may be written in capitals and with dashes, as for options. The names and values of tags are kept as written,
-  and so are the names of the application's arguments.
-* Nothing is ignored. An error names the file, the line, the cause and the fix.
+* A setting that is also an option has the option's name. Options and environment variables override the file.
+* The other settings have their names from :class:`rpcnet.NodeConfig`.
+* Names may be written in capitals, and with dashes instead of underscores. But the names and values of tags, and the
+  names of the application's arguments, are kept as they are written.
+* Nothing is ignored. An error names the file, the line, the cause and the fix. ``tomllib`` does not report the lines of
+  keys, so ``_File._line`` searches the text for the *origin* of a value: the names of its tables, and its own name.
 """
 
 from __future__ import annotations
@@ -36,24 +45,32 @@ from ._unused import warn_unused
 
 C = TypeVar("C", bound=attrs.AttrsInstance)
 
+# The names that a file may have outside of tables, in groups.
 _ADDRESSES = {"bind": False, "advertise": True, "metrics": False}
-"""Options that are addresses, and whether other nodes dial them."""
+"""The options that are addresses, and whether other nodes dial them."""
 _OF_SECURITY = ("cluster", "ca", "cert", "key", "gossip_keys")
 _OPTIONS = ("name", *_ADDRESSES, "profile", "drain_timeout", "log_level", *_OF_SECURITY)
+"""The options of every command that runs a node, except seeds and tags."""
 _OF_NODES = ("join", "join_timeout", "leave_timeout", "admins")
+"""The plain fields of ``NodeConfig`` that have no option."""
 _PARTS = ("gossip", "detector", "partition", "rpc", "supervision")
+"""The fields of ``NodeConfig`` that are groups of settings. Each is a table in the file."""
 _LISTS = ("middleware", "client_middleware", "propagate_metadata", "log_metadata")
+"""The options that take a list of strings."""
 _OF_REQUESTS = ("access_log", "prefer_zone", "tracebacks", *_LISTS)
 _OF_RUN = ("workers", "kill_after", "max_calls", "max_calls_jitter", "max_memory", *_OF_REQUESTS)
+"""The options that only ``rpcnet run`` has."""
 _KNOWN = (*_OPTIONS, *_OF_RUN, "seeds", "tags", "arguments", *_OF_NODES, *_PARTS)
+
 _STRATEGIES = {kind.__name__: kind for kind in (rpcnet.KeepMajority, rpcnet.StaticQuorum, rpcnet.KeepOldest)}
+"""The values for ``strategy`` in the table ``[partition]``."""
 
 
 def read_file(context: typer.Context, path: Path | None) -> Path | None:
-    """Read a file, and use its values as defaults of the command's options; a callback of ``--config``.
+    """Read a file, and make its values the defaults of the command's options. This is the callback of ``--config``.
 
     Raises:
-        ConfigError: it cannot be read, or a setting is invalid; the message names file, line and rule.
+        ConfigError: the file cannot be read, or a setting is invalid; the message names file, line and rule.
     """
     if path is None:
         return None
@@ -80,19 +97,19 @@ def configured(config: rpcnet.NodeConfig, path: Path | None) -> rpcnet.NodeConfi
 
 
 def arguments_in(path: Path | None) -> dict[str, str]:
-    """Return the arguments of the application in a file, if there is one, as the command line would have them.
+    """Return the application's arguments from a file, if there is one. Each value is a text, as on the command line.
 
     Raises:
-        ConfigError: they are not a table.
+        ConfigError: ``arguments`` is not a table.
     """
     return {} if path is None else _File(path).arguments()
 
 
 def keys_in(path: Path | None) -> dict[str, object]:
-    """Return the settings in a file, if there is one, except the arguments. Those of a part are like ``rpc.lanes``.
+    """Return all settings in a file except the arguments, as a flat dict with keys such as ``rpc.lanes``.
 
     Raises:
-        ConfigError: it cannot be read.
+        ConfigError: the file cannot be read.
     """
     found: dict[str, object] = {}
     for name, value in ({} if path is None else _File(path).settings).items():
@@ -119,7 +136,7 @@ def _syntax_hint(text: str, problem: str) -> str:
 
 
 def _places() -> dict[str, str]:
-    """Return where each setting belongs in a file."""
+    """Return for the name of each setting where it belongs in a file, in words such as "below [gossip]"."""
     parts = attrs.asdict(rpcnet.NodeConfig(), recurse=False)
     places = {field.name: f"below [{part}]" for part in _PARTS for field in attrs.fields(type(parts[part]))}
     return places | dict.fromkeys(_KNOWN, "above the first table")
@@ -130,18 +147,18 @@ def _normalized(name: str) -> str:
 
 
 def _as_json(value: Any) -> Any:
-    """Return a number with a point, a date or a time of TOML as JSON data."""
+    """Convert a TOML value that ``json`` cannot serialize: a ``Decimal``, a date or a time."""
     return float(value) if isinstance(value, Decimal) else value.isoformat()
 
 
 class _File:
-    """The settings in a file, with their line numbers.
+    """A parsed settings file. ``settings`` has its top-level values, under normalized names.
 
     Args:
         path: the path of the file.
 
     Raises:
-        ConfigError: it cannot be read, or contains anything but settings.
+        ConfigError: the file cannot be read, or contains anything but settings.
     """
 
     def __init__(self, path: Path) -> None:
@@ -160,15 +177,16 @@ class _File:
         self.settings = self._known(written, _KNOWN)
 
     def option(self, context: typer.Context, name: str) -> Any:
-        """Return the value of an option, as text for the option's parser."""
+        """Check the value of an option, and return it as text, as if it came from the command line."""
         if name in _LISTS:
             return self._strings(name)
         value = str(self._single(self.settings[name], name))
-        option = next((each for each in context.command.params if each.name == name), None)
+        option = next((parameter for parameter in context.command.params if parameter.name == name), None)
         if name in _ADDRESSES:
             check_setting(f"{self._path}: {self._line(name)}{name}", value, is_dialled=_ADDRESSES[name])
         elif option is not None:
             try:
+                # typer will parse the value again later, but its error would not name the file and the line.
                 option.process_value(context, value)
             except typer.BadParameter as error:
                 self._refuse(f"{name} = {value!r}: {error.message.removeprefix('Value error, ')}", name)
@@ -181,15 +199,20 @@ class _File:
         return list(found)
 
     def refuse_any(self, *names: str) -> None:
-        """Reject the settings of an application, for a command that has none."""
+        """Raise an error if the file has one of these settings, which are only for ``rpcnet run``."""
         for name in names:
             if name in self.settings:
                 self._refuse(f"{name} is only for 'rpcnet run'", name)
 
     def warn_of_misplaced_settings(self) -> None:
-        """Report settings in the tables that take any name: a line at the end of a file belongs to its last table."""
+        """Warn of settings that have ended up in ``[tags]`` or ``[arguments]``, which accept any name.
+
+        This happens when a line is appended to a file, because in TOML that line belongs to the last table. A key in
+        quotes gets no warning.
+        """
         places = _places()
-        # Names such as `workers` are usual for arguments, and only an application with **kwargs takes unknown ones.
+        # Fewer names are suspicious among the arguments. A name such as `workers` is usual for an argument, and an
+        # application rejects unknown arguments anyway, unless it takes **kwargs.
         for table, names in (("tags", places), ("arguments", (*_OF_REQUESTS, "admins"))):
             for key in self._bare_keys_below(table):
                 if (name := _normalized(key)) in names:
@@ -197,14 +220,17 @@ class _File:
                     warn_unused(f"{self._path}: {self._line(table, key)}the setting {key}", reason)
 
     def _bare_keys_below(self, table: str) -> list[str]:
-        """Return the keys without quotes that follow a header of a table, or of one inside it."""
+        """Return the keys without quotes in a table and its subtables. This reads the text, which shows the quotes."""
+        # A section reaches from the header of the table to the next header, or to the end of the file.
         sections = re.findall(rf"""(?ims)^[ \t]*\[[ \t"']*{table}\b.*?$(.*?)(?=^[ \t]*\[|\Z)""", self._text)
         return re.findall(r"(?m)^[ \t]*([\w-]+)[ \t]*[=.]", "".join(sections))
 
     def arguments(self) -> dict[str, str]:
+        """Return the application's arguments, each value as JSON text."""
         if "arguments" not in self.settings:
             return {}
-        self._table("arguments")
+        self._table("arguments")  # This checks that it is a table.
+        # Parse the file again with exact numbers, because the application may want a Decimal.
         table = self._known(tomllib.loads(self._text, parse_float=Decimal), _KNOWN)["arguments"]
         return {
             name: str(value) if isinstance(value, Decimal) else json.dumps(value, default=_as_json)
@@ -212,6 +238,7 @@ class _File:
         }
 
     def seeds(self) -> list[str]:
+        """Check the seeds, and return them."""
         seeds = self.settings["seeds"]
         if not isinstance(seeds, list) or not all(isinstance(seed, str) for seed in seeds):
             self._refuse('seeds must be an array of texts, as in seeds = ["10.0.0.1:7946"]', "seeds")
@@ -220,14 +247,15 @@ class _File:
         return seeds
 
     def tags(self) -> Iterator[tuple[str, str]]:
-        """Yield the tags, with their values as written."""
-        self._table("tags")
+        """Yield the tags, with their values as they are written: ``version = 1.10`` must not become "1.1"."""
+        self._table("tags")  # This checks that it is a table.
         written = tomllib.loads(self._text, parse_float=str)
         yield from self._flat(self._known(written, _KNOWN)["tags"])
 
     def _flat(self, table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
+        """Yield the tags in a table and its subtables, with dotted names."""
         for key, value in table.items():
-            if isinstance(value, dict):  # topology.zone = "eu" is a table to TOML
+            if isinstance(value, dict):  # To TOML, the line `topology.zone = "eu"` is a subtable.
                 yield from self._flat(value, f"{prefix}{key}.")
             elif "=" in key:
                 self._refuse(f"the tag {key!r} must not have = in its name", "tags")
@@ -235,16 +263,17 @@ class _File:
                 yield f"{prefix}{key}", self._as_written(value, "tags", key)
 
     def _as_written(self, value: Any, *origin: str) -> str:
-        """Return a value as it is written in the file."""
+        """Return a single value as text, spelled as it is in the file."""
         if isinstance(self._single(value, *origin), str):
             return str(value)
         for written in re.findall(rf"{re.escape(origin[-1])}[\"']?[ \t]*=[ \t]*([^#\n]+)", self._text, re.IGNORECASE):
             with contextlib.suppress(tomllib.TOMLDecodeError):
-                if tomllib.loads(f"value = {written}")["value"] == value:  # 0x1F, 1_000, a time with a zone
+                if tomllib.loads(f"value = {written}")["value"] == value:
                     return str(written).strip()
         return str(value).lower() if isinstance(value, bool) else str(value)
 
     def _single(self, value: Any, *origin: str) -> Any:
+        """Return a value; raise an error if it is an array or a table."""
         if isinstance(value, (list, dict)):
             self._refuse(f"{origin[-1]} must be one value: text in quotes, or a number", *origin)
         return value
@@ -256,7 +285,7 @@ class _File:
             if part in self.settings:
                 old = getattr(config, part)
                 table = self._known(self._table(part), [field.name for field in attrs.fields(type(old))], part)
-                for name in table.keys() & self.settings.keys():
+                for name in table.keys() & self.settings.keys():  # For example, `access_log` may be in both places.
                     self._refuse(f"{name} is set twice", part, name)
                 if "strategy" in table:
                     table["strategy"] = self._strategy(table["strategy"])
@@ -264,6 +293,7 @@ class _File:
         return self._changed(config, changes)
 
     def _changed(self, old: C, changes: Mapping[str, Any], *origin: str) -> C:
+        """Return a config, or a part of one, with changes. An error gets the line of the setting that it names."""
         try:
             return attrs.evolve(old, **changes)  # type: ignore[misc]  # every part is an attrs class
         except rpcnet.ConfigError as error:
@@ -307,11 +337,13 @@ class _File:
         return found
 
     def _refuse(self, problem: str, *origin: str) -> NoReturn:
+        """Raise the error for a problem with the setting at this origin."""
         raise rpcnet.ConfigError(f"{self._path}: {self._line(*origin)}{problem}")
 
     def _line(self, *origin: str) -> str:
-        """Return ``line 3: `` for a setting, given the names of its tables and its own."""
+        """Return a prefix such as ``"line 3: "`` for the setting at this origin; empty if its line is not found."""
         number = 0
+        # Search each name from the line of the previous name on, and only to the left of `=` and of comments.
         for name in origin:
             words = re.compile(rf"(?<![\w-]){re.escape(name).replace('_', '[-_]')}(?![\w-])", re.IGNORECASE)
             lines = enumerate(self._lines[max(0, number - 1) :], max(1, number))

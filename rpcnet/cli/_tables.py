@@ -1,10 +1,11 @@
-"""Tables of data from nodes, for the terminal: printed once, or refreshed until the user quits.
+"""Prints tables with the library rich: once, or as a live view that refreshes until the user quits.
 
 The rules of this file:
 
-* Control characters in a node's data never reach a terminal.
-* If the output is not a terminal, lines are not wrapped, however long. A view that refreshes itself is printed again
-  when it changes, after an empty line.
+* Data from a node may contain control characters, which a terminal would interpret. :func:`text_of` escapes them, so
+  every cell must go through that function.
+* If the output is not a terminal, a program may be reading it. Then lines are never wrapped, and a live view is printed
+  again whenever it changes, after an empty line.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from ._outcomes import one_line
 from ._running import in_background
 
 _WIDE = 10_000
+"""A width at which no line is wrapped."""
 _STYLES = {"alive": "green", "suspect": "yellow", "failed": "red", "left": "dim"}
 
 
@@ -53,7 +55,7 @@ def rendered(shown: RenderableType) -> str:
     """Return a table as text, with colours if standard output is a terminal."""
     is_terminal = os.isatty(1)
     if sys.platform == "win32":
-        is_terminal = is_terminal and not Console().legacy_windows  # an old console would print the escape codes
+        is_terminal = is_terminal and not Console().legacy_windows  # An old console would print the escape codes.
     console = Console(force_terminal=is_terminal, width=None if is_terminal else _WIDE)
     with console.capture() as captured:
         console.print(shown)
@@ -107,6 +109,7 @@ async def watch_live(
                 async with until_q():
                     await _repeat(look, lambda shown: _update(live, shown), interval, count)
         return
+    # The output is not a terminal, so print each view that differs from the previous one.
     last = ""
 
     async def print_change(shown: RenderableType) -> None:
@@ -145,6 +148,7 @@ async def _repeat(
     interval: float,
     count: int | None,
 ) -> None:
+    """Get a view with ``look`` and pass it to ``show``, ``count`` times or forever."""
     done = 0
     while True:
         await show(await look())

@@ -1,4 +1,8 @@
-"""Send a file as the requests of a call, and save its results as a file, with a progress bar on a terminal."""
+"""The options ``--input`` and ``--output`` of ``rpcnet call``, which connect files to streams of bytes.
+
+``Transfer`` holds the files of one call, checks that the method fits them, and shows a progress bar on a terminal.
+``_method.py`` moves the bytes. For ``--continue``, ``_resuming.py`` fills in the position from which to resume.
+"""
 
 from __future__ import annotations
 
@@ -18,12 +22,15 @@ from rpcnet.service import Shape
 from ._outcomes import printable
 
 ProgressOf: TypeAlias = Callable[..., Callable[[int], None] | None]
+"""``progress_of(path, size=None, *, start=0)`` adds a progress bar for a file. It returns the function to call with
+each new position, or None if there are no bars.
+"""
 PIPE = Path("-")
 """Standard input or output in place of a file."""
 
 
 async def counted(blocks: AsyncIterator[bytes], progress: Callable[[int], None] | None) -> AsyncGenerator[bytes, None]:
-    """Yield blocks, and report the position after each."""
+    """Yield the blocks, and call ``progress`` with the number of bytes so far after each block."""
     position = 0
     async for block in blocks:
         yield block
@@ -37,25 +44,27 @@ class Transfer:
     """The files of one call."""
 
     source: Path | None = None
-    """The file to send as the stream of requests; None to read values from standard input."""
+    """The file to send as the stream of requests; None to read JSON values from standard input."""
     target: Path | None = None
-    """The file to save the results in; None to print them."""
+    """The file in which to save the results; None to print them."""
     resumes: bool = False
-    """Whether to resume the interrupted transfer of one of them."""
+    """Whether to resume an interrupted transfer of the file."""
     start: int = 0
     """The position in the file from which the transfer resumes."""
     sha256: str | None = None
     """The expected hash of the whole file to save."""
     overlap: bytes = b""
-    """The saved bytes before ``start`` that are requested again, to check them if there is no hash."""
+    """The last bytes that were saved before ``start``. If there is no hash, they are requested again and compared, to
+    notice if the saved part belongs to another file.
+    """
 
     async def after_overlap(self, blocks: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
-        """Yield what follows the overlap in a stream.
+        """Check that a stream begins with the overlap, and yield the rest of the stream.
 
         Raises:
             DataLoss: the stream does not begin with the overlap.
         """
-        expected = self.overlap
+        expected = self.overlap  # This is the part of the overlap that has not arrived yet.
         async for block in blocks:
             if block[: len(expected)] != expected[: len(block)]:
                 break
@@ -68,7 +77,7 @@ class Transfer:
         """Check that the method has streams of bytes for the files.
 
         Raises:
-            InvalidInput: it has other streams, or none; or it is not clear which file to resume.
+            InvalidInput: the method has other streams, or none; or the options do not name one file to resume.
         """
         if self.resumes and (self.source is None) == (self.target is None):
             raise InvalidInput("--continue resumes the transfer of one file: give either --input or --output")
@@ -91,8 +100,7 @@ class Transfer:
         """Show the progress of the files on a terminal, unless results are printed there meanwhile.
 
         Yields:
-            a function that adds a file with its size, if that is known, and the position where it starts. It returns
-            what to call with later positions.
+            a function that adds a bar for a file; see ``ProgressOf``.
         """
         if self.source is None and self.target is None:
             yield lambda *_, **__: None

@@ -1,11 +1,16 @@
-"""Warnings about settings that a command does not use.
+"""Warnings about settings that a command does not use, because no setting may be ignored silently.
+
+A setting can have three *sources*. In the order of precedence, these are an option on the command line, an environment
+variable, and a key in the file of ``--config``. typer calls them COMMANDLINE, ENVIRONMENT and DEFAULT_MAP.
 
 The rules of this file:
 
-* A setting takes effect, is overridden by one of higher precedence, or is named in a warning or an error. No warning
-  has a value, which may be a credential.
-* A command that serves has an environment of its own, so it reports every variable of another command. Other commands
-  do not, because probes and operators run them in the environment of a node.
+* Each setting takes effect, or is overridden from a source with higher precedence, or is named in a warning or an
+  error.
+* A warning never shows the value of a setting, which may be a credential.
+* A long-running command such as ``run`` or ``gateway`` has an environment of its own. So it warns of every ``RPCNET_*``
+  variable that only other commands read. Short commands such as ``ping`` do not warn, because probes and operators run
+  them in the environment of a node.
 """
 
 from __future__ import annotations
@@ -36,21 +41,23 @@ def source_of(context: typer.Context, name: str) -> str | None:
 
 
 def is_on_command_line(context: typer.Context, name: str) -> bool:
-    """Return whether the command has a parameter, and got it as an option."""
+    """Return whether the command has this parameter, and has got its value from the command line."""
     source = context.get_parameter_source(name)
     return source is not None and source.name == "COMMANDLINE"
 
 
 def warn_of_other_variables(context: typer.Context, *, reads: Collection[str] = ()) -> None:
-    """Report the variables that a serving command does not read.
+    """Warn of the variables that are set, but that a long-running command does not read.
 
     Args:
         context: the command.
-        reads: its variables that have no option. Those of a node include ``RPCNET_NODE``, for its probes.
+        reads: the variables that the command uses although it has no option for them. A node passes ``RPCNET_NODE``
+            here, because its health probes need that variable.
     """
     options = {parameter.name: parameter for parameter in context.command.params}
     used = {*reads, *OF_EVERY_PROCESS, *(each for option in options.values() for each in _variables_of(option))}
     for variable in (*VARIABLES, *ALIASES):
+        # The command may have an option of the same name that does not read the variable, as `gateway --bind` does.
         name = variable.removeprefix("RPCNET_").lower()
         if os.environ.get(variable) and variable not in used and not is_on_command_line(context, name):
             hint = f"; pass {options[name].opts[0]}" if name in options else ""
@@ -58,18 +65,24 @@ def warn_of_other_variables(context: typer.Context, *, reads: Collection[str] = 
 
 
 def warn_of_unused_secret(context: typer.Context) -> None:
-    """Report a secret beside a certificate, unless that is an option, which overrides every variable."""
+    """Warn if a secret is set although a certificate is used.
+
+    There is no warning if the certificate is on the command line, because an option is meant to override variables.
+    """
     source = source_of(context, "cert")
     if source and os.environ.get(SECRET_VARIABLE) and not is_on_command_line(context, "cert"):
         warn_unused(SECRET_VARIABLE, f"{source} names a certificate")
 
 
 def variables_read(context: typer.Context, *, for_workers: bool = False) -> list[str]:
-    """Return the variables that the application would set too late, except those that an option overrides anyway.
+    """Return the variables that the command reads before it imports the application.
+
+    If the application sets one of them, as ``load_dotenv()`` does, that is too late and causes a warning. Variables
+    that an option overrides anyway are left out.
 
     Args:
         context: the command.
-        for_workers: whether worker processes import the application, so that the node sees none of its variables.
+        for_workers: whether worker processes import the application, so that the node sees no variable that it sets.
     """
     names = []
     for option in context.command.params:
@@ -79,9 +92,10 @@ def variables_read(context: typer.Context, *, for_workers: bool = False) -> list
     if uses_secret and for_workers:
         names.append(SECRET_VARIABLE)
     elif uses_secret and source_of(context, "cluster") is None:
-        names.remove("RPCNET_CLUSTER")  # It is read again with the secret, after the import.
+        names.remove("RPCNET_CLUSTER")  # This variable is read again together with the secret, after the import.
     return names
 
 
 def _variables_of(parameter: Any) -> list[str]:
+    """Return the names of the environment variables of an option."""
     return [parameter.envvar] if isinstance(parameter.envvar, str) else list(parameter.envvar or ())

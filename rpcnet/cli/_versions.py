@@ -1,10 +1,16 @@
-"""The nodes that a command may ask about a service, and their descriptions of it.
+"""Finds the nodes that serve a service, and fetches its description from them, for ``rpcnet call`` and ``schema``.
+
+A *description* is the contract of a service or a method as plain data, which a node's ``Reflection`` service returns.
+During a rolling upgrade, nodes return different descriptions for the same name. Each distinct one is a ``Version``.
+
+A node is *eligible* if the options ``--node`` and ``--where`` allow the command to ask it. ``_asking.py`` creates the
+``Members`` of a command, often with a connection to a first node already open.
 
 The rules of this file:
 
-* The node that the command has reached is asked first. The others are looked up only if it cannot answer, or if all
-  nodes are wanted, because each of them costs a connection.
-* Nodes may serve different versions of a service. Each version is reported once, with the nodes that serve it.
+* That first node is asked first. The other nodes are looked up only if the first node cannot answer, or if the command
+  needs all nodes, because each of them costs a connection.
+* Each version is reported once, with the nodes that serve it.
 """
 
 from __future__ import annotations
@@ -33,13 +39,14 @@ async def described(stub_of: StubMaker, name: str) -> dict[str, Any]:
     """Return a node's description of a service or a method. A checkpoint.
 
     Raises:
-        Unimplemented: it does not exist there; the message lists what does.
+        Unimplemented: the node has no such service or method; the message lists what it has.
     """
     reflection = stub_of(rpcnet.Reflection)
     try:
         return await reflection.describe(name)
     except rpcnet.NotFound as error:
         problem = error.message
+    # If the service exists and only the method is wrong, list the methods of the service.
     for service in await reflection.services():
         if name.startswith(f"{service.name}."):
             method = name.removeprefix(f"{service.name}.")
@@ -57,18 +64,18 @@ class Member:
 
     name: str
     stub_of: StubMaker
-    """Creates stubs that call it."""
+    """Creates stubs that call this node."""
     services: tuple[str, ...] | None = None
-    """The names of its services from gossip, without the built-in ones; None if unknown."""
+    """The names of the node's services according to gossip, without the built-in services; None if unknown."""
     balanced: StubMaker | None = None
-    """Creates stubs that choose among all eligible nodes; None if the command names one."""
+    """Creates stubs that balance calls over all eligible nodes; None if the command names a single node."""
 
     async def own_services(self) -> Sequence[str]:
-        """Return the names of its services, without the built-in ones. A checkpoint if the node has to be asked."""
+        """Return the names of the node's services, except built-in ones. A checkpoint if the node has to be asked."""
         if self.services is not None:
             return self.services
         services = await self.stub_of(rpcnet.Reflection).services()
-        return [each.name for each in services if not each.name.startswith(BUILTIN_PREFIX)]
+        return [service.name for service in services if not service.name.startswith(BUILTIN_PREFIX)]
 
 
 @attrs.frozen(eq=False)
@@ -78,9 +85,9 @@ class Version:
     name: str
     """The requested name."""
     description: dict[str, Any]
-    """Its description."""
+    """The description that the nodes have returned."""
     members: list[Member]
-    """The nodes that serve it."""
+    """The nodes that serve this version."""
 
     @property
     def nodes(self) -> list[str]:
@@ -92,8 +99,8 @@ class Members:
     """The nodes that a command may ask.
 
     Args:
-        first: the node that has been reached, unless the command asks for specific others.
-        find: looks up all eligible nodes, the best first.
+        first: the node to which the command is already connected, if any.
+        find: looks up all eligible nodes, the most suitable first. It is called at most once.
     """
 
     def __init__(self, first: Member | None, find: Callable[[], Awaitable[Sequence[Member]]]) -> None:
@@ -102,25 +109,26 @@ class Members:
         self._found: Sequence[Member] | None = None
 
     async def all(self) -> Sequence[Member]:
-        """Return all eligible nodes, the best first."""
+        """Return all eligible nodes, the most suitable first."""
         if self._found is None:
             self._found = await self._find()
         return self._found
 
     async def balanced(self, method: str) -> StubMaker | None:
-        """Return what creates stubs that choose among the eligible nodes; None if there is no choice."""
+        """Return a maker of stubs that balance over the eligible nodes; None if there is only one node to call."""
         if method.startswith(BUILTIN_PREFIX):
             return None
         members = _serving(await self.all(), method)
         if self._first is not None and [member.name for member in members] == [self._first.name]:
-            return None  # its advertised address may be unreachable from here, as in a container
+            # Keep the open connection. The node's advertised address may be unreachable from here, as in a container.
+            return None
         return members[0].balanced
 
     async def versions(self, name: str | None) -> list[Version]:
         """Return the descriptions of a service, a method or, without a name, of all services. A checkpoint.
 
         Raises:
-            Unimplemented: no node serves it.
+            Unimplemented: no node serves that name.
             RpcNetError: no node could be asked.
         """
         if name is not None and name.startswith(BUILTIN_PREFIX):
@@ -128,12 +136,13 @@ class Members:
         return await _ask_all(_serving(await self.all(), name), name)
 
     async def each_version(self, name: str) -> AsyncGenerator[Version, None]:
-        """Yield the versions of a method, starting with that of the reached node or else of the best one.
+        """Yield the versions of a method. The other nodes are only asked if the caller wants more than one version.
 
-        Built-in services describe their own node, so only that node is asked for them.
+        The first version comes from the connected node, or else from the most suitable node. A built-in service is
+        about its own node, so no other node is asked for it.
 
         Raises:
-            Unimplemented: no node serves it.
+            Unimplemented: no node serves the method.
         """
         first = self._first or _serving(await self.all(), name)[0]
         refusal = None
@@ -151,16 +160,21 @@ class Members:
             raise refusal
 
     async def _others(self, first: Member, name: str, refusal: rpcnet.StatusError | None) -> Sequence[Member]:
+        """Return the other nodes that may serve a method. ``refusal`` is the error of the first node, if it had one."""
         try:
             return [member for member in _serving(await self.all(), name) if member.name != first.name]
         except rpcnet.Unimplemented:
             if refusal is None:
                 raise
-            return []  # the error of the first node is more helpful
+            return []  # The caller raises the error of the first node, which is more helpful.
 
 
 def _serving(members: Sequence[Member], name: str | None) -> Sequence[Member]:
-    """Return the nodes that may serve a service or a method."""
+    """Return the nodes that may serve a service or a method; all nodes for None or for a built-in service.
+
+    Raises:
+        Unimplemented: no node serves that name.
+    """
     if name is None or name.startswith(BUILTIN_PREFIX):
         return members
     found = [

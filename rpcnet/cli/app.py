@@ -1,4 +1,4 @@
-"""The commands of ``rpcnet``.
+"""The typer application ``rpcnet``, with its global options. ``_commands.py`` adds the commands.
 
 Exit codes, the same for every command:
 
@@ -40,6 +40,7 @@ app: typer.Typer = typer.Typer(
 
 
 def _print_version(wanted: bool) -> None:  # noqa: FBT001 - typer passes it by position
+    """Print the version and exit, if ``--version`` was given."""
     if not wanted:
         return
     from rpcnet._net.quic.engines import engine_advice, engine_name  # noqa: PLC0415 - help does not need them

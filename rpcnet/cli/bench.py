@@ -46,7 +46,7 @@ def bench(
 
     async def ask(stub_of: StubMaker) -> None:
         call = (await DescribedMethod.of(stub_of, method, {})).repeatable(words or (), None)
-        await call()  # once, so that mistakes show immediately
+        await call()  # One call comes first, so that a mistake shows immediately.
         result = await _measure(call, seconds, concurrency)
         await question.show(result.data(), result.text())
         if result.errors:
@@ -56,7 +56,7 @@ def bench(
 
 
 class Latencies:
-    """A histogram of times, in buckets 2 % wide, so that memory use does not grow with their number."""
+    """A histogram of times with logarithmic buckets, so that memory use does not grow with the number of calls."""
 
     def __init__(self) -> None:
         self._classes: Counter[int] = Counter()
@@ -81,6 +81,8 @@ class Latencies:
 
 @attrs.define(eq=False)
 class _Result:
+    """The latencies of the successful calls of one measurement, and the number of failed calls by status."""
+
     seconds: float = 0.0
     latencies: Latencies = attrs.field(factory=Latencies)
     errors: Counter[str] = attrs.field(factory=Counter)
@@ -104,6 +106,7 @@ class _Result:
 
 
 async def _measure(call: Callable[[], Awaitable[object]], seconds: float, concurrency: int) -> _Result:
+    """Keep ``concurrency`` calls running for this many seconds."""
     result = _Result()
     begun = trio.current_time()
 
@@ -115,7 +118,9 @@ async def _measure(call: Callable[[], Awaitable[object]], seconds: float, concur
                 await call()
             except rpcnet.StatusError as error:
                 result.errors[error.status.name] += 1
-                await trio.lowlevel.checkpoint()  # an error may be raised without waiting
+                await (
+                    trio.lowlevel.checkpoint()
+                )  # A call may fail without a checkpoint, which would starve other tasks.
             else:
                 result.latencies.add(trio.current_time() - start)
             now = trio.current_time()

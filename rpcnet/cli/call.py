@@ -1,4 +1,8 @@
-"""``rpcnet call``: call any method, without its Python class."""
+"""``rpcnet call``: call any method, without its Python class.
+
+The command asks a node for the description of the method (``_versions.py``), converts the arguments by that
+description, and makes the call (``_method.py``). ``_transfers.py`` and ``_resuming.py`` handle files as streams.
+"""
 
 from __future__ import annotations
 
@@ -111,6 +115,7 @@ def call(
 async def _run(
     asked: DescribedMethod, args: list[Any], files: Transfer, find: Callable[[str], Awaitable[DescribedMethod]]
 ) -> None:
+    """Make the call, after finding the position for ``--continue``. ``find`` returns other methods of the same node."""
     if files.resumes:
         found = await Resumption(asked, args, find).prepare(files)
         if found is None:
@@ -135,10 +140,13 @@ async def _fitting(
     *,
     files: Transfer,
 ) -> tuple[DescribedMethod, list[Any], StubMaker]:
-    """Return the first version of the method that accepts the arguments, the arguments, and how to call its node.
+    """Find the first version of the method that accepts the arguments. Nodes may serve different versions.
+
+    Returns:
+        The method, its converted arguments, and a maker of stubs for the node that has described the method.
 
     Raises:
-        InvalidInput: no version accepts them; the message is about the first version.
+        InvalidInput: no version accepts the arguments; the message is about the first version.
     """
     problem: InvalidInput | None = None
     async with aclosing(members.each_version(method)) as versions:

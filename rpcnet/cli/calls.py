@@ -1,4 +1,8 @@
-"""``rpcnet calls``: list the running and waiting calls of the cluster."""
+"""``rpcnet calls``: list the running and waiting calls of the cluster.
+
+The command asks every node that has services for its oldest calls, and merges the answers. It is used when something
+hangs, so a node that does not answer must not keep the calls of the other nodes from being shown.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,9 @@ from ._versions import Member, Members
 __all__ = ["calls"]
 
 NODE_TIMEOUT = 10.0
+"""The seconds that one node gets to answer."""
 _AT_ONCE = 32
+"""The number of nodes to ask concurrently."""
 _Listed = tuple[str, rpcnet.CallReport]
 """The name of a node, and one of its calls."""
 
@@ -55,6 +61,7 @@ def calls(
         if math.isnan(older_than):
             raise rpcnet.ConfigError("--older-than nan: must be a number of seconds")
         survey = _Survey(older_than, limit, stacks)
+        # `services` is None if it is unknown, and such a node is asked too.
         await survey.ask_all([member for member in await members.all() if member.services != ()])
         if question.as_json:
             for node, call in survey.oldest:
@@ -67,6 +74,7 @@ def calls(
             await print_text("no calls")
         if survey.total > limit and not question.as_json:
             print(f"the oldest {len(survey.oldest)} of {survey.total} calls; see --limit", file=sys.stderr)
+        # Print all errors. The last one is raised, which prints it and sets the exit code.
         errors = [survey.errors[name] for name in sorted(survey.errors)]
         for error in errors[:-1]:
             report_error(error, as_json=question.as_json)
@@ -78,15 +86,17 @@ def calls(
 
 @attrs.define(eq=False)
 class _Survey:
-    """The oldest calls of several nodes."""
+    """Collects the oldest calls of several nodes. The first three fields are the options of the command."""
 
     older_than: float
     limit: int
     stacks: bool
     oldest: list[_Listed] = attrs.field(factory=list)
+    """At most ``limit`` calls, the oldest first."""
     total: int = 0
+    """The number of matching calls on all nodes, including calls beyond the limit."""
     errors: dict[str, rpcnet.StatusError] = attrs.field(factory=dict)
-    """By the name of the node."""
+    """The error of each node whose answer is missing or incomplete, by the name of the node."""
 
     async def ask_all(self, members: Sequence[Member]) -> None:
         limiter = trio.CapacityLimiter(_AT_ONCE)
@@ -95,6 +105,7 @@ class _Survey:
                 nursery.start_soon(self._ask, member, limiter)
 
     async def _ask(self, member: Member, limiter: trio.CapacityLimiter) -> None:
+        """Ask one node, and add its calls or its error."""
         name = member.name
         shown = one_line(name)
         try:
@@ -117,6 +128,7 @@ class _Survey:
             self.total += listing.total
 
     async def _listing_of(self, member: Member) -> rpcnet.CallListing:
+        """Return the calls of a node. If the node refuses to show stacks, note that error and ask without them."""
         admin = member.stub_of(rpcnet.Admin)
         try:
             return await admin.calls(self.older_than, self.limit, self.stacks)
@@ -128,7 +140,7 @@ class _Survey:
 def _calls_table(listed: Sequence[_Listed]) -> Table:
     shown = table("method", "caller", "state", "age", "left", "node", "process", "call id", right=("age", "left"))
     for column in shown.columns:
-        column.overflow = "fold"  # a truncated name or id cannot be searched for
+        column.overflow = "fold"  # Wrap long cells, because nobody can search the log for a truncated name or id.
     for node, call in listed:
         process = call.pid if call.worker is None else f"{call.pid} (worker {call.worker})"
         times = _seconds(call.age), "" if call.time_left is None else _seconds(call.time_left)

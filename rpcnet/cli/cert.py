@@ -1,11 +1,16 @@
 """``rpcnet cert``: a small public key infrastructure, for users who have none.
 
+``init`` creates a certificate authority (CA), ``issue`` signs certificates for nodes with it, and ``show`` prints
+certificates. The CA is a directory with three files:
+
+* ``ca.pem``, the certificate of the CA, which every node needs;
+* ``ca.key``, its private key, which stays in the directory;
+* ``gossip.keys``, the key that encrypts gossip, which every node needs and which must stay private.
+
 The rules of this file:
 
-* An authority is a directory. Every node needs ``ca.pem``; ``ca.key`` stays in the directory; every node needs
-  ``gossip.keys``, which must stay private.
-* Each authority has a unique name, because issuers are looked up by name when a cluster trusts an old and a new
-  authority.
+* The name of each CA contains a random serial number. While a cluster trusts both an old and a new CA, the issuer of a
+  certificate is looked up by its name, so the two names must differ.
 * Existing files are never overwritten: they cause an error.
 """
 
@@ -39,6 +44,7 @@ cert: typer.Typer = typer.Typer(no_args_is_help=True, help="Create a certificate
 
 _DAY = 86400.0
 _SKEW = 3600.0
+"""A certificate is valid from this many seconds before its creation, because the clocks of machines differ."""
 
 DirectoryOption = Annotated[
     Path, typer.Option("--dir", metavar="DIR", help="The directory of the CA.", file_okay=False)
@@ -60,12 +66,12 @@ def init(
 
     Keep DIR/ca.key private: its owner can impersonate any node. Nodes need DIR/ca.pem and DIR/gossip.keys.
     """
-    Security.shared_secret(secrets.token_bytes(32), cluster=cluster)  # rejects invalid cluster names
+    Security.shared_secret(secrets.token_bytes(32), cluster=cluster)  # This only checks the name of the cluster.
     key = Ed25519PrivateKey.generate()
     name = x509.Name(
         [
             x509.NameAttribute(NameOID.ORGANIZATION_NAME, cluster),
-            x509.NameAttribute(NameOID.COMMON_NAME, f"rpcnet {cluster}"[:64]),
+            x509.NameAttribute(NameOID.COMMON_NAME, f"rpcnet {cluster}"[:64]),  # X.509 allows 64 characters.
             x509.NameAttribute(NameOID.SERIAL_NUMBER, secrets.token_hex(8)),
         ]
     )
@@ -116,7 +122,7 @@ def issue(
                 f"rpcnet: the * in {name!r} is part of the name; for a prefix, use --prefix without it", err=True
             )
         leaf = issue_leaf(identity, key, authority=authority, signer=signer, begins=now - _SKEW, expires=expires)
-        identity_in(leaf, f"the certificate of {name!r}")  # rejects invalid node names
+        identity_in(leaf, f"the certificate of {name!r}")  # This rejects an invalid name of a node.
         stem = quote(name, safe="")
         files[directory / f"{stem}.key"] = _key_text(key)
         files[directory / f"{stem}.pem"] = leaf.public_bytes(Encoding.PEM)
@@ -145,6 +151,7 @@ def show(
 
 
 def _about(certificate: x509.Certificate, path: Path) -> dict[str, Any]:
+    """Return what ``rpcnet cert show`` prints about a certificate, as JSON data."""
     now = time.time()
     begins = certificate.not_valid_before_utc
     ends = certificate.not_valid_after_utc
@@ -171,6 +178,7 @@ def _about(certificate: x509.Certificate, path: Path) -> dict[str, Any]:
 
 
 def _first(name: x509.Name, oid: x509.ObjectIdentifier) -> str:
+    """Return the first attribute of this type in a name; an empty string if there is none."""
     return next((str(attribute.value) for attribute in name.get_attributes_for_oid(oid)), "")
 
 
@@ -179,14 +187,14 @@ def _key_text(key: Ed25519PrivateKey) -> bytes:
 
 
 def _write(files: Mapping[Path, bytes], *, as_json: bool) -> None:
-    """Write new files, private ones readable only by this user, and print their paths.
+    """Write new files, and print their paths. Only this user can read the files that are not certificates.
 
     Raises:
-        ConfigError: one exists already, and none was written; or one cannot be written.
+        ConfigError: a file exists already, in which case nothing was written; or a file cannot be written.
     """
-    there = [path for path in files if path.exists()]
-    if there:
-        raise ConfigError(f"{there[0]}: already exists, and is not overwritten")
+    existing = [path for path in files if path.exists()]
+    if existing:
+        raise ConfigError(f"{existing[0]}: already exists, and is not overwritten")
     for path, content in files.items():
         mode = 0o644 if path.suffix == ".pem" else 0o600
         try:

@@ -1,4 +1,7 @@
-"""``rpcnet dashboard``: show the cluster in a browser, as seen by one of its nodes."""
+"""``rpcnet dashboard``: show the cluster in a browser, as seen by one of its nodes.
+
+The command runs the web server of ``_dashboard/`` itself, and gets the data from the ``Admin`` services of the nodes.
+"""
 
 from __future__ import annotations
 
@@ -36,16 +39,17 @@ def dashboard(
     warn_of_other_variables(question.context, reads=["RPCNET_DASHBOARD_TOKEN"])
 
     async def ask(stub_of: StubMaker) -> None:
-        seen = await stub_of(rpcnet.Admin).info()
-        async with rpcnet.connect_cluster(question.seeds_beside(seen.address), security=question.security) as client:
+        asked = await stub_of(rpcnet.Admin).info()
+        async with rpcnet.connect_cluster(question.seeds_beside(asked.address), security=question.security) as client:
 
             def admin_of(node_id: str) -> rpcnet.Admin:
                 return client.stub(rpcnet.Admin, node=node_id)
 
             def here() -> rpcnet.Admin:
+                """Return the node whose view is shown: the asked node, or another live node if that one is gone."""
                 alive = client.registry.alive()
-                is_gone = alive and all(node.id != seen.id for node in alive)
-                return admin_of(alive[0].id if is_gone else seen.id)
+                is_gone = alive and all(node.id != asked.id for node in alive)
+                return admin_of(alive[0].id if is_gone else asked.id)
 
             stopped = trio.Event()
 
@@ -54,11 +58,11 @@ def dashboard(
                 stopped.set()
 
             async with started_in_background(run) as url:
-                text = f"{url} shows the cluster as {one_line(seen.name)} sees it"
-                await question.show({"url": url, "node": seen.name}, text)
+                text = f"{url} shows the cluster as {one_line(asked.name)} sees it"
+                await question.show({"url": url, "node": asked.name}, text)
                 await stopped.wait()
 
     try:
         question.ask(ask, needs_reader=False)
-    except typer.Exit as end:  # a command that serves ends normally on SIGTERM
+    except typer.Exit as end:  # For a long-running command, SIGTERM is the normal end.
         raise typer.Exit(0 if end.exit_code == 128 + signal.SIGTERM else end.exit_code) from None

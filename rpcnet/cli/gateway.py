@@ -1,4 +1,11 @@
-"""``rpcnet gateway``: offer services of a cluster over HTTP."""
+"""``rpcnet gateway``: offer services of a cluster over HTTP.
+
+This file turns the options into the objects of ``rpcnet.ext.gateway``, and runs them: the ``Gateway``, which is the
+ASGI application, and the ``GatewayServer`` around it. That package needs optional dependencies, so it is imported late.
+
+With ``--processes N``, the command's own process is only the *parent*. It binds the address and supervises N *children*
+(``_serve_as_parent``). Each child gets the options from the parent, and builds its own gateway (``serve_as_child``).
+"""
 
 from __future__ import annotations
 
@@ -75,6 +82,8 @@ def _limit(name: str, metavar: str, text: str) -> object:
 
 @attrs.frozen(kw_only=True)
 class _Options:
+    """The options of the command, except ``--expose``."""
+
     bind: Annotated[
         str, typer.Option("--bind", metavar="HOST:PORT", help="The address for HTTP; port 0 picks a free one.")
     ] = "127.0.0.1:8080"
@@ -130,7 +139,7 @@ class _Options:
     ] = 10
     keep_alive: Annotated[
         int, typer.Option(metavar="SECONDS", min=1, help="The idle timeout of keep-alive connections.")
-    ] = 75  # as in nginx. A load balancer must close first, and most do after 60 seconds
+    ] = 75  # This is nginx's default. A load balancer must close first, and most do so after 60 seconds.
     wait_for_worker: Annotated[
         float, typer.Option(metavar="SECONDS", help="How long a request waits if its service has no worker.")
     ] = 0.0
@@ -176,15 +185,18 @@ def gateway(
         warn_unused("--allow-host", "a gateway with a token answers to every host name")
     context.call_on_close(set_default_log(standard_error_handler()))
     check_middleware_sources(context)
+
+    # Importing the middleware runs the user's code, which may change the environment. So remember it first.
     read = ReadVariables([*variables_read(context), TOKEN_VARIABLE])
     environment = Hidden(dict(os.environ))
     if options.processes > 1 and options.client_middleware:
-        # The parent imports it too: it reports a mistake only once, and logs in the application's format.
+        # The parent imports the middleware too, to report a mistake only once, and to log in the application's format.
         with chdir(os.curdir):  # The module may change the directory, but the children must start in this one.
             middleware = _middleware(options)
     else:
         middleware = _middleware(options)
     read.warn_of_changes()
+
     _start_logs(options)
     _make_room_for_connections(options.max_connections)
     connect = _connector(options, security, middleware)
@@ -226,10 +238,11 @@ def _serve_as_parent(
     security: rpcnet.Security | None,
     environment: Hidden[dict[str, str]],
 ) -> int:
+    """Bind the address, and supervise the child processes until they have ended. Return the exit code."""
     from rpcnet.ext.gateway._parent import GatewayParent  # noqa: PLC0415 - an extra
 
     if security is None:
-        rpcnet.Security.default()  # creates the user's secret, or reports a weak one, once for all processes
+        rpcnet.Security.default()  # This creates the user's secret, or reports a weak one, once for all processes.
     # The middleware's module may have changed variables, even the token. The children must read what the command got.
     os.environ.clear()
     os.environ.update(environment.reveal())
@@ -238,7 +251,7 @@ def _serve_as_parent(
             listener,
             options.processes,
             main="rpcnet.cli._run_gateway_child",
-            # By name, because a replacement may belong to a newer release, which has further options.
+            # Options go by name, because a restarted child may come from a newer release, which has further options.
             settings=(attrs.asdict(options), expose, debugging.get()),
             drain_timeout=options.drain_timeout,
             started=functools.partial(_print_offer, expose, server.url_of(listener)),
@@ -252,6 +265,7 @@ def serve_as_child(messages: int, connections: int) -> int:
     from rpcnet.ext.gateway._child import GatewayChild  # noqa: PLC0415 - an extra
 
     def collect() -> list[Family]:
+        """Return the metrics of this child. The parent asks for them, and serves those of all children."""
         if options.metrics is None:
             return []
         from rpcnet.ext.prometheus._gateway import plain_metrics  # noqa: PLC0415 - an extra
@@ -267,7 +281,7 @@ def serve_as_child(messages: int, connections: int) -> int:
             application, server, security = _parts(options, expose)
             middleware = _middleware(options)
             _start_logs(options)
-            collect()  # otherwise, requests would wait for the imports of the first scrape
+            collect()  # Do its imports now. Otherwise they would delay requests during the first scrape.
             return child.run(server, _connector(options, security, middleware), collect)
         except rpcnet.RpcNetError as error:
             return report_error(error, as_json=False)
@@ -284,6 +298,7 @@ def _print_waiting(line: str) -> None:
 
 
 def _parts(options: _Options, expose: list[str]) -> tuple[Gateway, GatewayServer, rpcnet.Security | None]:
+    """Create the ASGI application, its HTTP server, and the security settings for the cluster. Nothing starts yet."""
     try:
         from rpcnet.ext.gateway._server import GatewayServer  # noqa: PLC0415
     except ModuleNotFoundError as error:
@@ -305,12 +320,14 @@ def _parts(options: _Options, expose: list[str]) -> tuple[Gateway, GatewayServer
 
 def _start_logs(options: _Options) -> None:
     start_default_log()
-    configure_logs((), has_access_log=bool(options.access_log))  # again, after the application's own setup
+    # This must come after the import of the middleware, which may have configured logging itself.
+    configure_logs((), has_access_log=bool(options.access_log))
 
 
 def _connector(
     options: _Options, security: rpcnet.Security | None, middleware: list[rpcnet.Middleware[rpcnet.ClientCall]]
 ) -> Connect:
+    """Return the function with which the server connects to the cluster."""
     from rpcnet.ext.asyncio import connect_cluster  # noqa: PLC0415 - the help does not need asyncio
 
     return functools.partial(
@@ -344,6 +361,7 @@ def _application(options: _Options, expose: list[str]) -> Gateway:
 
 
 def _middleware(options: _Options) -> list[rpcnet.Middleware[rpcnet.ClientCall]]:
+    """Import the middleware of ``--client-middleware``."""
     if options.client_middleware:
         search_current_directory()
     try:
@@ -359,6 +377,7 @@ def _middleware(options: _Options) -> list[rpcnet.Middleware[rpcnet.ClientCall]]
 async def _metrics(
     application: Gateway, bind: str | None, middleware: Sequence[object], security: rpcnet.Security | None
 ) -> AsyncGenerator[None, None]:
+    """Serve the metrics of a single gateway process during a block, if ``--metrics`` has given an address."""
     if bind is None:
         yield
         return
@@ -371,6 +390,7 @@ async def _metrics(
 
 @asynccontextmanager
 async def _metrics_of_children(parent: GatewayParent, bind: str | None) -> AsyncGenerator[None, None]:
+    """Serve the combined metrics of the child processes during a block, if ``--metrics`` has given an address."""
     if bind is None:
         yield
         return
@@ -382,6 +402,7 @@ async def _metrics_of_children(parent: GatewayParent, bind: str | None) -> Async
 
 
 def _token(options: _Options) -> str | None:
+    """Return the token that HTTP clients need. Without one, refuse a public address unless ``--no-token`` is given."""
     check_setting("--bind", options.bind, is_dialled=False)
     token = read_variable(TOKEN_VARIABLE)
     if token is None and not options.no_token and not is_loopback(parse_address(options.bind)[0]):
@@ -392,6 +413,7 @@ def _token(options: _Options) -> str | None:
 
 
 def _tls(options: _Options) -> tuple[Path, Path] | None:
+    """Return the paths of the certificate and the key for HTTPS; None for plain HTTP."""
     if options.tls_cert is not None and options.tls_key is not None:
         refuse_key_as_path(options.tls_key, "--tls-key")
         return options.tls_cert, options.tls_key

@@ -16,6 +16,7 @@ from ._tables import duration, listed, print_table, table, text_of
 __all__ = ["info"]
 
 _PROCESS = "{pool}: {state}, pid {pid}, calls {calls}, restarts {restarts}"
+"""The line for one worker process."""
 
 
 @asking
@@ -37,6 +38,7 @@ def info(question: Question) -> None:
 
 
 def _listed(lines: Iterable[tuple[str, object]]) -> Table:
+    """Return a table without a header, with a row for each name and value."""
     shown = table("", "")
     shown.show_header = False
     for name, value in lines:
@@ -45,19 +47,20 @@ def _listed(lines: Iterable[tuple[str, object]]) -> Table:
 
 
 def _about(report: rpcnet.NodeReport) -> Iterator[tuple[str, object]]:
+    """Yield the names and values of the first table. Nodes of older releases do not report all of them."""
     cluster = report.cluster
     yield "name", report.name
     yield "id", report.id
     yield "address", report.address if cluster.is_reachable else f"{report.address}, which other nodes cannot reach"
     yield "version", f"rpcnet {report.version}, Python {report.python}"
-    if engine := report.statistics.get("quic", {}).get("engine"):  # older nodes do not tell
+    if engine := report.statistics.get("quic", {}).get("engine"):
         yield "QUIC engine", engine
     yield "state", f"{report.state.value}{', draining' if report.draining else ''}"
     yield "since", duration(report.age)
     yield "tags", listed(report.tags)
     yield "services", " ".join(report.services)
     yield "calls", report.active_calls
-    for process in report.statistics.get("processes", ()):  # older nodes have none
+    for process in report.statistics.get("processes", ()):
         yield f"worker {process['index']}", _PROCESS.format_map({**process, "pid": process["pid"] or "none"})
     members = f"{cluster.alive} alive, {cluster.suspect} suspect, {cluster.failed} failed, {cluster.left} left"
     yield "cluster", f"{members}; {cluster.partition.value}, {'writable' if cluster.writable else 'not writable'}"
@@ -75,11 +78,12 @@ _HEADERS = 64
 
 
 def _wire_bytes(count: Mapping[str, int]) -> int:
+    """Return the bytes on the network for the counters of one kind of membership message."""
     return count["bytes"] + _HEADERS * count["datagrams"]
 
 
 def _counters(counters: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, object]]:
-    """Yield the counters that are not zero, with dotted names."""
+    """Yield the counters that are not zero, with dotted names. The first table already shows the worker processes."""
     for name, value in counters.items():
         if isinstance(value, Mapping):
             yield from _counters(value, f"{prefix}{name}.")

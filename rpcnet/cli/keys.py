@@ -1,4 +1,9 @@
-"""``rpcnet keys``: rotate the keys of membership datagrams on all running nodes."""
+"""``rpcnet keys``: rotate the keys that encrypt gossip, on all running nodes.
+
+A node has a *ring* of keys. It encrypts with one of them, and accepts all of them. So a rotation without lost messages
+has three steps, each a subcommand: ``install`` a new key everywhere, ``use`` it, and ``remove`` the old key. The node
+that the command asks carries out each step on the whole cluster.
+"""
 
 from __future__ import annotations
 

@@ -15,6 +15,7 @@ from ._asking import Question, StubMaker, asking
 __all__ = ["leave"]
 
 _INTERVAL = 0.25
+"""Seconds between two polls of the node."""
 
 
 @asking
@@ -31,7 +32,7 @@ def leave(
 
     async def ask(stub_of: StubMaker) -> None:
         admin = stub_of(rpcnet.Admin)
-        seconds = await admin.leave()
+        seconds = await admin.leave()  # The node answers immediately, with the longest time that it may need.
         if wait:
             await _wait_until_gone(admin, seconds)
             await question.show({"state": "left"}, "left")
@@ -45,13 +46,13 @@ async def _wait_until_gone(admin: rpcnet.Admin, seconds: float) -> None:
     """Poll the node until it reports that it has left, or no longer answers because its process has ended.
 
     Raises:
-        DeadlineExceeded: it has not left in time.
+        DeadlineExceeded: the node has not left in time.
     """
     with Console(stderr=True).status("leaving") as shown, trio.move_on_after(seconds + _INTERVAL):
         while True:
             try:
                 report = await admin.info()
-            except (rpcnet.Unavailable, rpcnet.NoWorkers):  # NoWorkers: the cluster already knows that it has left
+            except (rpcnet.Unavailable, rpcnet.NoWorkers):  # NoWorkers means that the cluster knows that it has left.
                 return
             if report.state is rpcnet.NodeState.LEFT:
                 return

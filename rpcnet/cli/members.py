@@ -1,4 +1,4 @@
-"""``rpcnet members``: list the members of the cluster, as seen by one node."""
+"""``rpcnet members``: list the members of the cluster, as seen by one node. ``rpcnet top`` uses the same table."""
 
 from __future__ import annotations
 
@@ -23,7 +23,9 @@ from ._tables import call_time, duration, listed, milliseconds, print_table, tab
 __all__ = ["members", "members_table", "read_members"]
 
 _MAX_DEPARTED = 20
+"""How many of the members that have failed or left are shown without ``--all``."""
 _CODE_INTERVAL = 5.0
+"""For how many seconds the digests of the members' code are cached."""
 
 
 @asking
@@ -54,18 +56,20 @@ def members(
         asked_at = -math.inf
 
         async def read_code() -> dict[str, list[str]]:
+            """Return the digests of each member's code, by id. They are cached, because the node calls every member."""
             nonlocal code, asked_at
-            if trio.current_time() >= asked_at + _CODE_INTERVAL:  # the node calls every member for it
-                with contextlib.suppress(rpcnet.StatusError):  # an older node
+            if trio.current_time() >= asked_at + _CODE_INTERVAL:
+                with contextlib.suppress(rpcnet.StatusError):  # A node of an older release does not have this method.
                     code = await admin.code_digests(where)
                 asked_at = trio.current_time()
             return code
 
         async def look() -> RenderableType:
-            # A program that reads the table takes the rest of a line for the services, which are separated by spaces.
+            # The column "code" is not in a pipe by default. A program that reads the table expects the services,
+            # which are separated by spaces, to fill the rest of each line.
             digests = await read_code() if show_code or os.isatty(1) else None
             shown = members_table(await read_members(admin, where), show_all=show_all, code=digests)
-            with contextlib.suppress(rpcnet.StatusError):  # the caller may only be allowed to list the members
+            with contextlib.suppress(rpcnet.StatusError):  # The caller may only be allowed to list the members.
                 node = await admin.info()
                 if reason := node.cluster.halt_reason:
                     return Group(shown, text_of(f"{node.name} is not writable: {reason}"))
@@ -86,8 +90,8 @@ def members(
 
 async def read_members(admin: rpcnet.Admin, where: str = "") -> list[rpcnet.MemberReport]:
     """Return the members that a node reports, in its order. A checkpoint."""
-    async with admin.members(where) as found:
-        return [member async for member in found]
+    async with admin.members(where) as reports:
+        return [member async for member in reports]
 
 
 def members_table(

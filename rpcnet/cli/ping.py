@@ -1,6 +1,7 @@
 """``rpcnet ping``: check whether a node answers, and whether it is healthy.
 
-This is the thorough check, over a connection. ``rpcnet`` runs it when ``_quick_ping.py`` cannot tell.
+This is the thorough check, over a connection. ``rpcnet`` first tries the fast path in ``_quick_ping.py``, and only runs
+this command if that cannot give an answer.
 """
 
 from __future__ import annotations

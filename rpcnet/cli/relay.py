@@ -1,4 +1,9 @@
-"""``rpcnet relay``: let clients reach a cluster through one TCP address."""
+"""``rpcnet relay``: let clients reach a cluster through one TCP address.
+
+Nodes speak UDP, which a forwarded port, a proxy or an ingress often does not carry. A relay accepts a WebSocket from
+each client, a *tunnel*, and forwards the client's datagrams to the nodes. This file only has the options and runs the
+relay until a signal arrives; the relay itself is in ``_net/relay/``.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +41,8 @@ __all__ = ["relay"]
 
 @attrs.frozen(kw_only=True)
 class _Options:
+    """The options of the command. The limits have the names of the fields of ``RelayLimits``."""
+
     bind: Annotated[
         str, typer.Option("--bind", metavar="HOST:PORT", help="The TCP address for clients; port 0 picks a free one.")
     ] = "127.0.0.1:7947"
@@ -99,6 +106,7 @@ def relay(options: _Options, context: typer.Context) -> None:
 
 
 async def _serve(options: _Options) -> None:
+    """Run the relay, and its endpoint for metrics, until SIGTERM or SIGINT."""
     from rpcnet._assembly.relay import open_relay  # noqa: PLC0415 - an extra
     from rpcnet._net.http import HttpListener  # noqa: PLC0415
     from rpcnet._net.relay.server import RelayLimits  # noqa: PLC0415
@@ -116,7 +124,7 @@ async def _serve(options: _Options) -> None:
                 await stack.enter_async_context(in_background(partial(listener.serve, metrics_application(running))))
                 typer.echo(f"metrics at {listener.url}metrics", err=True)
             typer.echo(f"{url} relays to the cluster")
-            if signals is None:
+            if signals is None:  # Both signals are ignored.
                 await trio.sleep_forever()
             else:
                 await anext(signals)

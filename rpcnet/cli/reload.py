@@ -15,7 +15,7 @@ from ._asking import Question, StubMaker, asking
 __all__ = ["reload"]
 
 _TIME_TO_EXPLAIN = 0.05
-"""Seconds before the end of ``--timeout``, whose own message would say that the node has not answered."""
+"""The wait ends this many seconds before ``--timeout``, whose own error would claim that the node has not answered."""
 
 
 @asking
@@ -51,6 +51,7 @@ def reload(
 
 
 async def _reload_and_wait(admin: rpcnet.Admin) -> list[str]:
+    """Reload, wait until that is done, and return the digests of the new code."""
     with (
         Console(stderr=True).status("reloading"),
         trio.move_on_at(trio.current_effective_deadline() - _TIME_TO_EXPLAIN),
@@ -58,5 +59,5 @@ async def _reload_and_wait(admin: rpcnet.Admin) -> list[str]:
         try:
             return await admin.reload(wait=True)
         except rpcnet.DeadlineExceeded:
-            pass  # the node has noticed it first
+            pass  # The node has noticed the deadline before this process did.
     raise rpcnet.DeadlineExceeded("a new worker process is still starting; the reload goes on")

@@ -1,14 +1,22 @@
 """``rpcnet run module:app``: serve an application on a node.
 
-The rules of ``--reload``:
+The command imports the application, or with ``--workers`` creates a ``ProcessPool`` whose processes import it. It then
+builds a node from its options, unless the application is itself a node, and passes that to ``_serving.py``.
 
-* The command runs in a child process. The old one drains and ends before the next one begins, so that the port is free.
+Two different things are called reload. SIGHUP and ``rpcnet reload`` replace the worker processes of a running node; see
+``_hangup.py`` and ``_arguments.py``. The option ``--reload`` is for development, and restarts the whole command when a
+source file changes. The second half of this file implements that option, with these rules:
+
+* This process only watches the files, and runs the command without ``--reload`` in a child process. An old child drains
+  and ends before the next child starts, so that the port is free.
 * If a child ends on its own, for example because of a mistake in the code, it is restarted when a file has changed.
-* The child has a session of its own. So Ctrl-C reaches only this process, which forwards every signal: the first one
-  drains, the second one ends the child immediately, as without reloading. A process group would not do, because the
-  terminal would stop the child when a debugger reads from it.
-* The child also drains if this process dies unexpectedly; it notices that the other end of a pipe is closed.
-* Windows has no signals between processes, so there each one is written to that pipe, and the child raises it itself.
+* The child has a session of its own. So Ctrl-C reaches only this process, which forwards every signal: the first signal
+  drains the child, and the second ends it immediately, as without ``--reload``. A separate process group would not be
+  enough, because the terminal would stop the child when a debugger reads from it.
+* The child also drains if this process dies unexpectedly. For that, the child gets one end of a pipe with the hidden
+  option ``--ends-with``, and notices when the other end is closed.
+* Windows has no signals between processes. There, the number of each signal is written to that pipe, and the child
+  raises the signal itself.
 """
 
 from __future__ import annotations
@@ -135,12 +143,13 @@ def run(
     configure_logs(requests.log_metadata or in_table)  # the application may log while it is imported
     imported = cache(partial(_load, context, application, source.at_start, workers, limits, requests=requests))
     has_workers = workers is not None
-    read = ReadVariables(variables_read(context))
+    read = ReadVariables(variables_read(context))  # This notices if the application sets a variable too late.
     serving = partial(
         _serve, options, context, application, imported, source, requests=requests, has_workers=has_workers, read=read
     )
-    names = () if has_workers else (*requests.middleware, *requests.client_middleware)
-    run_until_signal(serving, imported, options.log_level, lambda: [import_named(name) for name in names])
+    # With worker processes, only they import the middleware.
+    middleware_names = () if has_workers else (*requests.middleware, *requests.client_middleware)
+    run_until_signal(serving, imported, options.log_level, lambda: [import_named(name) for name in middleware_names])
 
 
 def _load(
@@ -159,7 +168,7 @@ def _load(
             source = source_of(context, name.removesuffix("_bytes"))
             raise ApplicationConfigError(f"{source}: needs --workers, because only a worker process can be replaced")
         return import_application(application)
-    search_current_directory()  # worker processes get the path of their node
+    search_current_directory()  # Worker processes inherit `sys.path` from their node.
     count: Any = int(workers) if workers.isdecimal() else workers
     given |= {"middleware": requests.middleware, "client_middleware": requests.client_middleware}
     pool = rpcnet.ProcessPool(application, arguments=arguments.reveal(), workers=count, **given)
@@ -178,6 +187,8 @@ async def _serve(
     has_workers: bool,
     read: ReadVariables,
 ) -> int:
+    """Create the services and their node, connect SIGHUP to the reload, and serve. Return the exit code."""
+    # With worker processes, the pool already has the arguments.
     arguments: Arguments = Hidden({}) if has_workers else source.at_start
     found = await make_application(application, imported(), converted_arguments(application, imported(), arguments))
     if isinstance(found, list):
@@ -195,8 +206,12 @@ async def _serve(
         server = found
     if options.log_level is not None and logging.getLevelName(logging.root.level) != options.log_level.name:
         warn_unused(str(source_of(context, "log_level")), f"{application} sets the level of the root logger itself")
+
+    # A server of the application's own class may lack these attributes.
     timeout = getattr(getattr(server, "config", None), "drain_timeout", rpcnet.NodeConfig().drain_timeout)
     pools = getattr(getattr(server, "_assembly", None), "pools", ())
+
+    # `rpcnet reload` calls `reload` in the event loop. SIGHUP arrives in a signal handler, which has to schedule it.
     reload = partial(source.reload, pools, passes_arguments=has_workers)
     reloads = [partial(trio.lowlevel.current_trio_token().run_sync_soon, reload)] if pools else []
     if isinstance(server, rpcnet.Node):
@@ -208,17 +223,18 @@ async def _serve(
 
 
 def _worker_pids(server: Any) -> list[int]:
+    """Return the ids of the worker processes that have finished starting."""
     try:
-        return [each.pid for each in server.statistics().processes if each.pid and each.state != "starting"]
-    except RuntimeError:  # the server is not running
+        return [process.pid for process in server.statistics().processes if process.pid and process.state != "starting"]
+    except RuntimeError:  # The server is not running.
         return []
 
 
 def _middleware_for(
     context: typer.Context, application: str, services: Sequence[object], requests: RequestOptions
 ) -> list[list[Any]]:
-    """Return the middleware and the client middleware of services that run in this process."""
-    has_pool = any(isinstance(each, rpcnet.ProcessPool) for each in services)
+    """Import the middleware and the client middleware for services that run in this process, and return both lists."""
+    has_pool = any(isinstance(service, rpcnet.ProcessPool) for service in services)
     for name in ("middleware", "client_middleware"):
         if has_pool and getattr(requests, name):
             raise ApplicationConfigError(
@@ -228,7 +244,7 @@ def _middleware_for(
 
 
 def _end_with(pipe: int) -> None:
-    """Send SIGTERM to this process when the other end of a pipe is closed, and the signals that are written to it."""
+    """In the child, raise SIGTERM when the parent's end of the pipe is closed. On Windows, also obey its signals."""
 
     def wait() -> None:
         if sys.platform == "win32":
@@ -245,7 +261,7 @@ def _end_with(pipe: int) -> None:
 
 
 async def _run_and_reload(arguments: Sequence[str]) -> int:
-    """Run ``rpcnet`` with the given arguments until a signal arrives, and return its exit code.
+    """Run ``rpcnet`` with these arguments, restart it at each change, and return its exit code after a signal.
 
     Raises:
         ConfigError: the extra ``reload`` is not installed.
@@ -273,7 +289,9 @@ class _Running:
     """The writing end of the pipe to the child. It is closed when this process ends, for whatever reason."""
     _process: trio.Process | None = None
     _is_over: bool = False
+    """Whether a signal has arrived, so that the child is not started again."""
     _is_stale: trio.Event = attrs.field(factory=trio.Event)
+    """Set when the present child should end, because of a changed file or a signal. Each child gets a new event."""
     _changed_files: set[str] = attrs.field(factory=set)
 
     async def obey(self, signals: AsyncIterator[int]) -> None:
@@ -293,15 +311,16 @@ class _Running:
                     self._send(signal.SIGTERM)
 
     def _send(self, number: int) -> None:
+        """Send a signal to the child."""
         if sys.platform == "win32":
             if self._pipe is not None:
-                with suppress(OSError):  # the child has ended
+                with suppress(OSError):  # The child has ended.
                     os.write(self._pipe, bytes([number]))
         elif self._process is not None:
             self._process.send_signal(number)
 
     async def _start(self) -> trio.Process:
-        """Start the child apart from the terminal's signals, with the reading end of a new pipe."""
+        """Start a child that the terminal's signals do not reach, and give it the reading end of a new pipe."""
         if self._pipe is not None:
             os.close(self._pipe)
         reader, self._pipe = os.pipe()
@@ -320,7 +339,7 @@ class _Running:
             os.close(reader)
 
     def _remove_bytecode(self) -> None:
-        """Remove the bytecode of changed files: Python misses an edit of the same size within the same second."""
+        """Remove the bytecode of changed files. Python misses an edit within the same second that keeps the size."""
         while self._changed_files:
             with suppress(OSError):
                 Path(cache_from_source(self._changed_files.pop())).unlink()
@@ -337,7 +356,7 @@ class _Running:
                     typer.echo(f"ended with {code}; it restarts when a Python file changes", err=True)
                     await self._is_stale.wait()
                 if self._is_over:
-                    return 128 - code if code < 0 else code
+                    return 128 - code if code < 0 else code  # A negative code is the signal that has killed the child.
         finally:
             if self._process is not None:
                 self._process.kill()

@@ -1,4 +1,8 @@
-"""``rpcnet schema``: show which services nodes serve, in which versions."""
+"""``rpcnet schema``: show which services nodes serve, in which versions.
+
+``_versions.py`` fetches the descriptions of the services. If nodes describe the same service differently, as during a
+rolling upgrade, each distinct description is a *version*, and the command also shows how the versions are incompatible.
+"""
 
 from __future__ import annotations
 
@@ -51,6 +55,7 @@ def schema(
             raise rpcnet.ConfigError("--cddl, --json: name one of the two")
         versions = await members.versions(name)
         for number, version in enumerate(versions):
+            # If the user has named one node, it is obvious which node has the version.
             nodes = version.nodes if question.node is None or is_relay(question.node) else []
             if question.as_json:
                 await print_json({**version.description, "nodes": nodes} if nodes else version.description)
@@ -58,6 +63,7 @@ def schema(
                 text = await _text(version, nodes, as_cddl=as_cddl)
                 await print_text(f"\n{text}" if number else text)
         if not question.as_json and not as_cddl:
+            # Compatibility depends on the direction, so compare each pair of versions of a service in both roles.
             for client, server in itertools.permutations(versions, 2):
                 if client.name == server.name and (lines := list(_changes(client, server))):
                     sides = f"the version on {_names(client.nodes)} calls that on {_names(server.nodes)}"
@@ -68,24 +74,25 @@ def schema(
 
 def _changes(client: Version, server: Version) -> Iterator[str]:
     """Yield a line for each change that matters to a client with one version, if it calls a server with another."""
-    theirs = _methods(server)
-    for name, ours in _methods(client).items():
-        if name in theirs:
+    server_methods = _methods(server)
+    for name, client_method in _methods(client).items():
+        if name in server_methods:
             try:
-                found = changes(ours, theirs[name])
+                differences = changes(client_method, server_methods[name])
             except ValueError as error:
                 raise Unreadable(str(error)) from None
-            yield from (f"  incompatible: {problem}" for problem in found.problems)
-            yield from (f"  warning: {warning}" for warning in found.warnings)
+            yield from (f"  incompatible: {problem}" for problem in differences.problems)
+            yield from (f"  warning: {warning}" for warning in differences.warnings)
 
 
 def _methods(version: Version) -> Mapping[str, Any]:
+    """Return the descriptions of the methods by name, whether the version is of a service or of a single method."""
     methods: Mapping[str, Any] = version.description.get("methods", {version.name: version.description})
     return methods
 
 
 async def _text(version: Version, nodes: list[str], *, as_cddl: bool) -> str:
-    """Return the text for a service, or for a method, shown as the only one of its service."""
+    """Return the text for a version. A single method is shown as a service that has only this method."""
     name, description = version.name, version.description
     if "methods" not in description:
         name, _, method = name.rpartition(".")

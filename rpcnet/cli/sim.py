@@ -1,5 +1,10 @@
 """``rpcnet sim``: simulate the membership protocol with many nodes in virtual time.
 
+The simulator is in ``_simulator/membership/``. This file has the subcommands, and prints their results as tables or
+JSON. A *scenario* describes nodes and faults. Its runs, one for each seed, yield *measures* such as the time to detect
+a failure, and its *requirements* limit those measures. A *breach* is an invariant of the protocol that a run has
+broken.
+
 The exit code is 0 if all requirements were met, 1 if one was missed, and 2 if a scenario or an option is invalid.
 """
 
@@ -111,35 +116,38 @@ def run_every(
         typer.echo(f"{report.scenario.name}: {verdict}, {report.core_seconds:.0f} s of one core", err=True)
 
     reports = run_all(scenarios, range(seed, seed + seeds), jobs=jobs, on_report=tell)
-    between = compare(reports)
+    comparisons = compare(reports)
     if as_json:
         for report in reports:
-            more = [row for row in between if row.scenario == report.scenario.name]
+            more = [row for row in comparisons if row.scenario == report.scenario.name]
             typer.echo(json.dumps(report_data(report, more)))
     else:
         rows = [row for report in reports for row in report.rows()]
-        _console().print(required_table([*rows, *between]))
+        _console().print(required_table([*rows, *comparisons]))
         _show_breaches(reports)
-    raise typer.Exit(0 if all(report.is_met for report in reports) and all(row.is_met for row in between) else 1)
+    raise typer.Exit(0 if all(report.is_met for report in reports) and all(row.is_met for row in comparisons) else 1)
 
 
 sim.command("replay")(replay)
 
 
 def _console() -> Console:
+    """Return a console for tables. In a pipe or a file it is wider than the default, so that rows are not wrapped."""
     console = Console()
     return console if console.is_terminal else Console(width=140)
 
 
 def _refuse(message: str) -> NoReturn:
+    """Print an error, and end the command with code 2."""
     typer.echo(message, err=True)
     raise typer.Exit(2)
 
 
 def _read(name: str) -> Scenario:
-    found = scenario_named(name)
-    if found is not None:
-        return found
+    """Return the built-in scenario with this name, or else read the JSON file at this path."""
+    built_in = scenario_named(name)
+    if built_in is not None:
+        return built_in
     path = Path(name)
     if path.suffix.lower() != ".json":
         _refuse(f"{name}: there is no such scenario, see 'rpcnet sim list'; a file's name ends in .json")
@@ -147,7 +155,7 @@ def _read(name: str) -> Scenario:
         return scenario_from_json(decode_text(path.read_bytes()))
     except OSError as error:
         _refuse(f"{name}: {error.strerror}")
-    except ValueError as error:  # also raised for an invalid scenario
+    except ValueError as error:  # This includes the ConfigError for an invalid scenario.
         _refuse(f"{name}: {error}")
 
 
@@ -166,6 +174,7 @@ def _changed(scenario: Scenario, nodes: int | None, **others: float | None) -> S
 
 
 def _show(report: Report) -> None:
+    """Print the measured values and the requirements of one scenario."""
     console = _console()
     seeds = f"{len(report.seeds)} runs" if len(report.seeds) > 1 else f"seed {report.seeds[0]}"
     title = report.scenario.title or report.scenario.name
@@ -190,9 +199,11 @@ def _draw(result: SimulationResult, path: Path) -> None:
 
 
 _SHOWN = ("p50", "p95", "max")
+"""The statistics that are shown for each measure, besides the mean."""
 
 
 def _number(value: float) -> str:
+    """Format a statistic for a table. It is NaN without samples, and infinite if something never happened."""
     if math.isnan(value):
         return "not measured"
     if math.isinf(value):
@@ -204,7 +215,7 @@ def scenarios_table(scenarios: Iterable[Scenario]) -> Table:
     """Return a table of scenarios and their requirements."""
     table = Table("scenario", "nodes", "what happens", "required")
     for scenario in scenarios:
-        required = "\n".join(f"{one.measure} {one}" for one in scenario.required)
+        required = "\n".join(f"{requirement.measure} {requirement}" for requirement in scenario.required)
         table.add_row(escape(scenario.name), str(scenario.nodes), escape(scenario.title), required)
     return table
 
@@ -235,13 +246,14 @@ def figures_table(report: Report) -> Table:
 
 
 def _finite(value: float) -> float | str | None:
+    """Return a statistic as JSON data, which has no NaN and no infinity."""
     if math.isnan(value):
         return None
     return "never" if math.isinf(value) else value
 
 
 def report_data(report: Report, more: Sequence[Row] = ()) -> dict[str, Any]:
-    """Return the results of one scenario as JSON data; ``more`` are additional rows."""
+    """Return the results of one scenario as JSON data. ``more`` are the rows that compare it with other scenarios."""
     return {
         "scenario": report.scenario.name,
         "nodes": report.scenario.nodes,

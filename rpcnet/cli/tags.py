@@ -39,8 +39,10 @@ def remove_tags(
 
 
 def _change(question: Question, changed: dict[str, str], removed: list[str]) -> None:
+    """Set and remove tags of the selected node, and print the tags that it has afterwards."""
+
     async def ask(stub_of: StubMaker) -> None:
-        now = await stub_of(rpcnet.Admin).change_tags(changed, removed)
-        await question.show(now, one_line(listed(now)) or "no tags")
+        new_tags = await stub_of(rpcnet.Admin).change_tags(changed, removed)
+        await question.show(new_tags, one_line(listed(new_tags)) or "no tags")
 
     question.ask(ask, changes_it=True)

@@ -1,4 +1,8 @@
-"""``rpcnet top``: a live view of the cluster, as seen by one node."""
+"""``rpcnet top``: a live view of the cluster, as seen by one node.
+
+Three tasks feed the view. ``_View.look`` polls the asked node for its state and its members, ``listen`` follows its
+events, and ``count_calls`` asks the other members for their call counts, through a client of the whole cluster.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +33,7 @@ __all__ = ["top"]
 
 _MOST_EVENTS = 5
 _FIRST_COUNT_TIMEOUT = 2.0
+"""For how many seconds the first view waits for the call counts of the members."""
 
 
 @asking
@@ -74,13 +79,17 @@ async def _print_pictures(admin: rpcnet.Admin, interval: float, count: int | Non
 
 @attrs.define(eq=False)
 class _View:
-    """The current view, and the state needed for the next one."""
+    """Collects the data for the view, and draws the view."""
 
     admin: rpcnet.Admin
+    """The stub of the asked node."""
     has_counted: trio.Event = attrs.field(factory=trio.Event, init=False)
+    """Set when the members have been asked for their call counts once, or have turned out to be unreachable."""
     _events: deque[str] = attrs.field(factory=lambda: deque(maxlen=_MOST_EVENTS), init=False)
     _last: rpcnet.NodeReport | None = attrs.field(default=None, init=False)
+    """The node's report in the previous view, from which rates are computed."""
     _calls: CallBook = attrs.field(factory=CallBook, init=False)
+    """The call counts and the worker processes that the members have reported."""
 
     async def listen(self) -> None:
         """Remember the latest events."""
@@ -121,7 +130,7 @@ class _View:
 
 
 def _services(rows: Sequence[Mapping[str, Any]]) -> list[RenderableType]:
-    """Return the table of the services and an empty line, if there are any."""
+    """Return the table of the services and an empty line; nothing if there are no services."""
     counts = ("ready", "slots", "running", "waiting")
     times = ("wait", "run")
     shown = table("service", *counts, *times, right=(*counts, *times))
@@ -132,6 +141,7 @@ def _services(rows: Sequence[Mapping[str, Any]]) -> list[RenderableType]:
 
 
 def _summary(report: rpcnet.NodeReport) -> str:
+    """Return the first line of the view: how the asked node sees the cluster."""
     cluster = report.cluster
     counts: Iterable[str] = (f"{getattr(cluster, state.value)} {state.value}" for state in rpcnet.NodeState)
     writable = "writable" if cluster.writable else "not writable"
@@ -139,7 +149,7 @@ def _summary(report: rpcnet.NodeReport) -> str:
 
 
 def _traffic(report: rpcnet.NodeReport, last: rpcnet.NodeReport | None) -> str:
-    """Return the load of the queried node; rates need a previous view."""
+    """Return the line about the load of the asked node. Its rates need the previous report, ``last``."""
     text = f"{report.active_calls} calls run there"
     if last is None or report.age <= last.age:
         return text

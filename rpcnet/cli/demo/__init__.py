@@ -1,4 +1,8 @@
-"""``rpcnet demo``: run a cluster on this machine, kill one of its workers, and check that nothing is lost."""
+"""``rpcnet demo``: run a cluster on this machine, kill one of its workers, and check that nothing is lost.
+
+This file has the options, the signals and the exit code. ``run.py`` is the coordinator, ``workers.py`` the worker
+processes, ``job.py`` the work that they do, and ``view.py`` the display.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +28,7 @@ from .workers import Workers, messages
 __all__ = ["demo"]
 
 _ENDING_SIGNALS = [number for number in signal.Signals if number.name in ("SIGINT", "SIGTERM", "SIGHUP")]
+"""These are selected by name, because Windows has no SIGHUP."""
 
 
 def demo(
@@ -62,14 +67,14 @@ def demo(
 
 class _PipedConsole(Console):
     def on_broken_pipe(self) -> None:
-        """Raise an error so that the demo ends its workers; rich would end the process."""
-        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # for the rest of Python's own buffer
+        """Raise an error, so that the demo can end its workers. By default, rich would end the process."""
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # Otherwise Python's own flush would fail again at exit.
         raise BrokenPipeError
 
 
 def _run(files: Snapshot, workers: int, console: Console) -> Summary | int:
     """Return the summary, or the exit code if the demo was interrupted."""
-    problems = ""
+    problems = ""  # An `except*` block cannot return, so its result is handled below.
     try:
         with Workers(worker_names(workers), files.root) as processes, View(console) as view:
             return trio.run(_run_until_signal, files, workers, view, processes)
@@ -84,8 +89,8 @@ def _run(files: Snapshot, workers: int, console: Console) -> Summary | int:
 
 
 async def _run_until_signal(files: Snapshot, workers: int, view: View, processes: Workers) -> Summary | int:
-    """Run the demo. On SIGINT, SIGTERM or SIGHUP, unless ignored, end it in order and return the exit code."""
-    result: list[Summary | int] = []
+    """Run the demo, and return its summary. If a signal arrives, end the demo gracefully and return the exit code."""
+    result: list[Summary | int] = []  # The first item wins: the summary, or the exit code of a signal.
     obeyed = [number for number in _ENDING_SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
     with receive_signals(*obeyed) as signals:
         async with trio.open_nursery() as nursery:

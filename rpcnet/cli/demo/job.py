@@ -1,12 +1,15 @@
-"""The work of the demo, independent of the cluster: analyse files, merge the reports, and compare two results.
+"""The work of ``rpcnet demo``, independent of the cluster: analyse files, merge the reports, and compare two results.
+
+The demo analyses the same files twice: on its cluster, where a worker is killed, and serially in one process. Equal
+reports show that the cluster has lost nothing.
 
 The rules of this file:
 
-* A report depends only on the content of one file, so it does not matter who analyses it, or how often.
+* A report depends only on the content of one file, so it does not matter which worker analyses the file, or how often.
 * The result of :func:`merge` does not depend on the order of the reports.
 * If a file cannot be read, its report has ``error`` set, in the cluster and in the serial run.
-* The list of files is created once, with sizes and modification times, so that a file that changes during the demo is
-  not mistaken for a wrong result.
+* The files are listed once, in a ``Snapshot`` with their sizes and modification times. So a file that changes during
+  the demo is not mistaken for a wrong result.
 """
 
 from __future__ import annotations
@@ -26,8 +29,9 @@ import attrs
 __all__ = ["FileReport", "Snapshot", "Totals", "analyse", "compare", "merge", "serial", "snapshot", "standard_library"]
 
 FREQUENT = 20
-"""The number of words in the list of a report."""
+"""The number of most frequent words that a report lists."""
 PASSAGE_BYTES = 32
+"""The length of a *passage*. The analysis counts how many passages of a file are repetitions."""
 _BLOCK_BYTES = 1 << 16
 """Passages are compared within blocks of this size, which bounds their memory."""
 _WORD = re.compile(r"\w+")
@@ -68,7 +72,7 @@ class Totals:
     words: int
     repeats: int
     frequent_words: dict[str, int]
-    """The most frequent words in the lists of the reports, with the sums of their counts there."""
+    """The most frequent words overall. Only the counts in ``FileReport.frequent`` are added up."""
     sha256: str
     """A hash over every field of every report, sorted by path: equal totals mean equal reports."""
 
@@ -103,8 +107,9 @@ def snapshot(root: Path, *, only_suffix: str = "", skip: frozenset[str] = frozen
 
 
 def _regular_files(root: Path, only_suffix: str, skip: frozenset[str]) -> Iterator[tuple[str, tuple[int, int]]]:
-    for directory, below, names in os.walk(root):
-        below[:] = [name for name in below if name not in skip]
+    """Yield the relative path and the fingerprint of each file for :func:`snapshot`."""
+    for directory, subdirectories, names in os.walk(root):
+        subdirectories[:] = [name for name in subdirectories if name not in skip]  # `os.walk` only enters these.
         for path in (Path(directory, name) for name in names if name.endswith(only_suffix)):
             found = _fingerprint(path)
             if found is not None and _is_text(relative := path.relative_to(root).as_posix()):
@@ -112,10 +117,12 @@ def _regular_files(root: Path, only_suffix: str, skip: frozenset[str]) -> Iterat
 
 
 def _is_text(name: str) -> bool:
+    """Return whether a file name can be sent. Python turns undecodable bytes into surrogates, which UTF-8 forbids."""
     return not any("\ud800" <= character <= "\udfff" for character in name)
 
 
 def _fingerprint(path: Path) -> tuple[int, int] | None:
+    """Return the size and the modification time of a regular file; None for anything else."""
     try:
         status = path.lstat()
     except OSError:
@@ -142,6 +149,7 @@ def analyse(root: Path, path: str) -> FileReport:
 
 
 def _repeats(block: bytes) -> int:
+    """Return how many passages of a block have occurred earlier in that block."""
     starts = range(len(block) - PASSAGE_BYTES + 1)
     return len(starts) - len({block[start : start + PASSAGE_BYTES] for start in starts})
 
@@ -177,7 +185,7 @@ def merge(reports: Mapping[str, FileReport]) -> Totals:
 def compare(
     files: Snapshot, ours: Mapping[str, FileReport], theirs: Mapping[str, FileReport]
 ) -> tuple[list[str], list[str]]:
-    """Return the files whose reports differ: the unchanged ones, and those that changed since the snapshot."""
+    """Return two lists of the files whose reports differ: real differences, and files changed since the snapshot."""
     unequal = [path for path in files.files if ours.get(path) != theirs.get(path)]
     changed = [path for path in unequal if _fingerprint(files.root / path) != files.files[path]]
     return [path for path in unequal if path not in changed], changed

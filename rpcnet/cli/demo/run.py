@@ -1,11 +1,15 @@
-"""Run the demo: workers join, share the files, and lose one of them; the result is compared with a serial run.
+"""The coordinator of ``rpcnet demo``: it starts workers, gives them files to analyse, and kills one of them.
+
+After a third of the files, the coordinator kills a worker and starts a replacement. rpcnet retries the interrupted
+calls on other workers. In the end, the coordinator analyses all files itself, in the *serial run*, and compares the
+results.
 
 The rules of this file:
 
 * This process is the coordinator and analyses no files during the cluster's run; each worker is a process of its own.
 * At most :data:`IN_FLIGHT` calls run at a time, so that memory and queues stay small, however many files there are.
-* A file is done when its report has arrived, or when its call has finally failed; then it counts as lost.
-* The worker with the most running calls is killed, because this is the worst case.
+* A file is done when its report has arrived, or when its call has failed despite retries. It then counts as lost.
+* The worker with the most running calls is killed, because that is the worst case.
 """
 
 from __future__ import annotations
@@ -34,7 +38,7 @@ CALL_SECONDS = 60.0
 JOIN_SECONDS = 60.0
 """Seconds that the first workers may take to join."""
 NEWS_SECONDS = 30.0
-"""Seconds to wait, after all work is done, until the cluster has noticed the changes."""
+"""Seconds to wait, after all work is done, until the cluster has noticed the killed worker and its replacement."""
 REFRESH_SECONDS = 0.2
 """Seconds between two updates of the live view."""
 _FREQUENT_SHOWN = 5
@@ -57,7 +61,7 @@ class Summary(Totals):
     killed: str
     """The name of the worker that was killed."""
     joined_later: str
-    """The name of its replacement."""
+    """The name of the worker that has replaced it."""
     replacement_joined: bool
     seconds_from_kill_to_failed: float | None
     """Seconds from the kill to ``NodeFailed`` at the coordinator; None if that did not happen."""
@@ -75,7 +79,7 @@ class Summary(Totals):
 
     @property
     def ok(self) -> bool:
-        """Whether the result is complete and equal to the serial one, and the cluster noticed both changes."""
+        """Whether the result is complete and correct, and the cluster noticed both the kill and the replacement."""
         has_noticed = self.seconds_from_kill_to_failed is not None and self.replacement_joined
         return self.equal_to_serial and not self.lost and has_noticed
 
@@ -113,7 +117,7 @@ def as_text(summary: Summary) -> str:
 
 
 def worker_names(workers: int) -> list[str]:
-    """Return the names of the first workers, and of the one that joins later."""
+    """Return the names of the initial workers, followed by the name of the replacement."""
     return [f"worker-{number}" for number in range(1, workers + 2)]
 
 
@@ -124,10 +128,10 @@ async def run(files: Snapshot, workers: int, view: View, processes: Workers) -> 
         files: the files to analyse; at least one.
         workers: the initial number of workers; at least two, since one is killed.
         view: displays the progress.
-        processes: the initial workers, and one more.
+        processes: the processes of the initial workers and of the replacement.
 
     Raises:
-        DemoFailed: the workers did not join; in a group.
+        DemoFailed: the workers did not join. It is raised inside an exception group.
         RpcNetError: the coordinator's node failed.
     """
     async with rpcnet.Node("coordinator", security=security(processes.secret), config=config()) as node:
@@ -164,9 +168,11 @@ class _Demo:
         self._names: dict[str, str] = {}
         """The names of the workers seen so far, by node id."""
         self._pending = iter(files.files)
+        """The paths that no call has taken yet. All calling tasks share this iterator."""
         self._lost = 0
         self._third_done = trio.Event()
         self._killed = ""
+        """The name of the killed worker; empty before the kill."""
         self._replacement = ""
         self._killed_at = 0.0
         self._failed_at = 0.0
@@ -179,7 +185,7 @@ class _Demo:
         """Start all workers but the last, do the job, and wait until the cluster has noticed the changes.
 
         Raises:
-            DemoFailed: the workers did not join; in a group.
+            DemoFailed: the workers did not join. It is raised inside an exception group.
         """
         *first, self._replacement = names
         hint = "; `rpcnet --version` says how to get the faster native one" if engine_advice() else ""
@@ -218,22 +224,25 @@ class _Demo:
         }
 
     def _say(self, line: str, at: float | None = None) -> None:
+        """Show a message, with the seconds from the start of the demo until ``at``, by default until now."""
         self._view.say((trio.current_time() if at is None else at) - self._began, line)
 
     def _start(self, name: str) -> None:
         self._say(f"{name} started, process {self._processes.start(name, self._node.address)}")
 
     async def _gather(self, workers: Sequence[str]) -> None:
+        """Start the initial workers, and wait until they have joined."""
         for name in workers:
             self._start(name)
         with trio.move_on_after(JOIN_SECONDS):
             await self._node.registry.wait_for(len(workers), where="role=worker")
             self._say(f"all {len(workers)} workers joined, {len(self._files.files)} files to do")
             return
-        said = "; ".join(f"{name}: {reason}" for name, reason in self._processes.failures().items())
-        raise DemoFailed(f"the workers did not join within {JOIN_SECONDS:.0f} s. {said or 'None of them ended.'}")
+        reasons = "; ".join(f"{name}: {reason}" for name, reason in self._processes.failures().items())
+        raise DemoFailed(f"the workers did not join within {JOIN_SECONDS:.0f} s. {reasons or 'None of them ended.'}")
 
     async def _follow_events(self, *, task_status: trio.TaskStatus[None]) -> None:
+        """Show the events of the cluster, and note when it learns of the killed worker and of the replacement."""
         async with self._node.events() as events:
             task_status.started()
             async for event in events:
@@ -260,6 +269,7 @@ class _Demo:
     async def _replace_one(self) -> None:
         """Kill the busiest worker after a third of the work, and start another one."""
         await self._third_done.wait()
+        # Only the coordinator's row has no phi.
         workers = [row for row in self._rows() if row.phi is not None and row.state in ("alive", "suspect")]
         busiest = max(workers, key=lambda row: (row.running, row.name))
         self._killed, self._killed_at = busiest.name, trio.current_time()

@@ -26,7 +26,7 @@ class NodeRow:
     name: str
     state: str
     phi: float | None
-    """The suspicion level of its silence; None for the coordinator itself."""
+    """How improbable the node's silence is, according to the failure detector; None for the coordinator itself."""
     running: int
     """The number of running calls."""
     done: int
@@ -46,6 +46,7 @@ class View:
         self._live = Live(console=console, auto_refresh=False) if is_live else None
         self._lines: list[str] = []
         self._tenths = 0
+        """Without a terminal, how many tenths of the work have been reported."""
         self.picture: RenderableType = ""
         """What the live view shows."""
 
@@ -73,7 +74,7 @@ class View:
             self._write(f"           {done} of {total} files done")
 
     def say(self, seconds: float, line: str) -> None:
-        """Display a message with its time, in seconds since the start; the live view does so with its next update."""
+        """Display a message with its time, in seconds since the start. The live view shows it at its next update."""
         if self._live is None:
             self._write(f"{seconds:8.2f} s {line}")
         self._lines = [*self._lines, f"{seconds:8.2f} s  {line}"][-SHOWN_LINES:]

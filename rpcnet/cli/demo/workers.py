@@ -1,13 +1,17 @@
-"""The workers of the demo: their service, and their processes.
+"""The workers of ``rpcnet demo``: their service, and their processes.
+
+``Workers`` runs in the demo's own process, the coordinator, and starts the worker processes. Each of those runs
+:func:`work`, which starts a node with the service ``Analyser``.
 
 The rules of this file:
 
-* Each worker is a new interpreter: Windows cannot fork, and on macOS a forked process may crash in system libraries.
-  All of them start at once, the replacement too, and then wait for the address of the coordinator.
-* A worker reads its orders from standard input, so the secret is not in its arguments. When the demo ends, for whatever
-  reason, that pipe closes, and the worker leaves the cluster and ends.
+* Each worker is a new interpreter, because Windows cannot fork, and on macOS a forked process may crash in system
+  libraries. All workers are spawned at the beginning, including the one that later replaces the killed worker. Each
+  then waits for its *orders*: its name, the address of the coordinator, the directory and the secret.
+* The orders come through standard input, so that the secret is not in the arguments of the process. When the demo ends,
+  for whatever reason, that pipe closes, and the worker leaves the cluster and ends.
 * A worker that fails writes the reason to standard output.
-* Ctrl-C in the terminal reaches only the demo, which then ends the workers in order.
+* Ctrl-C in the terminal reaches only the coordinator, which then ends the workers gracefully.
 """
 
 from __future__ import annotations
@@ -98,7 +102,7 @@ class Workers:
 
     def __exit__(self, *_: object) -> None:
         for process in self._processes.values():
-            with process:  # closes the pipes, and waits
+            with process:  # Leaving this block closes the pipes, and waits for the process.
                 process.kill()
 
     def start(self, name: str, seed: str) -> int:
@@ -106,7 +110,7 @@ class Workers:
         process = self._processes[name]
         orders = json.dumps([name, seed, str(self._root), self.secret])
         if process.stdin is not None:
-            with suppress(OSError):  # it has ended, and the demo will notice
+            with suppress(OSError):  # The worker has ended, and the demo will notice that it does not join.
                 process.stdin.write(f"{orders}\n".encode())
         return process.pid
 
@@ -138,32 +142,35 @@ def _spawn() -> subprocess.Popen[bytes]:
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,
         start_new_session=True,
-        creationflags=getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0),  # the same on Windows
+        creationflags=getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0),  # This is the equivalent on Windows.
     )
 
 
 def _reason(process: subprocess.Popen[bytes]) -> str:
-    said = process.stdout.read().decode(errors="replace") if process.stdout else ""
-    return said or f"it ended with code {process.returncode}"
+    """Return why a worker has ended: what it has written, or else its exit code."""
+    output = process.stdout.read().decode(errors="replace") if process.stdout else ""
+    return output or f"it ended with code {process.returncode}"
 
 
 def work() -> None:
     """Be a worker: wait for the address of the coordinator, join, and serve until standard input closes."""
-    rpcnet.Node(security=security(secrets.token_urlsafe(32)))  # imports the networking code while there is time
+    # Creating a node imports the networking code now, while the worker is waiting anyway.
+    rpcnet.Node(security=security(secrets.token_urlsafe(32)))
     # On Windows, loading a library can hang while another thread reads standard input, so the pipe is moved away.
     pipe = open(os.dup(0), "rb", buffering=0)  # noqa: PTH123, SIM115 - a thread may read it until the process ends
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
-    if orders := pipe.readline():  # empty if the demo ended before it needed this worker
+    if orders := pipe.readline():  # The line is empty if the demo has ended before it needed this worker.
         name, seed, root, secret = json.loads(orders)
         try:
             trio.run(_serve, name, seed, Path(root), secret, pipe)
         except Exception as error:  # noqa: BLE001 - the demo reports it
             sys.stdout.buffer.write(messages(error).encode(errors="backslashreplace"))
             sys.stdout.flush()
-    os._exit(0)  # does not wait for the thread that reads the pipe
+    os._exit(0)  # This does not wait for the thread that reads the pipe.
 
 
 async def _serve(name: str, seed: str, root: Path, secret: str, pipe: BinaryIO) -> None:
+    """Run the worker's node until the pipe from the coordinator is closed."""
     async with trio.open_nursery() as nursery:
 
         async def end_with_demo() -> None:
