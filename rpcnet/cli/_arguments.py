@@ -33,7 +33,7 @@ class ArgumentSource:
     """
 
     def __init__(self, file: Path | None, words: Sequence[str] | None) -> None:
-        self._file = file and _through_link(file)
+        self._file = None if file is None else _through_link(file)
         self._words = words
         self._keys = keys_in(self._file)
         """The other settings in the file, as they were at the start."""
@@ -77,6 +77,8 @@ def _through_link(file: Path) -> Path:
     the file of the new release, from which the new worker processes also import their code.
     """
     with suppress(KeyError, OSError):
-        if file.is_file() and (named := Path(os.environ["PWD"], file)).samefile(file):
-            return named
+        if file.is_file():
+            linked = Path(os.environ["PWD"], file)
+            if linked.samefile(file):
+                return linked
     return file

@@ -101,14 +101,25 @@ class Question:
         """The security settings from these options; None for the default."""
         return security_of(self.cluster, self.ca, self.cert, self.key)
 
+    @property
+    def _node_is_address(self) -> bool:
+        """Whether ``--node`` is an address or a relay, and not a name."""
+        return self.node is not None and ":" in self.node
+
     def seeds_beside(self, address: str) -> Sequence[str]:
-        """Return the seeds for a client of the whole cluster, given the address of the node that was reached."""
-        if self.node is not None and ":" in self.node:
+        """Return the seeds with which a command can open a further client, for the whole cluster.
+
+        That is the relay if the command uses one, and otherwise ``address``, the address of the node that it has asked.
+        """
+        if self.node is not None and self._node_is_address:
             return [self.node if is_relay(self.node) else address]
         return [seed for seed in split_seeds(self.seeds) if is_relay(seed)] or [address]
 
     def _with_relay_as_seed(self) -> Question:
-        return attrs.evolve(self, node=None, seeds=[self.node]) if self.node and is_relay(self.node) else self
+        """Return these options, with a relay moved from ``--node`` to ``--seed``."""
+        if self.node and is_relay(self.node):
+            return attrs.evolve(self, node=None, seeds=[self.node])
+        return self
 
     async def show(self, data: object, text: str) -> None:
         """Print a result, as JSON or as text. A checkpoint."""
@@ -159,7 +170,7 @@ class Question:
     def _run(self, reach: Callable[[], Awaitable[None]], *, needs_reader: bool = True) -> NoReturn:
         """Run ``reach``, which connects and asks, in Trio. Report its error, and exit with the matching code."""
         warn_of_unused_secret(self.context)
-        if self.node is not None and ":" in self.node and is_on_command_line(self.context, "seeds"):
+        if self._node_is_address and is_on_command_line(self.context, "seeds"):
             warn_unused("--seed", f"{source_of(self.context, 'node') or 'the node'} is an address")
         keep_log_quiet()
         try:
@@ -209,7 +220,9 @@ class Question:
 
     @asynccontextmanager
     async def _reached(self, serving: str, *, changes_it: bool) -> AsyncGenerator[StubMaker, None]:
-        node, seeds = self.node, split_seeds(self.seeds)
+        """Connect to the selected node, and yield a function that creates stubs for it."""
+        node = self.node
+        seeds = split_seeds(self.seeds)
         if node is None and (changes_it or not seeds):
             node = LOCAL
         async with AsyncExitStack() as stack:
@@ -217,7 +230,8 @@ class Question:
                 yield (await self._connect(stack, node)).stub
             else:
                 client = await self._connect_cluster(stack, seeds)
-                yield partial(client.stub, node=self._chosen(client.registry.nodes(), serving, seeds).id)
+                chosen = self._chosen(client.registry.nodes(), serving, seeds)
+                yield partial(client.stub, node=chosen.id)
 
     async def _connect(
         self, stack: AsyncExitStack, address: str, config: rpcnet.RpcConfig | None = None
@@ -245,12 +259,13 @@ class Question:
         """
         seeds = split_seeds(self.seeds)
         selector = Selector.parse(where or "")
-        is_address = self.node is not None and ":" in self.node
+        is_address = self._node_is_address
         if is_address and where is not None:
             raise rpcnet.ConfigError(f"--where, --node {self.node}: an address says already which node is meant")
         async with AsyncExitStack() as stack:
             first = None
-            if is_address or (self.node is None and not seeds and where is None):
+            is_unspecified = self.node is None and not seeds and where is None
+            if is_address or is_unspecified:
                 connection = await self._connect(stack, self.node or LOCAL, config)
                 first = Member(connection.server, connection.stub)
 
@@ -276,11 +291,12 @@ class Question:
             yield Members(first, find)
 
     def _no_workers_error(self, nodes: Sequence[rpcnet.NodeInfo], where: str | None) -> rpcnet.NoWorkers:
-        there = ", ".join(one_line(node.name) for node in nodes)
+        """Return the error for options that match no node. It lists the nodes that exist."""
+        names = ", ".join(one_line(node.name) for node in nodes)
         if where is None:
-            return rpcnet.NoWorkers(f"no node is called {self.node!r}; there is: {there}")
+            return rpcnet.NoWorkers(f"no node is called {self.node!r}; there is: {names}")
         named = "" if self.node is None else f" called {self.node!r}"
-        return rpcnet.NoWorkers(f"no live node{named} matches {where!r}; there is: {there}")
+        return rpcnet.NoWorkers(f"no live node{named} matches {where!r}; there is: {names}")
 
     def _chosen(self, nodes: Sequence[rpcnet.NodeInfo], serving: str, seeds: Sequence[str]) -> rpcnet.NodeInfo:
         """Return the named node. Without a name, prefer a node that serves the method, is alive, and is a seed."""
@@ -290,8 +306,9 @@ class Question:
                 raise self._no_workers_error(nodes, None)
             return named[0]
         usable = [node for node in nodes if node.is_usable]
-        able = [node for node in usable if any(f"{serving}.".startswith(f"{has}.") for has in node.services)] or usable
-        return max(able, key=lambda node: (node.state is rpcnet.NodeState.ALIVE, node.address in seeds))
+        # `serving` is "Service" or "Service.method". With the dots, "Shop" does not match "ShopAdmin".
+        servers = [node for node in usable if any(f"{serving}.".startswith(f"{name}.") for name in node.services)]
+        return max(servers or usable, key=lambda node: (node.state is rpcnet.NodeState.ALIVE, node.address in seeds))
 
 
 @contextmanager

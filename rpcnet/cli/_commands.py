@@ -64,38 +64,39 @@ class Commands(MutableMapping[str, Any]):
     """The commands of ``rpcnet`` by name, as a mapping for typer that imports each command on first use."""
 
     def __init__(self) -> None:
-        self._made: dict[str, Any] = dict.fromkeys(SUMMARIES)
+        self._commands: dict[str, Any] = dict.fromkeys(SUMMARIES)
+        """The value is None until the command is imported."""
 
     def __getitem__(self, name: str) -> Any:
-        """Return a command; import it on first use."""
-        if self._made[name] is None:
-            self._made[name] = _import(name)
-        return self._made[name]
+        if self._commands[name] is None:
+            self._commands[name] = _import(name)
+        return self._commands[name]
 
     def __setitem__(self, name: str, command: Any) -> None:
-        self._made[name] = command
+        self._commands[name] = command
 
     def __delitem__(self, name: str) -> None:
-        del self._made[name]
+        del self._commands[name]
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._made)
+        return iter(self._commands)
 
     def __len__(self) -> int:
-        return len(self._made)
+        return len(self._commands)
 
 
 def _import(name: str) -> Any:
     """Import the module of a command, and return the command as an object of Click, on which typer is built."""
     with importing():
         module = importlib.import_module(f".{name}", __package__)
-    found = getattr(module, name)
-    alone = typer.Typer(rich_markup_mode=None)  # otherwise the help drops words in square brackets
-    if isinstance(found, typer.Typer):
-        alone.add_typer(found, name=name)
+    definition = getattr(module, name)
+    # typer does the conversion for a whole application, so build an application with only this command.
+    wrapper = typer.Typer(rich_markup_mode=None)  # With markup, the help would drop words in square brackets.
+    if isinstance(definition, typer.Typer):
+        wrapper.add_typer(definition, name=name)
     else:
-        alone.command(name)(found)
-    return typer.main.get_group(alone).commands[name]
+        wrapper.command(name)(definition)
+    return typer.main.get_group(wrapper).commands[name]
 
 
 class AllCommands(TyperGroup):
@@ -161,14 +162,16 @@ def _report(error: Exception) -> int:
     if isinstance(error, (ConfigError, SecurityError)):
         typer.echo(f"rpcnet: {error}", err=True)
         return exit_code(error)
-    tell = getattr(error, "format_message", None)  # typer's own errors about arguments, whatever their class
-    if tell is None:
+    # typer's own errors about arguments are recognized by this method, whatever their class is.
+    format_message = getattr(error, "format_message", None)
+    if format_message is None:
         typer.echo(f"rpcnet: {type(error).__name__}: {error}; this is a bug, --debug shows where", err=True)
         return 1
     if type(error).__name__ == "NoArgsIsHelpError":
-        typer.echo(tell(), err=True)  # the help
+        typer.echo(format_message(), err=True)  # The message of this error is the whole help.
     else:
         context = getattr(error, "ctx", None)
         path = "rpcnet" if context is None else context.command_path
-        typer.echo(f"rpcnet: {' '.join(tell().split()).rstrip('.')}; see '{path} --help'", err=True)
+        message = " ".join(format_message().split()).rstrip(".")
+        typer.echo(f"rpcnet: {message}; see '{path} --help'", err=True)
     return 2

@@ -17,24 +17,31 @@ _FROM_KERNEL = 0x80
 
 
 def leave_process_one() -> None:
-    """Return in a process that is not process 1; that one exits with the code of its child."""
-    # systemd accepts notifications only from the process that it has started.
-    if sys.platform != "linux" or os.getpid() != 1 or os.environ.get("NOTIFY_SOCKET"):
+    """If this is process 1, fork and return in the child. The parent never returns; it exits with the child's code."""
+    if sys.platform != "linux" or os.getpid() != 1:
         return
-    passed_on = {signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2}
-    awaited = {*passed_on, signal.SIGCHLD}
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, awaited)
+    if os.environ.get("NOTIFY_SOCKET"):
+        return  # systemd accepts notifications only from the process that it has started.
+
+    # Block the signals before the fork, so that none is lost before the parent waits for them.
+    forwarded = {signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2}
+    awaited = {*forwarded, signal.SIGCHLD}
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # If it were ignored, the kernel would discard the exit codes.
+    old_mask = signal.pthread_sigmask(signal.SIG_BLOCK, awaited)
     child = os.fork()
-    if not child:
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+    if child == 0:
+        signal.pthread_sigmask(signal.SIG_SETMASK, old_mask)
         return
 
     while True:
         received = signal.sigwaitinfo(awaited)
-        if received.si_signo in passed_on and received.si_code != _FROM_KERNEL:
+        if received.si_signo in forwarded and received.si_code != _FROM_KERNEL:
             os.kill(child, received.si_signo)
-        while (ended := os.waitpid(-1, os.WNOHANG))[0]:
-            if ended[0] == child:
-                code = os.waitstatus_to_exitcode(ended[1])
-                os._exit(128 - code if code < 0 else code)
+        # Reap every process that has ended. One SIGCHLD may stand for several of them.
+        while True:
+            pid, status = os.waitpid(-1, os.WNOHANG)
+            if pid == 0:
+                break
+            if pid == child:
+                code = os.waitstatus_to_exitcode(status)
+                os._exit(128 - code if code < 0 else code)  # A negative code is the signal that has killed the child.

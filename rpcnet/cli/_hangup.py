@@ -76,8 +76,11 @@ def reloading_on_hangup(
         yield
         return
     hangup = _Hangup()
-    hangup.reloads, hangup.worker_pids, before = reloads, worker_pids, signal.getsignal(signal.SIGHUP)
-    handle_except_in_forks(signal.SIGHUP, hangup, before.usual if isinstance(before, _Hangup) else before)
+    hangup.reloads = reloads
+    hangup.worker_pids = worker_pids
+    before = signal.getsignal(signal.SIGHUP)
+    handler_for_forks = before.usual if isinstance(before, _Hangup) else before
+    handle_except_in_forks(signal.SIGHUP, hangup, handler_for_forks)
     try:
         yield
     finally:

@@ -90,13 +90,13 @@ class Output:
 
     async def run(self) -> None:
         """Write until cancelled, or until everything queued before :meth:`finish` is written."""
-        is_heard = True
+        has_reader = True
         async for line, took_room in self._receive:
-            if is_heard:
+            if has_reader:
                 try:
                     await trio.to_thread.run_sync(write_all, self._descriptor, line, abandon_on_cancel=True)
                 except OSError:
-                    is_heard = False
+                    has_reader = False  # Further lines are discarded.
             if took_room:
                 self._room.release()
         self._written.set()
@@ -112,8 +112,9 @@ def write_all(descriptor: int, line: bytes) -> None:
     """Write all bytes to a descriptor. This blocks, even if the descriptor is non-blocking."""
     while line:
         try:
-            line = line[_write(descriptor, line) :]
-        except BlockingIOError:  # the parent process may have made the descriptor non-blocking
+            n_written = _write(descriptor, line)
+            line = line[n_written:]
+        except BlockingIOError:  # The parent process may have made the descriptor non-blocking.
             select.select([], [descriptor], [])
 
 

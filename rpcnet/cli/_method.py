@@ -235,14 +235,15 @@ class DescribedMethod:
         return partial(self.function, *arguments(self.method, self.values, words, data))
 
     async def _requests(self, kind: TypeSchema) -> AsyncGenerator[Any, None]:
-        number = 1
+        """Yield a value of this type for each line of JSON on standard input."""
+        line_number = 1
         try:
             async for line in InputLines():
                 if line.strip():
                     yield self.values.from_json(read_json(line), kind)
-                number += 1
+                line_number += 1
         except (ValueError, InvalidInput) as problem:
-            raise InvalidInput(f"{self.method.full_name}: line {number} of standard input: {problem}") from None
+            raise InvalidInput(f"{self.method.full_name}: line {line_number} of standard input: {problem}") from None
 
     async def _print(self, result: object) -> None:
         with JsonBudget(self.method.full_name):
@@ -252,9 +253,11 @@ class DescribedMethod:
     def _declared(self, error: rpcnet.ApplicationError) -> Declared:
         """Wrap an error that the method declares, together with its fields as JSON data, for ``_outcomes.py``."""
         name = type(error).__name__
-        declared = self.method.errors[type(error).__name__].fields
+        declared = self.method.errors[name].fields
         with JsonBudget(self.method.full_name):
-            fields = {one.name: self.values.to_json(getattr(error, one.name), one.type) for one in declared}
+            fields = {field.name: self.values.to_json(getattr(error, field.name), field.type) for field in declared}
         if "message" not in fields:
-            error.message = f"{name}({', '.join(f'{field}={to_line(value)}' for field, value in fields.items())})"
+            # The error has no message of its own, so show it like a call of its constructor.
+            listed = ", ".join(f"{field}={to_line(value)}" for field, value in fields.items())
+            error.message = f"{name}({listed})"
         return Declared(error, fields)

@@ -186,7 +186,8 @@ class NodeOptions:
             ConfigError: a setting is invalid; the message names it.
             SecurityError: the secret or a file is unusable.
         """
-        seeds, config = split_seeds(self.seeds), self.config()
+        seeds = split_seeds(self.seeds)
+        config = self.config()
         return rpcnet.Node(
             self.name,
             bind=_usual_bind(seeds) if self.bind is None else self.bind,
@@ -207,7 +208,10 @@ def _usual_bind(seeds: Collection[str]) -> str:
     If that address is taken, any free port of the loopback interface is used. The same applies if the address is one of
     the seeds, because that seed may be starting at the same time, and needs the address.
     """
-    return f"{LOCAL.partition(':')[0]}:0" if LOCAL in seeds or is_taken(LOCAL) else LOCAL
+    if LOCAL in seeds or is_taken(LOCAL):
+        host = LOCAL.partition(":")[0]
+        return f"{host}:0"
+    return LOCAL
 
 
 running_node = sharing(NodeOptions)

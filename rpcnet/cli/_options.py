@@ -87,9 +87,9 @@ def tidy_environment() -> None:
 def is_taken(address: str) -> bool:
     """Return whether a UDP address of this machine is in use, most likely by another node."""
     host, _, port = address.partition(":")
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as tried:
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         try:
-            tried.bind((host, int(port)))
+            probe.bind((host, int(port)))
         except OSError:
             return True
     return False
@@ -112,19 +112,20 @@ def split_tags(text: str, *, at_spaces: bool = False) -> list[str]:
         at_spaces: whether spaces separate tags, too.
     """
     text = text.strip(" \t\r\n,")
-    found: list[str] = []
-    place = 0
-    while bare := _BARE_TAG.match(text, place):
-        found.append(f"{bare[1]}=")
-        place = bare.end()
-    while place < len(text):
-        tag = (_TAG_AT_SPACES if at_spaces else _TAG_AT_COMMAS).match(text, place)
+    pattern = _TAG_AT_SPACES if at_spaces else _TAG_AT_COMMAS
+    tags: list[str] = []
+    position = 0
+    while bare := _BARE_TAG.match(text, position):
+        tags.append(f"{bare[1]}=")
+        position = bare.end()
+    while position < len(text):
+        tag = pattern.match(text, position)
         if tag is None:
             return [text]  # The text is malformed, and `pairs` will report it.
         value = next(tag[form] for form in ("double", "single", "plain") if tag[form] is not None)
-        found.append(f"{tag['key']}={value}")
-        place = tag.end()
-    return found
+        tags.append(f"{tag['key']}={value}")
+        position = tag.end()
+    return tags
 
 
 def read_tags(context: typer.Context, texts: list[str] | None) -> list[str] | None:
@@ -138,10 +139,11 @@ def read_tags(context: typer.Context, texts: list[str] | None) -> list[str] | No
         return texts  # "DEFAULT_MAP" means the settings file, whose tags are already separate.
     if source.name != "ENVIRONMENT":
         return [tag for text in texts for tag in split_tags(text)]
-    name = next(name for name in TAG_VARIABLES if os.environ.get(name))
-    found = split_tags(os.environ[name], at_spaces=True)
-    pairs(name, found)
-    return found
+    # typer has split the variable at every space, even between quotes, so read the variable again.
+    variable = next(name for name in TAG_VARIABLES if os.environ.get(name))
+    tags = split_tags(os.environ[variable], at_spaces=True)
+    pairs(variable, tags)  # Check the tags now, so that an error names the variable.
+    return tags
 
 
 def pairs(option: str, texts: Iterable[str] | None) -> dict[str, str]:
@@ -150,15 +152,15 @@ def pairs(option: str, texts: Iterable[str] | None) -> dict[str, str]:
     Raises:
         ConfigError: a text is malformed, or a key is given twice.
     """
-    found: dict[str, str] = {}
+    values: dict[str, str] = {}
     for text in texts or ():
         key, equals, value = text.partition("=")
         if not equals or not key:
             raise rpcnet.ConfigError(f"{option} {text!r}: write KEY=VALUE")
-        if key in found:
-            raise rpcnet.ConfigError(f"{option} {key!r} is given twice")  # without its value, which may be a password
-        found[key] = value
-    return found
+        if key in values:
+            raise rpcnet.ConfigError(f"{option} {key!r} is given twice")  # The value may be a password.
+        values[key] = value
+    return values
 
 
 def security_of(
@@ -204,14 +206,15 @@ def sharing(options: type[S]) -> Callable[[Callable[Concatenate[S, P], None]], C
     ]
 
     def decorate(command: Callable[Concatenate[S, P], None]) -> Callable[..., None]:
-        _, *own = inspect.signature(command, eval_str=True).parameters.values()
+        _, *own_parameters = inspect.signature(command, eval_str=True).parameters.values()
 
         def run(**given: Any) -> None:
             built = options(**{parameter.name: given.pop(parameter.name) for parameter in shared})
             command(built, **given)  # type: ignore[call-arg]
 
-        parameters = [*own, *shared]
-        run.__name__, run.__doc__ = command.__name__, command.__doc__
+        parameters = [*own_parameters, *shared]
+        run.__name__ = command.__name__
+        run.__doc__ = command.__doc__
         run.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
         run.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
         return run

@@ -70,7 +70,7 @@ def one_line(text: str) -> str:
 
 NO_NODE_HINT = "use --node HOST:PORT, or start a node with 'rpcnet agent'"
 _FIRST_STATUS = 64
-_PASSING = frozenset(
+_TRANSIENT_ERRNOS = frozenset(
     {
         *(errno.EADDRINUSE, errno.EADDRNOTAVAIL, errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTUNREACH, errno.ENODEV),
         *(errno.EAGAIN, errno.EINTR, errno.EIO, errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.ESTALE),
@@ -97,7 +97,7 @@ def may_pass(error: Exception) -> bool:
     cause = error.__cause__
     if isinstance(cause, socket.gaierror):
         return cause.errno == socket.EAI_AGAIN
-    return isinstance(cause, OSError) and cause.errno in _PASSING
+    return isinstance(cause, OSError) and cause.errno in _TRANSIENT_ERRNOS
 
 
 def exit_code(error: Exception) -> int:

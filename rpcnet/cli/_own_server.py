@@ -52,30 +52,36 @@ def check_own_server(
     reason = f"{application} is a {type(server).__name__}, whose settings are its own: set it there"
     # The application may also be some other kind of server, whose settings are unknown.
     assembly = server._assembly if isinstance(server, (rpcnet.Node, rpcnet.Server)) else None
-    in_effect = {} if assembly is None else _in_effect(options, assembly)
+    in_effect: dict[str, bool] = {}
     if assembly is not None:
+        in_effect = _in_effect(options, assembly)
         in_effect |= {name: value == getattr(assembly.config.rpc, name) for name, value in requests.rpc().items()}
 
     unused = []
     for name in (*attrs.fields_dict(NodeOptions), *attrs.fields_dict(RequestOptions)):
-        if name not in _OF_THE_COMMAND and (source := source_of(context, name)):
-            if is_on_command_line(context, name) or name == "middleware":  # it may be what authenticates callers
-                raise ApplicationConfigError(f"{source}: {reason}")
-            if not in_effect.get(name):
-                unused.append(source)
+        source = None if name in _OF_THE_COMMAND else source_of(context, name)
+        if not source:
+            continue
+        if is_on_command_line(context, name) or name == "middleware":
+            raise ApplicationConfigError(f"{source}: {reason}")
+        if not in_effect.get(name):
+            unused.append(source)
     unused += [f"{key} in {options.file}" for key in _unused_keys(options.file, assembly)]
     if assembly is not None and has_other_secret(assembly._security):
         unused.insert(0, SECRET_VARIABLE)
     for source in unused:
         warn_unused(source, reason)
-    has_dashboard = isinstance(assembly, NodeAssembly) and assembly._dashboard is not None
-    warn_of_other_variables(context, reads=["RPCNET_NODE", *["RPCNET_DASHBOARD_TOKEN"] * has_dashboard])
+
+    known_variables = ["RPCNET_NODE"]
+    if isinstance(assembly, NodeAssembly) and assembly._dashboard is not None:
+        known_variables.append("RPCNET_DASHBOARD_TOKEN")
+    warn_of_other_variables(context, reads=known_variables)
 
 
 def _in_effect(options: NodeOptions, assembly: ServerAssembly) -> dict[str, bool]:
     """Return for each option, by its name, whether the server has the same value."""
     security = assembly._security
-    found = {
+    matches = {
         "name": options.name == (assembly._given_name or (security and security.name)),
         "cluster": options.cluster == (security.cluster if security else cluster_from_environment()),
         "bind": options.bind == assembly._bind,
@@ -83,22 +89,22 @@ def _in_effect(options: NodeOptions, assembly: ServerAssembly) -> dict[str, bool
         "drain_timeout": options.drain_timeout == assembly.config.drain_timeout,
     }
     for name, path in files_of(security).items():
-        found[name] = os.path.realpath(getattr(options, name) or "") == os.path.realpath(path)
+        matches[name] = os.path.realpath(getattr(options, name) or "") == os.path.realpath(path)
     if isinstance(assembly, NodeAssembly):
-        found["seeds"] = set(split_seeds(options.seeds)) <= {seed.label for seed in assembly._seeds}
-        found["tags"] = set(options.tags or ()) <= {f"{key}={value}" for key, value in assembly.tags.items()}
+        matches["seeds"] = set(split_seeds(options.seeds)) <= {seed.label for seed in assembly._seeds}
+        matches["tags"] = set(options.tags or ()) <= {f"{key}={value}" for key, value in assembly.tags.items()}
+        # A config does not remember its profile, so take the profile that is most similar to it.
         distances = {profile: _distance(profile, assembly.config) for profile in Profile}
-        found["profile"] = distances[options.profile] == min(distances.values())
-    return found
+        matches["profile"] = distances[options.profile] == min(distances.values())
+    return matches
 
 
 def _distance(profile: Profile, config: rpcnet.NodeConfig) -> int:
-    """Return how many settings differ from a profile; an application may change some after it has chosen one."""
-    ours, theirs = (
-        (*attrs.astuple(each.gossip), *attrs.astuple(each.detector))
-        for each in (config, getattr(rpcnet.NodeConfig, profile.value)())
-    )
-    return sum(one != other for one, other in zip(ours, theirs, strict=True))
+    """Return how many settings differ from a profile. An application may change some after choosing its profile."""
+    standard = getattr(rpcnet.NodeConfig, profile.value)()
+    actual_values = (*attrs.astuple(config.gossip), *attrs.astuple(config.detector))
+    standard_values = (*attrs.astuple(standard.gossip), *attrs.astuple(standard.detector))
+    return sum(actual != usual for actual, usual in zip(actual_values, standard_values, strict=True))
 
 
 def _unused_keys(file: Path | None, assembly: ServerAssembly | None) -> Iterator[str]:
@@ -108,10 +114,14 @@ def _unused_keys(file: Path | None, assembly: ServerAssembly | None) -> Iterator
     """
     fields = attrs.fields_dict(rpcnet.NodeConfig).keys() - attrs.fields_dict(NodeOptions).keys()
     keys = [key for key in keys_in(file) if key.partition(".")[0] in fields]
+    if assembly is None:
+        yield from keys
+        return
     try:
-        wanted = assembly and configured(assembly.config, file)
-    except rpcnet.ConfigError:  # so the server has other values
-        wanted = None
+        wanted = configured(assembly.config, file)
+    except rpcnet.ConfigError:  # The file's values do not fit the server's config, so the server cannot be using them.
+        yield from keys
+        return
     for key in keys:
-        if assembly is None or wanted is None or attrgetter(key)(wanted) != attrgetter(key)(assembly.config):
+        if attrgetter(key)(wanted) != attrgetter(key)(assembly.config):
             yield key

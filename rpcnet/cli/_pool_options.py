@@ -8,14 +8,16 @@ from typing import Annotated
 import typer
 
 _SIZE = re.compile(r"(\d{1,18}(?:\.\d{1,9})?) ?([KMGT])(?:I?B|I)?", re.IGNORECASE)
+_UNIT_BYTES = {"K": 1 << 10, "M": 1 << 20, "G": 1 << 30, "T": 1 << 40}
 
 
 def _read_size(text: str) -> int:
-    """Return the bytes of a size such as ``512M`` or ``1.5GiB``. A bare number could be meant in any unit."""
-    found = _SIZE.fullmatch(text.strip())
-    if found is None:
+    """Return the bytes of a size such as ``512M`` or ``1.5GiB``. The unit is required: a bare number is ambiguous."""
+    match = _SIZE.fullmatch(text.strip())
+    if match is None:
         raise typer.BadParameter("write a number with one of the units K, M, G and T, as in 512M or 1.5G")
-    return int(float(found[1]) * (1024 << 10 * "KMGT".index(found[2].upper())))
+    number, unit = match.groups()
+    return int(float(number) * _UNIT_BYTES[unit.upper()])
 
 
 WorkersOption = Annotated[

@@ -89,10 +89,11 @@ def quick_ping(words: list[str]) -> int | list[str]:
     try:
         answer = _ask(node, options.service, options.timeout / 2)  # The other half is for the full command.
         if answer is None or HealthFlags.UNKNOWN_SERVICE in answer[0]:
-            left = max(0.001, options.timeout - (time.monotonic() - begun))
-            return words if math.isinf(left) else [*words, "--timeout", f"{left:.3f}"]
-        print(health_line(*answer, as_json=options.json), flush=True)
-        check_flags(answer[0], ready=options.ready)
+            seconds_left = max(0.001, options.timeout - (time.monotonic() - begun))
+            return words if math.isinf(seconds_left) else [*words, "--timeout", f"{seconds_left:.3f}"]
+        flags, round_trip = answer
+        print(health_line(flags, round_trip, as_json=options.json), flush=True)
+        check_flags(flags, ready=options.ready)
     except BrokenPipeError:
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # Otherwise Python's own flush would fail again at exit.
         return BROKEN_PIPE_CODE
@@ -138,20 +139,20 @@ def _ask(address: str, service: str, timeout: float) -> tuple[HealthFlags, float
         SecurityError: the secret is too weak, or others may read its file.
     """
     try:
-        places = socket.getaddrinfo(*parse_address(address), type=socket.SOCK_DGRAM)
+        candidates = socket.getaddrinfo(*parse_address(address), type=socket.SOCK_DGRAM)
     except (OSError, ConfigError):
         return None
     secret = _gossip_secret()
     if secret is None:
         return None
     question = HealthQuestion(secret, service)
-    ends = time.monotonic() + timeout
-    for family, kind, protocol, _, place in places:
+    deadline = time.monotonic() + timeout
+    for family, kind, protocol, _, socket_address in candidates:
         try:
             with socket.socket(family, kind, protocol) as port:
-                port.connect(place)
-                return _wait_for_answer(port, question, ends)
-        except (ConnectionRefusedError, ConnectionResetError):  # the second on Windows
+                port.connect(socket_address)
+                return _wait_for_answer(port, question, deadline)
+        except (ConnectionRefusedError, ConnectionResetError):  # Windows reports a closed port as a reset.
             continue
         except OSError:
             return None
@@ -176,12 +177,16 @@ def _gossip_secret() -> bytes | None:
     return derive_key(material, cluster_from_environment(), "gossip key", 32)
 
 
-def _wait_for_answer(port: socket.socket, question: HealthQuestion, ends: float) -> tuple[HealthFlags, float] | None:
+def _wait_for_answer(
+    port: socket.socket, question: HealthQuestion, deadline: float
+) -> tuple[HealthFlags, float] | None:
+    """Send the question a few times, because a datagram may be lost. Return the first valid answer and its time."""
     for resend_after in _RESEND_AFTER:
         begun = time.monotonic()
         port.send(question.datagram)
-        while (left := min(begun + resend_after, ends) - time.monotonic()) > 0:
-            port.settimeout(left)
+        wait_until = min(begun + resend_after, deadline)
+        while (seconds_left := wait_until - time.monotonic()) > 0:
+            port.settimeout(seconds_left)
             try:
                 flags = question.read(port.recv(_MAX_DATAGRAM_BYTES))
             except TimeoutError:

@@ -37,10 +37,13 @@ def check_middleware_sources(context: typer.Context) -> None:
         source = source_of(context, name)
         if not all(map(split_words, given)):
             raise ConfigError(f"{source}: a name is empty; write MODULE:NAME")
-        others = [os.environ.get(f"RPCNET_{name.upper()}", ""), *(context.default_map or {}).get(name, ())]
-        for each in items_of(others) if source else ():
-            if each not in items_of(given):
-                warn_unused(f"the middleware {each}", f"{source} replaces the whole list")
+        if not source:
+            continue
+        from_variable = os.environ.get(f"RPCNET_{name.upper()}", "")
+        from_file = (context.default_map or {}).get(name, ())
+        for middleware in items_of([from_variable, *from_file]):
+            if middleware not in items_of(given):
+                warn_unused(f"the middleware {middleware}", f"{source} replaces the whole list")
 
 
 @attrs.frozen

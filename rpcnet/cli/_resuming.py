@@ -146,7 +146,9 @@ class Resumption:
     def _arguments(self, start: int, sha256: str | None = None) -> list[Any]:
         """Return the arguments of the call, with the position to start from and, if given, the hash."""
         method = self.asked.method
-        changed = {position_of(method): start} | ({} if sha256 is None else {_HASH: sha256})
+        changed: dict[str, Any] = {position_of(method): start}
+        if sha256 is not None:
+            changed[_HASH] = sha256
         return in_order(self._given() | changed, method.parameters)
 
     async def _own_hash(self, source: Path | None) -> str | None:
@@ -158,20 +160,24 @@ class Resumption:
             return None
         return await _hash_of(source)
 
-    async def _ask(self, name: str, kind: str) -> Any:
-        """Return the result of another method of the service; None if there is no such method."""
+    async def _ask(self, name: str, result_type: str) -> Any:
+        """Call a helper method of the service, and return its result.
+
+        Return None if there is no such method, or if it does not fit: it has streams, returns another type, or requires
+        an argument that the call does not have.
+        """
         try:
-            other = await self.find(f"{self.asked.method.service}.{name}")
+            helper = await self.find(f"{self.asked.method.service}.{name}")
         except rpcnet.Unimplemented:
             return None
-        method = other.method
+        method = helper.method
         given = self._given()
-        if Shape(method.shape) is not Shape.UNARY or show(method.result) != kind:
+        if Shape(method.shape) is not Shape.UNARY or show(method.result) != result_type:
             return None
         known = {parameter.name: given[parameter.name] for parameter in method.parameters if parameter.name in given}
         if any(parameter.required and parameter.name not in known for parameter in method.parameters):
             return None
-        return await other.function(*in_order(known, method.parameters))
+        return await helper.function(*in_order(known, method.parameters))
 
 
 def _warn(text: str) -> None:

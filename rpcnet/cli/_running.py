@@ -52,9 +52,12 @@ def ending_signals(drain_timeout: float = 0.0) -> Iterator[AsyncIterator[int] | 
         an iterator that yields the number of the first signal; None if all these signals are ignored.
     """
     obeyed = [number for number in _ENDING if signal.getsignal(number) is not signal.SIG_IGN]
-    usual = {signal.SIGTERM: signal.getsignal(signal.SIGTERM), signal.SIGINT: signal.default_int_handler}
-    with receive_signals(*obeyed) if obeyed else nullcontext() as signals, exit_limit.started_by(obeyed, drain_timeout):
-        receivers: dict[int, Any] = {number: signal.getsignal(number) for number in obeyed}
+    # A process that a handler forks must not inherit the handlers below.
+    handlers_for_forks = {signal.SIGTERM: signal.getsignal(signal.SIGTERM), signal.SIGINT: signal.default_int_handler}
+    receiver = receive_signals(*obeyed) if obeyed else nullcontext()
+    with receiver as signals, exit_limit.started_by(obeyed, drain_timeout):
+        # Wrap the handlers that the line above has installed. They get only the first signal.
+        inner_handlers: dict[int, Any] = {number: signal.getsignal(number) for number in obeyed}
         has_come = False
 
         def on_signal(number: int, frame: FrameType | None) -> None:
@@ -65,10 +68,10 @@ def ending_signals(drain_timeout: float = 0.0) -> Iterator[AsyncIterator[int] | 
                 finally:
                     os._exit(128 + number)
             has_come = True
-            receivers[number](number, frame)
+            inner_handlers[number](number, frame)
 
         for number in obeyed:
-            handle_except_in_forks(number, on_signal, usual[number])
+            handle_except_in_forks(number, on_signal, handlers_for_forks[number])
         yield signals
 
 

@@ -143,7 +143,8 @@ class _Serving:
     signal_exit: SignalExit = attrs.field(factory=SignalExit, init=False)
     """Delays a ``sys.exit`` in a signal handler of the application until the server has stopped."""
     _scope: trio.CancelScope = attrs.field(factory=trio.CancelScope, init=False)
-    _asked: trio.Event = attrs.field(factory=trio.Event, init=False)
+    """Cancels the start of the server."""
+    _stop_requested: trio.Event = attrs.field(factory=trio.Event, init=False)
     _signal: signal.Signals | None = attrs.field(default=None, init=False)
     """The signal that has requested the stop; None if the stop has another reason."""
     _entered: trio.Event = attrs.field(factory=trio.Event, init=False)
@@ -162,7 +163,7 @@ class _Serving:
         if signals is None:
             return
         self._signal = signal.Signals(await anext(signals))
-        self._asked.set()
+        self._stop_requested.set()
         if not self._entered.is_set():
             self._scope.cancel()
 
@@ -182,29 +183,35 @@ class _Serving:
         """Report that the entered server is ready, wait until it should stop, and drain it. ``metrics`` is a URL."""
         self.signal_exit.defer(partial(self._stop_from_signal_handler, trio.lowlevel.current_trio_token()))
         self._notify_ready(metrics)
-        telling = partial(notify_service_manager, self._asked)
-        async with in_background(self._print_events), in_background(self._notice_leaving), in_background(telling):
-            await self._asked.wait()
+        async with (
+            in_background(self._print_events),
+            in_background(self._notice_leaving),
+            in_background(partial(notify_service_manager, self._stop_requested)),
+        ):
+            await self._stop_requested.wait()
             if self._signal is not None:
                 await self._drain(self._signal)
 
     def _stop_from_signal_handler(self, token: trio.lowlevel.TrioToken) -> None:
         """React to a ``sys.exit`` in a signal handler: end the block of the server, which then drains by itself."""
         exit_limit.start(self.drain_timeout + _extra_leave_seconds(self.server))
-        token.run_sync_soon(self._asked.set)
+        token.run_sync_soon(self._stop_requested.set)
 
     async def _notice_leaving(self) -> None:
-        """End when the node has left the cluster on request, as by ``rpcnet leave``."""
-        if isinstance(self.server, rpcnet.Node):
-            async with self.server.events(rpcnet.NodeLeft) as departures:
-                async for event in departures:
-                    if isinstance(event, rpcnet.NodeLeft) and event.node.id == self.server.id:
-                        self._start_exit_limit_after_leaving(self.server)
-                        self._is_drained = False
-                        with trio.move_on_after(self.server.config.leave_timeout):  # for callers that query its state
-                            await self.server.drain()
-                            self._is_drained = True
-                        self._asked.set()
+        """Request the stop when the node has left its cluster, as after ``rpcnet leave``."""
+        node = self.server
+        if not isinstance(node, rpcnet.Node):
+            return
+        async with node.events(rpcnet.NodeLeft) as departures:
+            async for event in departures:
+                if isinstance(event, rpcnet.NodeLeft) and event.node.id == node.id:
+                    self._start_exit_limit_after_leaving(node)
+                    # The node has drained before it left. Wait briefly for the callers that are asking for its state.
+                    self._is_drained = False
+                    with trio.move_on_after(node.config.leave_timeout):
+                        await node.drain()
+                        self._is_drained = True
+                    self._stop_requested.set()
 
     def _start_exit_limit_after_leaving(self, node: rpcnet.Node) -> None:
         """Start the exit limit. The drain timeout counts from the moment when the node began to stop."""
@@ -245,8 +252,12 @@ class _Serving:
         text = f"ready at {address}" if name is None else f"ready: {name} at {address}"
         details = {"name": name, "address": address, "metrics": metrics}
         if isinstance(self.server, rpcnet.Node):
-            details["alone"] = is_alone = len(self.server.registry.alive()) == 1
-            text += f"{', alone' if is_alone else ''}; other nodes join with --seed {address}"
+            is_alone = len(self.server.registry.alive()) == 1
+            details["alone"] = is_alone
+            if is_alone:
+                text += ", alone"
+            text += f"; other nodes join with --seed {address}"
+            # A second node on the same machine, without a seed, was probably meant to join the first node.
             if is_alone and address != LOCAL and is_loopback(parse_address(address)[0]) and is_taken(LOCAL):
                 log.warning("%s is alone; to join the node at %s, start it with --seed %s", name, LOCAL, LOCAL)
         self._say(
@@ -257,9 +268,9 @@ class _Serving:
 
     def notify_stopped(self) -> None:
         """Print how the server ended."""
-        text = (
-            "stopped" if self._is_drained else f"stopped; calls that took longer than {self.drain_timeout:g} s were cut"
-        )
+        text = "stopped"
+        if not self._is_drained:
+            text += f"; calls that took longer than {self.drain_timeout:g} s were cut"
         self._say(text, "stopped", drained=self._is_drained)
 
     def _say(self, text: str, event: str, **data: Any) -> None:
@@ -361,9 +372,11 @@ class _Manager:
         """Send a message; wait while the queue is full."""
         if sys.platform == "win32":  # Windows has neither systemd nor such sockets.
             return
+        is_abstract = self._path.startswith("@")  # The address of an abstract socket begins with a null byte.
+        address = f"\0{self._path[1:]}" if is_abstract else self._path
         try:
             with trio.socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
-                await manager.connect(f"\0{self._path[1:]}" if self._path.startswith("@") else self._path)
+                await manager.connect(address)
                 await manager.send(message)
         except OSError as error:
             if not self._has_failed:
@@ -382,6 +395,8 @@ class _Manager:
 
 def _watchdog_interval() -> float:
     """Return the seconds between two watchdog messages: half of what systemd allows; infinity without a watchdog."""
-    allowed = os.environ.get("WATCHDOG_USEC", "")
-    is_meant = os.environ.get("WATCHDOG_PID", "") in ("", str(os.getpid()))
-    return int(allowed) / 2e6 if is_meant and allowed.isdecimal() and int(allowed) else math.inf
+    microseconds = os.environ.get("WATCHDOG_USEC", "")
+    is_for_this_process = os.environ.get("WATCHDOG_PID", "") in ("", str(os.getpid()))
+    if not is_for_this_process or not microseconds.isdecimal() or int(microseconds) == 0:
+        return math.inf
+    return int(microseconds) / 1e6 / 2

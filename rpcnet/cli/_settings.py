@@ -76,7 +76,8 @@ def read_file(context: typer.Context, path: Path | None) -> Path | None:
         return None
     file = _File(path)
     options = {name: file.option(context, name) for name in (*_OPTIONS, *_OF_RUN) if name in file.settings}
-    if all(each.name != "application" for each in context.command.params):
+    runs_application = any(parameter.name == "application" for parameter in context.command.params)
+    if not runs_application:
         file.refuse_any(*_OF_RUN, "arguments")
     file.warn_of_misplaced_settings()
     if "seeds" in file.settings:
@@ -111,13 +112,15 @@ def keys_in(path: Path | None) -> dict[str, object]:
     Raises:
         ConfigError: the file cannot be read.
     """
-    found: dict[str, object] = {}
-    for name, value in ({} if path is None else _File(path).settings).items():
+    if path is None:
+        return {}
+    flat: dict[str, object] = {}
+    for name, value in _File(path).settings.items():
         if name in _PARTS and isinstance(value, dict):
-            found |= {f"{name}.{_normalized(key)}": each for key, each in value.items()}
+            flat |= {f"{name}.{_normalized(key)}": inner for key, inner in value.items()}
         elif name != "arguments":
-            found[name] = value
-    return found
+            flat[name] = value
+    return flat
 
 
 @cache
@@ -127,12 +130,16 @@ def _read_pipe(path: Path) -> bytes:
 
 
 def _syntax_hint(text: str, problem: str) -> str:
-    """Name the character at which TOML is invalid if it only looks like a space or a quote; or suggest quotes."""
-    if place := re.search(r"line (\d+), column (\d+)", problem):
-        found = text.split("\n")[int(place[1]) - 1][int(place[2]) - 1 :][:1]
-        if not found.isascii() and not found.isalnum():
-            return f"; the character there is U+{ord(found):04X} {unicodedata.name(found, '')}".rstrip()
-    return '; text needs quotes around it, as in name = "till"' if "Invalid value" in problem else ""
+    """Return a hint to append to a syntax error of TOML, for two common mistakes; otherwise an empty string."""
+    # Text that was copied from a document may have a character that only looks like a space or a quote.
+    if position := re.search(r"line (\d+), column (\d+)", problem):
+        line, column = map(int, position.groups())
+        character = text.split("\n")[line - 1][column - 1 : column]
+        if not character.isascii() and not character.isalnum():
+            return f"; the character there is U+{ord(character):04X} {unicodedata.name(character, '')}".rstrip()
+    if "Invalid value" in problem:
+        return '; text needs quotes around it, as in name = "till"'
+    return ""
 
 
 def _places() -> dict[str, str]:
@@ -193,10 +200,12 @@ class _File:
         return value
 
     def _strings(self, name: str) -> list[str]:
-        found = self.settings[name] if isinstance(self.settings[name], list) else [self.settings[name]]
-        if not all(isinstance(each, str) for each in found):
+        """Return a setting that is a string or an array of strings, as a list."""
+        value = self.settings[name]
+        items = value if isinstance(value, list) else [value]
+        if not all(isinstance(item, str) for item in items):
             self._refuse(f"{name} must be a string, or an array of strings", name)
-        return list(found)
+        return list(items)
 
     def refuse_any(self, *names: str) -> None:
         """Raise an error if the file has one of these settings, which are only for ``rpcnet run``."""
@@ -266,7 +275,9 @@ class _File:
         """Return a single value as text, spelled as it is in the file."""
         if isinstance(self._single(value, *origin), str):
             return str(value)
-        for written in re.findall(rf"{re.escape(origin[-1])}[\"']?[ \t]*=[ \t]*([^#\n]+)", self._text, re.IGNORECASE):
+        # Parsing loses spellings such as 0x1F or 1_000. So find a line with this key whose text has the same value.
+        key = origin[-1]
+        for written in re.findall(rf"{re.escape(key)}[\"']?[ \t]*=[ \t]*([^#\n]+)", self._text, re.IGNORECASE):
             with contextlib.suppress(tomllib.TOMLDecodeError):
                 if tomllib.loads(f"value = {written}")["value"] == value:
                     return str(written).strip()
@@ -297,12 +308,18 @@ class _File:
         try:
             return attrs.evolve(old, **changes)  # type: ignore[misc]  # every part is an attrs class
         except rpcnet.ConfigError as error:
-            named = re.match(r"\w+\.(\w+)", str(error))
-            self._refuse(str(error), *origin, *(named.groups() if named else ()))
+            # The message begins with the class and the field, as in "GossipConfig.max_members".
+            if field := re.match(r"\w+\.(\w+)", str(error)):
+                self._refuse(str(error), *origin, field[1])
+            self._refuse(str(error), *origin)
 
     def _strategy(self, value: Any) -> rpcnet.QuorumStrategy | None:
-        """Return a strategy from its name, or from a table with its name and settings."""
-        name, settings = next(iter(value.items())) if isinstance(value, dict) and len(value) == 1 else (value, {})
+        """Return a quorum strategy, given its name, or a table that maps its name to its arguments."""
+        if isinstance(value, dict) and len(value) == 1:
+            [(name, settings)] = value.items()
+        else:
+            name = value
+            settings = {}
         if name == "none":
             return None
         if name not in _STRATEGIES or not isinstance(settings, dict):
@@ -314,27 +331,34 @@ class _File:
         return strategy
 
     def _table(self, name: str) -> dict[str, Any]:
-        found = self.settings[name]
-        if not isinstance(found, dict):
+        """Return a top-level value; raise an error unless it is a table."""
+        table = self.settings[name]
+        if not isinstance(table, dict):
             self._refuse(f"{name} must be a table: write [{name}] and its settings below", name)
-        return found
+        return table
 
     def _known(self, table: Mapping[str, Any], known: list[str] | tuple[str, ...], part: str = "") -> dict[str, Any]:
-        """Return a table with normalized names of settings."""
-        found: dict[str, Any] = {}
+        """Return a table with normalized names; raise an error for a name that is not ``known``, or is repeated.
+
+        ``part`` is the name of the table; empty for the top level of the file.
+        """
+        normalized: dict[str, Any] = {}
         for written, value in table.items():
             name = _normalized(written)
             if name not in known:
-                meant = get_close_matches(name, known, 1)
-                hint = f"did you mean {meant[0]!r}?" if meant else f"the settings are: {', '.join(known)}"
                 if place := _places().get(name):
                     hint = f"move it {place}"
-                where = f"[{part}] has no setting {written!r}" if part else f"{written!r} is not a setting"
-                self._refuse(f"{where}; {hint}", *([part] if part else []), written)
-            if name in found:
+                elif similar := get_close_matches(name, known, 1):
+                    hint = f"did you mean {similar[0]!r}?"
+                else:
+                    hint = f"the settings are: {', '.join(known)}"
+                if part:
+                    self._refuse(f"[{part}] has no setting {written!r}; {hint}", part, written)
+                self._refuse(f"{written!r} is not a setting; {hint}", written)
+            if name in normalized:
                 self._refuse(f"{name} is set twice", written)
-            found[name] = value
-        return found
+            normalized[name] = value
+        return normalized
 
     def _refuse(self, problem: str, *origin: str) -> NoReturn:
         """Raise the error for a problem with the setting at this origin."""
@@ -345,7 +369,8 @@ class _File:
         number = 0
         # Search each name from the line of the previous name on, and only to the left of `=` and of comments.
         for name in origin:
-            words = re.compile(rf"(?<![\w-]){re.escape(name).replace('_', '[-_]')}(?![\w-])", re.IGNORECASE)
-            lines = enumerate(self._lines[max(0, number - 1) :], max(1, number))
-            number = next((at for at, line in lines if words.search(re.split("[=#]", line)[0])), 0)
+            whole_word = re.compile(rf"(?<![\w-]){re.escape(name).replace('_', '[-_]')}(?![\w-])", re.IGNORECASE)
+            first = max(1, number)
+            numbered_lines = enumerate(self._lines[first - 1 :], first)
+            number = next((at for at, line in numbered_lines if whole_word.search(re.split("[=#]", line)[0])), 0)
         return f"line {number}: " if number else ""

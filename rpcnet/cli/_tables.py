@@ -39,10 +39,10 @@ def table(*columns: str, right: Iterable[str] = ()) -> Table:
         columns: the column headers.
         right: the columns to align right, because they hold numbers.
     """
-    made = Table(box=None, pad_edge=False, header_style="bold")
+    empty = Table(box=None, pad_edge=False, header_style="bold")
     for column in columns:
-        made.add_column(column, justify="right" if column in right else "left", no_wrap=column == "name")
-    return made
+        empty.add_column(column, justify="right" if column in right else "left", no_wrap=column == "name")
+    return empty
 
 
 def text_of(value: object) -> Text:
@@ -133,8 +133,8 @@ async def until_q(terminal: int = 0) -> AsyncGenerator[None, None]:
 
 
 async def _wait_for_q(terminal: int, scope: trio.CancelScope) -> None:
-    while keys := await read_keys(terminal):  # if the terminal is closed, a signal will end the process
-        if {*keys} & {*b"qQ"}:
+    while keys := await read_keys(terminal):  # If the terminal is closed, a signal will end the process.
+        if b"q" in keys.lower():
             scope.cancel()
 
 

@@ -30,14 +30,17 @@ def warn_unused(setting: str, reason: str) -> None:
 
 
 def source_of(context: typer.Context, name: str) -> str | None:
-    """Return the option, the variable or the key of a file that has set a parameter; None if it has its default."""
-    parameter = next((each for each in context.command.params if each.name == name), None)
+    """Return the name of the option, variable or key that has set a parameter; None if it has its default value."""
+    parameter = next((parameter for parameter in context.command.params if parameter.name == name), None)
     source = context.get_parameter_source(name)
     if parameter is None or source is None or source.name == "DEFAULT":
         return None
     if source.name == "ENVIRONMENT":
-        return next((each for each in _variables_of(parameter) if os.environ.get(each)), _variables_of(parameter)[0])
-    return f"{name} in {context.params['file']}" if source.name == "DEFAULT_MAP" else parameter.opts[0]
+        variables = _variables_of(parameter)
+        return next((variable for variable in variables if os.environ.get(variable)), variables[0])
+    if source.name == "DEFAULT_MAP":
+        return f"{name} in {context.params['file']}"
+    return parameter.opts[0]
 
 
 def is_on_command_line(context: typer.Context, name: str) -> bool:
@@ -55,7 +58,9 @@ def warn_of_other_variables(context: typer.Context, *, reads: Collection[str] = 
             here, because its health probes need that variable.
     """
     options = {parameter.name: parameter for parameter in context.command.params}
-    used = {*reads, *OF_EVERY_PROCESS, *(each for option in options.values() for each in _variables_of(option))}
+    used = {*reads, *OF_EVERY_PROCESS}
+    for option in options.values():
+        used.update(_variables_of(option))
     for variable in (*VARIABLES, *ALIASES):
         # The command may have an option of the same name that does not read the variable, as `gateway --bind` does.
         name = variable.removeprefix("RPCNET_").lower()

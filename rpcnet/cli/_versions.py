@@ -177,39 +177,43 @@ def _serving(members: Sequence[Member], name: str | None) -> Sequence[Member]:
     """
     if name is None or name.startswith(BUILTIN_PREFIX):
         return members
-    found = [
+    candidates = [
         member
         for member in members
         if member.services is None or any(f"{name}.".startswith(f"{service}.") for service in member.services)
     ]
-    if not found:
-        there = sorted({service for member in members for service in member.services or ()})
-        listed = ", ".join(there) or "nothing but the built-in services"
+    if not candidates:
+        services = sorted({service for member in members for service in member.services or ()})
+        listed = ", ".join(services) or "nothing but the built-in services"
         raise rpcnet.Unimplemented(f"no node serves {name!r}; there is: {listed}")
-    return found
+    return candidates
 
 
 async def _ask_all(members: Iterable[Member], name: str | None) -> list[Version]:
-    """Ask several nodes concurrently, and return each version once, sorted by name and version."""
-    found: dict[str, Version] = {}
+    """Ask several nodes concurrently, and return each version once, sorted by name and version.
+
+    Without a name, each node is asked for all its services. Errors are only raised if no node has answered.
+    """
+    versions: dict[str, Version] = {}
     errors: list[rpcnet.RpcNetError] = []
     limit = trio.CapacityLimiter(_AT_ONCE)
 
     async def ask(member: Member) -> None:
         async with limit:
             try:
-                for each in [name] if name is not None else await member.own_services():
-                    description = await described(member.stub_of, each)
-                    key = json.dumps([each, description], sort_keys=True, default=str)
-                    found.setdefault(key, Version(each, description, [])).members.append(member)
+                names = await member.own_services() if name is None else [name]
+                for asked_name in names:
+                    description = await described(member.stub_of, asked_name)
+                    key = json.dumps([asked_name, description], sort_keys=True, default=str)
+                    versions.setdefault(key, Version(asked_name, description, [])).members.append(member)
             except rpcnet.RpcNetError as error:
                 errors.append(error)
 
     async with trio.open_nursery() as nursery:
         for member in members:
             nursery.start_soon(ask, member)
-    if errors and not found:
+    if errors and not versions:
         raise next((error for error in errors if isinstance(error, rpcnet.Unimplemented)), errors[0])
     return sorted(
-        found.values(), key=lambda version: (version.name, version.description.get("version", 0), version.nodes)
+        versions.values(), key=lambda version: (version.name, version.description.get("version", 0), version.nodes)
     )

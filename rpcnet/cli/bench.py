@@ -20,7 +20,8 @@ from ._method import DescribedMethod
 
 __all__ = ["Latencies", "bench"]
 
-_CLASSES_PER_E = 50
+_BUCKETS_PER_E = 50
+"""How many buckets of the histogram cover a factor of e. So each bucket is about 2 % wider than the one before."""
 
 
 @asking
@@ -59,23 +60,24 @@ class Latencies:
     """A histogram of times with logarithmic buckets, so that memory use does not grow with the number of calls."""
 
     def __init__(self) -> None:
-        self._classes: Counter[int] = Counter()
+        self._buckets: Counter[int] = Counter()
 
     def add(self, seconds: float) -> None:
         """Count a time."""
-        self._classes[round(math.log(max(seconds, 1e-9)) * _CLASSES_PER_E)] += 1
+        bucket = round(math.log(max(seconds, 1e-9)) * _BUCKETS_PER_E)
+        self._buckets[bucket] += 1
 
     def __len__(self) -> int:
         """Return the number of times."""
-        return self._classes.total()
+        return self._buckets.total()
 
     def percentile(self, percent: float) -> float | None:
-        """Return the time that this percentage does not exceed; None if there are no times."""
-        left = len(self) * percent / 100
-        for number in sorted(self._classes):
-            left -= self._classes[number]
-            if left <= 0:
-                return math.exp(number / _CLASSES_PER_E)
+        """Return the time that this percentage of the times do not exceed; None if there are no times."""
+        remaining = len(self) * percent / 100
+        for bucket in sorted(self._buckets):
+            remaining -= self._buckets[bucket]
+            if remaining <= 0:
+                return math.exp(bucket / _BUCKETS_PER_E)
         return None
 
 

@@ -100,14 +100,14 @@ def call(
     """
 
     async def ask(members: Members) -> None:
-        sent = pairs("--metadata", metadata)
+        call_metadata = pairs("--metadata", metadata)
         text = None if data is None else await read_data(data)
         files = Transfer(source, target, resumes=resumes)
-        asked, args, stub_of = await _fitting(members, method, sent, words or (), text, files=files)
+        asked, args, stub_of = await _fitting(members, method, call_metadata, words or (), text, files=files)
         if data == "-" and asked.method.requests is not None and source in (None, PIPE):
             raise InvalidInput(f"{method}: standard input has its stream of requests; write --data @FILE")
         files.check(asked.method)
-        await _run(asked, args, files, lambda name: DescribedMethod.of(stub_of, name, sent))
+        await _run(asked, args, files, lambda name: DescribedMethod.of(stub_of, name, call_metadata))
 
     question.ask_members(ask, where=where)
 
@@ -117,11 +117,11 @@ async def _run(
 ) -> None:
     """Make the call, after finding the position for ``--continue``. ``find`` returns other methods of the same node."""
     if files.resumes:
-        found = await Resumption(asked, args, find).prepare(files)
-        if found is None:
+        prepared = await Resumption(asked, args, find).prepare(files)
+        if prepared is None:
             typer.echo(f"{files.target} is already complete", err=True)
             return
-        args, files = found
+        args, files = prepared
     try:
         await asked.run(args, files)
     except rpcnet.RpcNetError as error:
@@ -154,13 +154,14 @@ async def _fitting(
             try:
                 stub_of = version.members[0].stub_of
                 asked = DescribedMethod.read(version.description, stub_of, method, metadata)
-                # A later --continue must reach the node that has the file.
-                is_pinned = (files.source or files.target) and can_resume(asked.method)
-                if asked.method.key is not None or not is_pinned:
-                    asked = DescribedMethod.read(
-                        version.description, await members.balanced(method) or stub_of, method, metadata
-                    )
-                position = [f"{position_of(asked.method)}=0"] if files.resumes else []  # replaced when it is known
+                # A resumable transfer stays on this node, because a later --continue must reach the node that has the
+                # file. All other calls are balanced, as is a method with a key, for which the key selects the node.
+                is_resumable_transfer = (files.source or files.target) and can_resume(asked.method)
+                if asked.method.key is not None or not is_resumable_transfer:
+                    balanced = await members.balanced(method) or stub_of
+                    asked = DescribedMethod.read(version.description, balanced, method, metadata)
+                # The position may be a required parameter. `Resumption` replaces this placeholder.
+                position = [f"{position_of(asked.method)}=0"] if files.resumes else []
                 return asked, asked.arguments([*words, *position], data), stub_of
             except InvalidInput as invalid:
                 problem = problem or invalid

@@ -109,10 +109,10 @@ class _Survey:
         name = member.name
         shown = one_line(name)
         try:
-            async with limiter:  # some of --timeout must remain for printing the calls of the other nodes
-                with trio.fail_after(
-                    min(NODE_TIMEOUT, max(0.8 * (trio.current_effective_deadline() - trio.current_time()), 0))
-                ):
+            async with limiter:
+                # Leave a fifth of what remains of --timeout for printing the calls of the other nodes.
+                seconds_left = max(trio.current_effective_deadline() - trio.current_time(), 0)
+                with trio.fail_after(min(NODE_TIMEOUT, 0.8 * seconds_left)):
                     listing = await self._listing_of(member)
         except (trio.TooSlowError, rpcnet.DeadlineExceeded):
             text = f"{shown} does not respond; a handler may block its event loop"
@@ -123,8 +123,8 @@ class _Survey:
         except rpcnet.RpcNetError as error:
             self.errors[name] = rpcnet.Unavailable(f"the calls of {shown} are missing: {error}")
         else:
-            found = [*self.oldest, *((name, call) for call in listing.calls)]
-            self.oldest = sorted(found, key=lambda each: -each[1].age)[: self.limit]
+            merged = [*self.oldest, *((name, call) for call in listing.calls)]
+            self.oldest = sorted(merged, key=lambda listed: -listed[1].age)[: self.limit]
             self.total += listing.total
 
     async def _listing_of(self, member: Member) -> rpcnet.CallListing:
@@ -143,22 +143,28 @@ def _calls_table(listed: Sequence[_Listed]) -> Table:
         column.overflow = "fold"  # Wrap long cells, because nobody can search the log for a truncated name or id.
     for node, call in listed:
         process = call.pid if call.worker is None else f"{call.pid} (worker {call.worker})"
-        times = _seconds(call.age), "" if call.time_left is None else _seconds(call.time_left)
-        shown.add_row(*map(text_of, (call.method, call.caller, call.state, *times, node, process, call.call_id)))
+        age = _seconds(call.age)
+        time_left = "" if call.time_left is None else _seconds(call.time_left)
+        cells = (call.method, call.caller, call.state, age, time_left, node, process, call.call_id)
+        shown.add_row(*map(text_of, cells))
     return shown
 
 
 def _seconds(seconds: float) -> str:
-    return f"{seconds:.1f} s" if abs(seconds) < 100 else "-" * (seconds < 0) + duration(abs(seconds))
+    """Format a duration. It is negative for the time left of a call that is past its deadline."""
+    if abs(seconds) < 100:
+        return f"{seconds:.1f} s"
+    sign = "-" if seconds < 0 else ""
+    return sign + duration(abs(seconds))
 
 
 def _stack_texts(listed: Sequence[_Listed]) -> Iterator[str]:
-    """Yield one paragraph for all calls of a method that wait in the same place."""
-    same = defaultdict[tuple[str, str], list[str]](list)
+    """Yield a paragraph for each distinct stack. Calls of one method that wait in the same place share a paragraph."""
+    ids_by_stack = defaultdict[tuple[str, str], list[str]](list)
     for _, call in listed:
         stacks = ["\n".join(f"    {one_line(line)}" for line in stack) for stack in call.stacks]
         if stacks:
-            same[call.method, "\n  in another task or thread:\n".join(stacks)].append(call.call_id)
-    for (method, text), ids in same.items():
+            ids_by_stack[call.method, "\n  in another task or thread:\n".join(stacks)].append(call.call_id)
+    for (method, text), ids in ids_by_stack.items():
         heading = f"{method} [call {', '.join(ids)}]"
         yield f"\n{one_line(heading)}\n{text}"

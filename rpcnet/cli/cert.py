@@ -139,15 +139,15 @@ def show(
 
     The exit code is 1 if one of them is not valid now.
     """
-    found = [_about(one, path) for path in files for one in read_certificates(path, "file")]
-    for each in found:
+    reports = [_about(certificate, path) for path in files for certificate in read_certificates(path, "file")]
+    for report in reports:
         if as_json:
-            typer.echo(to_line(each))
+            typer.echo(to_line(report))
         else:
-            about = f"{each['kind']} {each['name']} of cluster {each['cluster']}"
-            dates = f"{each['state']}, from {each['from'][:10]} to {each['until'][:10]}"
-            typer.echo(printable(f"{each['file']}: {about}; {dates}; issued by {each['issuer']}"))
-    raise typer.Exit(0 if all(each["state"] == "valid" for each in found) else 1)
+            about = f"{report['kind']} {report['name']} of cluster {report['cluster']}"
+            dates = f"{report['state']}, from {report['from'][:10]} to {report['until'][:10]}"
+            typer.echo(printable(f"{report['file']}: {about}; {dates}; issued by {report['issuer']}"))
+    raise typer.Exit(0 if all(report["state"] == "valid" for report in reports) else 1)
 
 
 def _about(certificate: x509.Certificate, path: Path) -> dict[str, Any]:
@@ -155,21 +155,27 @@ def _about(certificate: x509.Certificate, path: Path) -> dict[str, Any]:
     now = time.time()
     begins = certificate.not_valid_before_utc
     ends = certificate.not_valid_after_utc
-    is_early = now < begins.timestamp()
-    is_late = now > ends.timestamp()
+    if now < begins.timestamp():
+        state = "not valid yet"
+    elif now > ends.timestamp():
+        state = "expired"
+    else:
+        state = "valid"
     if is_authority(certificate):
         kind = "authority"
         name = _first(certificate.subject, NameOID.COMMON_NAME)
         cluster = _first(certificate.subject, NameOID.ORGANIZATION_NAME)
     else:
         identity = identity_in(certificate, str(path))
-        kind, name, cluster = "prefix" if identity.is_prefix else "node", identity.name, identity.cluster
+        kind = "prefix" if identity.is_prefix else "node"
+        name = identity.name
+        cluster = identity.cluster
     return {
         "file": str(path),
         "kind": kind,
         "name": name,
         "cluster": cluster,
-        "state": "not valid yet" if is_early else "expired" if is_late else "valid",
+        "state": state,
         "from": begins.isoformat(),
         "until": ends.isoformat(),
         "issuer": _first(certificate.issuer, NameOID.COMMON_NAME),

@@ -65,12 +65,13 @@ def _about(report: rpcnet.NodeReport) -> Iterator[tuple[str, object]]:
     members = f"{cluster.alive} alive, {cluster.suspect} suspect, {cluster.failed} failed, {cluster.left} left"
     yield "cluster", f"{members}; {cluster.partition.value}, {'writable' if cluster.writable else 'not writable'}"
     counts = report.statistics.get("membership", {})
-    seconds = report.statistics.get("membership_seconds")
-    if seconds is not None:  # older nodes do not tell
-        sent, received = (sum(map(_wire_bytes, counts[kinds].values())) for kinds in ("sent_kinds", "received_kinds"))
+    cpu_seconds = report.statistics.get("membership_seconds")
+    if cpu_seconds is not None:
+        sent = sum(map(_wire_bytes, counts["sent_kinds"].values()))
+        received = sum(map(_wire_bytes, counts["received_kinds"].values()))
         age = max(report.age, 1.0)
         traffic = f"{sent / age:,.0f} B/s sent, {received / age:,.0f} B/s received"
-        yield "membership", f"{traffic}, {seconds / age:.2%} of a core, on average since the start"
+        yield "membership", f"{traffic}, {cpu_seconds / age:.2%} of a core, on average since the start"
 
 
 _HEADERS = 64

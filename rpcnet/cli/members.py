@@ -95,50 +95,69 @@ async def read_members(admin: rpcnet.Admin, where: str = "") -> list[rpcnet.Memb
 
 
 def members_table(
-    found: Sequence[rpcnet.MemberReport],
+    reports: Sequence[rpcnet.MemberReport],
     calls: CallBook | None = None,
     processes: Mapping[str, Sequence[Mapping[str, Any]]] | None = None,
     *,
     show_all: bool = False,
     code: Mapping[str, Sequence[str]] | None = None,
 ) -> Table:
-    """Return a table of the members, with call statistics, worker processes and digests, by node id, if available."""
-    code = code if code and any(code.values()) else None
-    numbers = ("phi", "load", *(() if calls is None else ("calls/s", "p99")), "rtt")
-    numbers += ("workers", "restarts") if processes else ()
-    shown = table(
-        "name", "address", "state", *numbers, "since", "tags", "services", *(["code"] if code else []), right=numbers
-    )
-    departed = [member for member in found if member.state in (rpcnet.NodeState.FAILED, rpcnet.NodeState.LEFT)]
+    """Return a table with a row for each member.
+
+    Args:
+        reports: the members.
+        calls: the statistics of calls, for the columns "calls/s" and "p99".
+        processes: the worker processes of each member, by its id, for the columns "workers" and "restarts".
+        show_all: whether to show all members that have failed or left, instead of only the latest.
+        code: the digests of each member's code, by its id, for the column "code".
+    """
+    if code is not None and not any(code.values()):
+        code = None
+
+    numbers = ["phi", "load"]
+    if calls is not None:
+        numbers += ["calls/s", "p99"]
+    numbers.append("rtt")
+    if processes:
+        numbers += ["workers", "restarts"]
+    columns = ["name", "address", "state", *numbers, "since", "tags", "services"]
+    if code:
+        columns.append("code")
+    shown = table(*columns, right=numbers)
+
+    departed = [member for member in reports if member.state in (rpcnet.NodeState.FAILED, rpcnet.NodeState.LEFT)]
     departed.sort(key=lambda member: member.age)
     hidden = set() if show_all else {member.id for member in departed[_MAX_DEPARTED:]}
     if hidden:
         shown.caption = f"{len(hidden)} more have failed or left: rpcnet members --all"
         shown.caption_justify = "left"
-    for member in (member for member in found if member.id not in hidden):
-        cells = (
-            member.name,
-            member.address,
-            member.state.value,
-            "" if member.phi is None else f"{member.phi:.1f}",
-            "full" if member.is_full else member.load,
-            *(() if calls is None else _rates(calls.of_worker(member.id))),
-            milliseconds(member.rtt),
-            *(_process_counts(processes.get(member.id, ())) if processes else ()),
-            duration(member.age),
-            listed(member.tags),
-            " ".join(member.services),
-            *([" ".join(code.get(member.id, ()))] if code else []),
-        )
+
+    for member in reports:
+        if member.id in hidden:
+            continue
+        cells: list[object] = [member.name, member.address, member.state.value]
+        cells.append("" if member.phi is None else f"{member.phi:.1f}")
+        cells.append("full" if member.is_full else member.load)
+        if calls is not None:
+            cells += _rates(calls.of_worker(member.id))
+        cells.append(milliseconds(member.rtt))
+        if processes:
+            cells += _process_counts(processes.get(member.id, ()))
+        cells += [duration(member.age), listed(member.tags), " ".join(member.services)]
+        if code:
+            cells.append(" ".join(code.get(member.id, ())))
         shown.add_row(*map(text_of, cells))
     return shown
 
 
 def _process_counts(processes: Sequence[Mapping[str, Any]]) -> tuple[object, object]:
-    """Return how many worker processes of a node are ready, out of all, and their restarts; empty if it has none."""
+    """Return the cells "workers", such as "3/4" if three of four are ready, and "restarts"; empty without processes."""
+    if not processes:
+        return "", ""
+    # During a reload, an old process and its replacement have the same index, and count as one.
     restarts = {(process["pool"], process["index"]): process["restarts"] for process in processes}
     ready = sum(process["state"] == "ready" for process in processes)
-    return (f"{ready}/{len(restarts)}", sum(restarts.values())) if processes else ("", "")
+    return f"{ready}/{len(restarts)}", sum(restarts.values())
 
 
 def _rates(rates: Rates | None) -> tuple[str, str]:

@@ -53,6 +53,8 @@ def ping(
             await print_raw(health_line(flags, seconds, as_json=question.as_json))
             check_flags(flags, ready=ready)
 
-    if place is not None and is_on_command_line(question.context, "node"):
-        warn_unused("--node", "the argument names the node")
-    (question if place is None else attrs.evolve(question, node=place)).ask(ask)
+    if place is not None:
+        if is_on_command_line(question.context, "node"):
+            warn_unused("--node", "the argument names the node")
+        question = attrs.evolve(question, node=place)
+    question.ask(ask)

@@ -42,10 +42,12 @@ def reload(
         if not wait:
             await question.show({"state": "reloading"}, "reloading")
             return
-        old = sum(each["state"] == "stopping" for each in (await admin.info()).statistics["processes"])
+        processes = (await admin.info()).statistics["processes"]
+        n_stopping = sum(process["state"] == "stopping" for process in processes)
         text = f"reloaded, with the code {' '.join(digests)}" if digests else "reloaded"
-        text += f"; old processes that only finish their calls: {old}" if old else ""
-        await question.show({"state": "reloaded", "code": digests, "stopping": old}, text)
+        if n_stopping:
+            text += f"; old processes that only finish their calls: {n_stopping}"
+        await question.show({"state": "reloaded", "code": digests, "stopping": n_stopping}, text)
 
     question.ask(ask, changes_it=True)
 

@@ -128,8 +128,7 @@ def run(
     --reload is for development, and needs the extra [reload].
     """
     if reload:
-        release_hangup()
-        run_until_signal(partial(_run_and_reload, [word for word in sys.argv[1:] if word != "--reload"]))
+        _restart_on_changes()  # This ends the command.
     if ends_with is not None:
         _end_with(ends_with)
     source = ArgumentSource(options.file, words)
@@ -139,8 +138,25 @@ def run(
     requests = RequestOptions(
         middleware, client_middleware, propagate_metadata, log_metadata, access_log, prefer_zone, tracebacks
     )
-    in_table = options.config().rpc.log_metadata if "rpc.log_metadata" in keys_in(options.file) else ()
-    configure_logs(requests.log_metadata or in_table)  # the application may log while it is imported
+    _load_and_serve(options, context, application, source, requests=requests, workers=workers, limits=limits)
+
+
+def _load_and_serve(
+    options: NodeOptions,
+    context: typer.Context,
+    application: str,
+    source: ArgumentSource,
+    *,
+    requests: RequestOptions,
+    workers: str | None,
+    limits: Mapping[str, Any],
+) -> None:
+    """Import the application and serve it. ``limits`` are the options for worker processes, None if not given."""
+    # Set up the log first, because the application may log while it is imported.
+    keys_from_file = options.config().rpc.log_metadata if "rpc.log_metadata" in keys_in(options.file) else ()
+    configure_logs(requests.log_metadata or keys_from_file)
+
+    # `run_until_signal` calls this to choose the event loop, and reports its errors. `_serve` gets the cached result.
     imported = cache(partial(_load, context, application, source.at_start, workers, limits, requests=requests))
     has_workers = workers is not None
     read = ReadVariables(variables_read(context))  # This notices if the application sets a variable too late.
@@ -161,17 +177,18 @@ def _load(
     *,
     requests: RequestOptions,
 ) -> object:
-    """Import the application, or return a pool whose processes will."""
-    given = {name: value for name, value in limits.items() if value is not None}
+    """Import and return the application. With ``--workers``, return a pool whose processes will import it instead."""
+    pool_options = {name: value for name, value in limits.items() if value is not None}
     if workers is None:
-        for name in given:
-            source = source_of(context, name.removesuffix("_bytes"))
+        if pool_options:
+            option = next(iter(pool_options)).removesuffix("_bytes")
+            source = source_of(context, option)
             raise ApplicationConfigError(f"{source}: needs --workers, because only a worker process can be replaced")
         return import_application(application)
     search_current_directory()  # Worker processes inherit `sys.path` from their node.
     count: Any = int(workers) if workers.isdecimal() else workers
-    given |= {"middleware": requests.middleware, "client_middleware": requests.client_middleware}
-    pool = rpcnet.ProcessPool(application, arguments=arguments.reveal(), workers=count, **given)
+    pool_options |= {"middleware": requests.middleware, "client_middleware": requests.client_middleware}
+    pool = rpcnet.ProcessPool(application, arguments=arguments.reveal(), workers=count, **pool_options)
     pool._node_handler = logging.lastResort  # noqa: SLF001 - the default handler, see set_default_log
     return pool
 
@@ -190,20 +207,22 @@ async def _serve(
     """Create the services and their node, connect SIGHUP to the reload, and serve. Return the exit code."""
     # With worker processes, the pool already has the arguments.
     arguments: Arguments = Hidden({}) if has_workers else source.at_start
-    found = await make_application(application, imported(), converted_arguments(application, imported(), arguments))
-    if isinstance(found, list):
-        layers = [] if has_workers else _middleware_for(context, application, found, requests)
+    created = await make_application(application, imported(), converted_arguments(application, imported(), arguments))
+    if isinstance(created, list):
+        # The application is a list of services and pools, so the command creates the node.
+        middleware_lists = [] if has_workers else _middleware_for(context, application, created, requests)
         read.warn_of_changes()
-        for pool in found:
+        for pool in created:
             if isinstance(pool, rpcnet.ProcessPool):
                 pool._read_variables = variables_read(context, for_workers=True)  # noqa: SLF001 - private only for users
-        server: Server = options.node(found, *layers, **requests.rpc())
+        server: Server = options.node(created, *middleware_lists, **requests.rpc())
         warn_of_unused_secret(context)
         warn_of_other_variables(context, reads=["RPCNET_NODE"])
     else:
-        check_own_server(context, options, requests, application, found)
+        # The application is a node or a server with settings of its own.
+        check_own_server(context, options, requests, application, created)
         read.warn_of_changes(only=["RPCNET_MIDDLEWARE"])  # The application may have passed the others to its server.
-        server = found
+        server = created
     if options.log_level is not None and logging.getLevelName(logging.root.level) != options.log_level.name:
         warn_unused(str(source_of(context, "log_level")), f"{application} sets the level of the root logger itself")
 
@@ -243,6 +262,16 @@ def _middleware_for(
     return [import_middleware(requests.middleware), import_middleware(requests.client_middleware)]
 
 
+# --- the option --reload
+
+
+def _restart_on_changes() -> None:
+    """Be the watching process: run the same command without ``--reload`` in a child, until a signal arrives."""
+    release_hangup()
+    arguments = [word for word in sys.argv[1:] if word != "--reload"]
+    run_until_signal(partial(_run_and_reload, arguments))
+
+
 def _end_with(pipe: int) -> None:
     """In the child, raise SIGTERM when the parent's end of the pipe is closed. On Windows, also obey its signals."""
 
@@ -270,19 +299,19 @@ async def _run_and_reload(arguments: Sequence[str]) -> int:
         import watchfiles  # noqa: PLC0415 - an extra
     except ModuleNotFoundError:
         raise rpcnet.ConfigError("--reload needs watchfiles: pip install watchfiles") from None
-    running = _Running([sys.executable, "-m", "rpcnet", *arguments])
+    supervisor = _Supervisor([sys.executable, "-m", "rpcnet", *arguments])
     with receive_signals(signal.SIGINT, signal.SIGTERM) as signals:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(running.obey, signals)
-            nursery.start_soon(running.look, watchfiles.awatch(".", watch_filter=watchfiles.PythonFilter()))
-            code = await running.run()
+            nursery.start_soon(supervisor.forward_signals, signals)
+            nursery.start_soon(supervisor.watch_files, watchfiles.awatch(".", watch_filter=watchfiles.PythonFilter()))
+            code = await supervisor.run()
             nursery.cancel_scope.cancel()
     return code
 
 
 @attrs.define(eq=False)
-class _Running:
-    """The command, and its state since the last start."""
+class _Supervisor:
+    """Runs the command in a child process, and restarts the child when files change."""
 
     command: Sequence[str]
     _pipe: int | None = None
@@ -294,15 +323,15 @@ class _Running:
     """Set when the present child should end, because of a changed file or a signal. Each child gets a new event."""
     _changed_files: set[str] = attrs.field(factory=set)
 
-    async def obey(self, signals: AsyncIterator[int]) -> None:
+    async def forward_signals(self, signals: AsyncIterator[int]) -> None:
         """Forward signals to the child."""
         async for number in signals:
             self._is_over = True
             self._is_stale.set()
             self._send(number)
 
-    async def look(self, changes: AsyncGenerator[Iterable[tuple[object, str]], None]) -> None:
-        """End the child when a file has changed, once."""
+    async def watch_files(self, changes: AsyncGenerator[Iterable[tuple[object, str]], None]) -> None:
+        """End the child when a file has changed. It gets only one SIGTERM, because a second would cut its calls."""
         async with aclosing(changes):
             async for changed in changes:
                 self._changed_files.update(path for _, path in changed)

@@ -57,7 +57,7 @@ def top(
     async def ask(stub_of: StubMaker) -> None:
         admin = stub_of(rpcnet.Admin)
         if question.as_json:
-            await _print_pictures(admin, interval, count)
+            await _print_json_updates(admin, interval, count)
             return
         view = _View(admin)
         async with in_background(view.listen), in_background(partial(view.count_calls, question, interval)):
@@ -68,13 +68,16 @@ def top(
     question.ask(ask)
 
 
-async def _print_pictures(admin: rpcnet.Admin, interval: float, count: int | None) -> None:
-    while count is None or count > 0:
+async def _print_json_updates(admin: rpcnet.Admin, interval: float, count: int | None) -> None:
+    """Print a line with the node's report and its members, ``count`` times or forever."""
+    printed = 0
+    while True:
         members = [data_of(member) for member in await read_members(admin)]
         await print_json({**data_of(await admin.info()), "members": members})
-        count = None if count is None else count - 1
-        if count != 0:
-            await trio.sleep(interval)
+        printed += 1
+        if printed == count:
+            return
+        await trio.sleep(interval)
 
 
 @attrs.define(eq=False)
@@ -104,10 +107,12 @@ class _View:
             here = (await self.admin.info()).address
             async with rpcnet.connect_cluster(question.seeds_beside(here), security=question.security) as client:
                 while True:
-                    workers = sorted(client.registry.alive(), key=lambda node: node.name)
-                    asked = [node.id for node in workers if node.services][:MOST_WORKERS]
-                    others = [node.id for node in workers if not node.services]
-                    await ask_workers(lambda each: client.stub(rpcnet.Admin, node=each), asked, self._calls, others)
+                    alive = sorted(client.registry.alive(), key=lambda node: node.name)
+                    workers = [node.id for node in alive if node.services][:MOST_WORKERS]
+                    without_services = [node.id for node in alive if not node.services]
+                    await ask_workers(
+                        lambda node_id: client.stub(rpcnet.Admin, node=node_id), workers, self._calls, without_services
+                    )
                     self.has_counted.set()
                     await trio.sleep(interval)
         self.has_counted.set()
@@ -119,14 +124,22 @@ class _View:
         last = self._last
         self._last = report
         members = [attrs.evolve(member, load=self._calls.load_of(member)) for member in members]
-        members.sort(key=lambda one: (one.state is not rpcnet.NodeState.ALIVE, not one.is_full, -one.load, one.name))
+        members.sort(key=_busiest_first)
+
+        # From the top: a few lines about the node, the services, the members, and the latest events.
         tables = summarize(members, self._calls)
         avoided = ["callers avoid {node} for {method}: {reason}".format_map(row) for row in tables["avoided"]]
         head = [_summary(report), _traffic(report, last), *avoided, ""]
-        known = {**self._calls.processes, report.id: report.statistics.get("processes")}
-        shown = members_table(members, self._calls, {node_id: each for node_id, each in known.items() if each})
         services = _services(tables["rows"])
+        reported = {**self._calls.processes, report.id: report.statistics.get("processes")}
+        processes_by_node = {node_id: processes for node_id, processes in reported.items() if processes}
+        shown = members_table(members, self._calls, processes_by_node)
         return Group(*map(text_of, head), *services, shown, *map(text_of, ["", *self._events]))
+
+
+def _busiest_first(member: rpcnet.MemberReport) -> tuple[bool, bool, float, str]:
+    """Sort live members first. Among them, full members come first, and the rest by falling load."""
+    return member.state is not rpcnet.NodeState.ALIVE, not member.is_full, -member.load, member.name
 
 
 def _services(rows: Sequence[Mapping[str, Any]]) -> list[RenderableType]:
@@ -156,5 +169,6 @@ def _traffic(report: rpcnet.NodeReport, last: rpcnet.NodeReport | None) -> str:
     seconds = report.age - last.age
     port = report.statistics["port"]
     before = last.statistics["port"]
-    received, sent = ((port[key] - before[key]) / seconds for key in ("datagrams_received", "datagrams_sent"))
+    received = (port["datagrams_received"] - before["datagrams_received"]) / seconds
+    sent = (port["datagrams_sent"] - before["datagrams_sent"]) / seconds
     return f"{text}; {received:.0f} datagrams/s in, {sent:.0f} out"

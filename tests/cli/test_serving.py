@@ -246,7 +246,7 @@ def test_a_stop_waits_for_a_long_call_only_once() -> None:
         async def work(self) -> None:
             signalled_at.append(trio.current_time())
             serving._signal = signal.SIGTERM
-            serving._asked.set()
+            serving._stop_requested.set()
             await trio.sleep_forever()
 
     async def scenario(cluster: rpcnet.testing.SimulatedCluster) -> None:

@@ -111,9 +111,10 @@ def _regular_files(root: Path, only_suffix: str, skip: frozenset[str]) -> Iterat
     for directory, subdirectories, names in os.walk(root):
         subdirectories[:] = [name for name in subdirectories if name not in skip]  # `os.walk` only enters these.
         for path in (Path(directory, name) for name in names if name.endswith(only_suffix)):
-            found = _fingerprint(path)
-            if found is not None and _is_text(relative := path.relative_to(root).as_posix()):
-                yield relative, found
+            fingerprint = _fingerprint(path)
+            relative = path.relative_to(root).as_posix()
+            if fingerprint is not None and _is_text(relative):
+                yield relative, fingerprint
 
 
 def _is_text(name: str) -> bool:

@@ -176,7 +176,10 @@ class _Demo:
         self._replacement = ""
         self._killed_at = 0.0
         self._failed_at = 0.0
-        self._failed, self._replaced = trio.Event(), trio.Event()
+        self._failed = trio.Event()
+        """Set when the cluster has declared the killed worker failed."""
+        self._replaced = trio.Event()
+        """Set when the replacement has joined."""
         self._work_seconds = 0.0
         self.reports: dict[str, FileReport] = {}
         """The received reports, by path."""
@@ -187,13 +190,13 @@ class _Demo:
         Raises:
             DemoFailed: the workers did not join. It is raised inside an exception group.
         """
-        *first, self._replacement = names
+        *initial_workers, self._replacement = names
         hint = "; `rpcnet --version` says how to get the faster native one" if engine_advice() else ""
         self._say(f"rpcnet {__version__}, QUIC engine {engine_name()}{hint}")
         async with trio.open_nursery() as nursery:
             await nursery.start(self._follow_events)
             nursery.start_soon(self._keep_showing)
-            await self._gather(first)
+            await self._gather(initial_workers)
             began = trio.current_time()
             async with trio.open_nursery() as work:
                 work.start_soon(self._replace_one)
@@ -209,12 +212,14 @@ class _Demo:
 
     def figures(self) -> dict[str, Any]:
         """Return the part of the summary that only the coordinator knows."""
-        found = self._client.statistics()
-        done = {self._names[node_id]: calls.done for node_id, calls in found.per_node.items() if node_id in self._names}
+        statistics = self._client.statistics()
+        done = {
+            self._names[node_id]: calls.done for node_id, calls in statistics.per_node.items() if node_id in self._names
+        }
         return {
-            "calls": found.calls,
+            "calls": statistics.calls,
             "calls_per_worker": {name: done.get(name, 0) for name in sorted(self._names.values())},
-            "retries": found.retries,
+            "retries": statistics.retries,
             "killed": self._killed,
             "joined_later": self._replacement,
             "replacement_joined": self._replaced.is_set(),
@@ -228,7 +233,8 @@ class _Demo:
         self._view.say((trio.current_time() if at is None else at) - self._began, line)
 
     def _start(self, name: str) -> None:
-        self._say(f"{name} started, process {self._processes.start(name, self._node.address)}")
+        pid = self._processes.start(name, self._node.address)
+        self._say(f"{name} started, process {pid}")
 
     async def _gather(self, workers: Sequence[str]) -> None:
         """Start the initial workers, and wait until they have joined."""
@@ -263,7 +269,8 @@ class _Demo:
             except (rpcnet.RpcNetError, trio.TooSlowError) as error:
                 self._lost += 1
                 self._say(f"no result for {path}: {type(error).__name__} {error}")
-            if 3 * (len(self.reports) + self._lost) >= len(self._files.files):
+            n_done = len(self.reports) + self._lost
+            if 3 * n_done >= len(self._files.files):
                 self._third_done.set()
 
     async def _replace_one(self) -> None:
@@ -272,7 +279,8 @@ class _Demo:
         # Only the coordinator's row has no phi.
         workers = [row for row in self._rows() if row.phi is not None and row.state in ("alive", "suspect")]
         busiest = max(workers, key=lambda row: (row.running, row.name))
-        self._killed, self._killed_at = busiest.name, trio.current_time()
+        self._killed = busiest.name
+        self._killed_at = trio.current_time()
         self._processes.kill(busiest.name)
         self._say(f"{busiest.name} killed with SIGKILL, {busiest.running} calls were running on it")
         self._start(self._replacement)
