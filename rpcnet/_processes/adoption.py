@@ -1,12 +1,15 @@
-"""Makes a process that another one has forked a child of this program, and waits for it.
+"""Adopts a worker process that the fork server has forked, so that it becomes a child of this program.
 
 Programs rely on being the parent of their workers: a watchdog compares ``os.getppid()``, a task signals its parent, and
-a monitor lists the children. Linux gives an orphan to its nearest ancestor that is a *child subreaper*; see prctl(2).
+a monitor lists the children. A process cannot change its parent directly. But when its parent exits, Linux gives the
+orphan to its nearest ancestor that is a *child subreaper*; see prctl(2). ``forking.py`` uses that to adopt each fork.
 
 The rules of this file:
 
-* A subreaper gets all orphans among its descendants, so the program is one only while a fork's parent exits.
-* Only known processes and process groups are reaped. Any other child may be one whose exit code the program awaits.
+* A subreaper gets all orphans among its descendants, including those of the application. So this program is a subreaper
+  only for the moment in which the parent of a fork exits.
+* Only known processes and process groups are reaped, because the program may be waiting for the exit code of any other
+  child.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ _GROUP_TIMEOUT = 1.0
 
 
 class _Subreaper:
-    """The setting of this process, which the threads of all its pools share."""
+    """The subreaper flag of this process. The threads of all its pools share the flag, so its users are counted."""
 
     def __init__(self) -> None:
         self.reset()
@@ -61,13 +64,15 @@ if sys.platform == "linux":  # pragma: no branch: for mypy
 
 
 def _prctl(option: int, argument: int) -> None:
-    prctl = ctypes.PyDLL(None, use_errno=True).prctl  # it keeps the GIL, which a busy thread would be slow to return
+    """Call prctl(2), or raise ``OSError``."""
+    # `PyDLL` keeps the GIL during the call. If the GIL were released, a busy thread would be slow to return it.
+    prctl = ctypes.PyDLL(None, use_errno=True).prctl
     if prctl(option, *map(ctypes.c_ulong, (argument, 0, 0, 0))) != 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
 class AdoptedProcess:
-    """A child, with the part of the interface of ``trio.Process`` that a node needs.
+    """An adopted child process, with the part of the interface of ``trio.Process`` that a node needs.
 
     Raises:
         ChildProcessError: the process has another parent.
@@ -84,7 +89,9 @@ class AdoptedProcess:
             try:
                 self._code = _poll(self.pid)
             except ChildProcessError:
-                self._code = 0  # The program ignores SIGCHLD, or has reaped it. `subprocess` says 0 then, too.
+                # The program ignores SIGCHLD, or has reaped the process itself. `subprocess` reports 0 in that case
+                # too.
+                self._code = 0
         return self._code
 
     async def wait(self) -> int:
@@ -96,6 +103,7 @@ class AdoptedProcess:
 
 
 def _poll(pid: int) -> int | None:
+    """Reap a child if it has exited, and return its exit code; otherwise None. A negative id means a process group."""
     if sys.platform == "win32":
         raise NotImplementedError
     reaped, status = os.waitpid(pid, os.WNOHANG)
@@ -125,9 +133,11 @@ async def _wait_for_exit(pid: int) -> None:
 async def reap_group(group: int) -> None:
     """Reap those members of a killed process group that this program has adopted. Usually there are none.
 
-    A worker process often ends just while another is adopted, and its subprocesses would then pile up as zombies.
+    A worker process often ends just while another worker process is being adopted. This program is a subreaper at that
+    moment, so it inherits the subprocesses of the ended process, which would pile up as zombies.
     """
-    # The timeout is for a member that could not be killed, as under sudo.
+    # The loop normally ends with `ChildProcessError`, when no member is left. The timeout is for a member that could
+    # not be killed, for example because it runs under sudo.
     with trio.move_on_after(_GROUP_TIMEOUT), contextlib.suppress(ChildProcessError):
         while True:
             if _poll(-group) is None:

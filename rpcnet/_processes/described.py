@@ -1,4 +1,9 @@
-"""The services of a worker process as plain data, from which the node serves them without importing their code."""
+"""Describes the services of a worker process as plain data, so that the node can serve them without importing them.
+
+A worker process calls :func:`describe` for each service, and sends the results to its node. The node builds its own
+service definitions from the descriptions of the first process (:func:`definition_from`). It compares the descriptions
+of every later process with them (:func:`changes`), because a node cannot change its methods while it runs.
+"""
 
 from __future__ import annotations
 
@@ -20,11 +25,14 @@ from rpcnet.selectors import Selector
 from rpcnet.service import ServiceDefinition, definition_of
 
 Described = Mapping[str, Any]
-"""The description of a service, of its JSON and its periodic methods, and each method's hash and who may call it."""
+"""What :func:`describe` returns: the schema of a service, with its JSON description, schedules and access rules."""
 
 
 def describe(definition: ServiceDefinition) -> Described:
-    """Describe a service that this worker process runs. The node fetches the JSON of a large one on demand."""
+    """Describe a service that this worker process runs.
+
+    The JSON description of a large service is left out. The node fetches it on demand; see ``json_descriptions.py``.
+    """
     allow = {name: str(method.allow) for name, method in definition.methods.items() if method.allow is not None}
     styles = list(Style) if is_small(definition) else []
     json = {style.value: describe_json(definition, style) for style in styles}
@@ -35,17 +43,24 @@ def describe(definition: ServiceDefinition) -> Described:
         "concurrency": {name: method.concurrency for name, method in definition.methods.items()},
         "service_concurrency": definition.concurrency,
         "json": json,
-        "periodic": {name: _fields(each.schedule) for name, each in definition.periodic.items() if each.schedule},
+        "periodic": {name: _fields(method.schedule) for name, method in definition.periodic.items() if method.schedule},
     }
 
 
 def _fields(schedule: Schedule) -> tuple[object, ...]:
-    """Leave out a missing timeout, which a node that started before an upgrade of rpcnet does not know."""
+    """Return the fields of a schedule without a missing timeout.
+
+    A node that started before an upgrade of rpcnet may not know the timeout field.
+    """
     return attrs.astuple(schedule, filter=lambda _, value: value is not None)
 
 
 def definition_from(described: Described) -> ServiceDefinition:
-    """Return a definition whose values are not converted: they are plain data, as for Any."""
+    """Return the node's definition of a described service.
+
+    The node only passes calls on, and does not have the application's types. So the parameters of this definition are
+    not converted, and stay plain data, as with ``Any``.
+    """
     methods = {}
     for name, description in described["methods"].items():
         allow = described["allow"].get(name)
@@ -60,7 +75,7 @@ def definition_from(described: Described) -> ServiceDefinition:
         )
     schedules = described.get("periodic", {}).items()
     periodic = {name: periodic_definition(described["name"], name, Schedule(*fields)) for name, fields in schedules}
-    contract = type(described["name"], (), {})
+    contract = type(described["name"], (), {})  # an empty stand-in for the class of the service
     definition = ServiceDefinition(
         described["name"], described["version"], MappingProxyType(methods), contract, periodic=periodic
     )
@@ -69,7 +84,10 @@ def definition_from(described: Described) -> ServiceDefinition:
 
 
 def use_descriptions(definition: ServiceDefinition, described: Described) -> None:
-    """Describe a service as a worker process does. A reload can change docstrings, aliases and constraints."""
+    """Make the node describe a service to its callers exactly as a worker process does.
+
+    This is repeated for each new process, because a reload can change docstrings, aliases and constraints.
+    """
     fetch = contract_of(definition).fetch_json_description
     use_description(definition, described["methods"])
     contract = contract_of(definition)
@@ -78,16 +96,22 @@ def use_descriptions(definition: ServiceDefinition, described: Described) -> Non
 
 
 def changes(served: Sequence[Described], offered: Sequence[Described]) -> list[str]:
-    """Return the methods in which two worker processes differ for the node or its callers."""
+    """Return the full names of the methods in which a new worker process differs from what the node serves.
+
+    Args:
+        served: the services that the node serves.
+        offered: the services of the new process.
+    """
     old = _methods(served) | _periodic(served)
     new = _methods(offered) | _periodic(offered)
     return sorted(name for name in old | new if old.get(name) != new.get(name))
 
 
 def _methods(services: Iterable[Described]) -> dict[str, object]:
+    """Return, by full method name, all properties of a method on which the node or its callers rely."""
     return {
         f"{service['name']}.{name}": (
-            place,
+            position,
             service["hashes"][name],
             service["allow"].get(name),
             method["idempotent"],
@@ -95,14 +119,15 @@ def _methods(services: Iterable[Described]) -> dict[str, object]:
             service.get("concurrency", {}).get(name),
             service.get("service_concurrency"),
         )
-        for place, service in enumerate(services)
+        for position, service in enumerate(services)
         for name, method in service["methods"].items()
     }
 
 
 def _periodic(services: Iterable[Described]) -> dict[str, object]:
+    """Return, by full method name, the position of the service and the schedule of each periodic method."""
     return {
-        f"{service['name']}.{name}": (place, *schedule)
-        for place, service in enumerate(services)
+        f"{service['name']}.{name}": (position, *schedule)
+        for position, service in enumerate(services)
         for name, schedule in service.get("periodic", {}).items()
     }

@@ -1,7 +1,7 @@
-"""The steps with which a command that serves ends its process, and the deadline that no step can outlast.
+"""Makes sure that the process of a serving command, such as ``rpcnet run``, exits in time after it was told to stop.
 
 A process manager only restarts a process that has ended. But Python waits forever for a thread, an exit handler or a
-full pipe. So each step has a limit, in seconds after the drain timeout::
+full pipe. So each step of the exit has a limit, in seconds after the drain timeout::
 
     1. the server drains, and leaves its services                18
     2. Python waits for threads, executors and `to_thread`       17, or a second after step 1
@@ -9,19 +9,20 @@ full pipe. So each step has a limit, in seconds after the drain timeout::
     4. open files are flushed                                    19.7
     5. Python frees its objects, and libraries clean up          20
 
-The main thread takes these steps as in any program. If it misses a limit, the *watcher* takes the remaining ones: it
-says what is late, takes steps 3 and 4, kills the children of ``multiprocessing``, and exits without step 5.
+The main thread takes these steps as in any program. If it misses a limit, a thread called the *watcher* takes over: it
+reports what is late, takes steps 3 and 4, kills the children of ``multiprocessing``, and exits without step 5.
 
 The rules of this file:
 
-* The time runs from the signal handler, because the event loop may be blocked, or from ``rpcnet leave``. After an
-  error, it runs from the end of step 1, and there is no drain timeout.
-* A process that ends in time notices nothing. Neither does a program that goes on after the command, such as a test
-  runner or a debugger.
-* The watcher does nothing that can block. It gives each such action to a thread, and goes on at the action's limit.
-* All threads start with the time, because Python refuses new threads while it shuts down. They are plain threads of
-  ``_thread``, whose start takes no lock that the interrupted code may hold.
-* The exit handlers run once: in the main thread or for the watcher, whichever claims them first.
+* The countdown starts in the signal handler, because the event loop may be blocked, or with ``rpcnet leave``. If the
+  server ends with an error instead, the countdown starts at the end of step 1, and includes no drain timeout.
+* A process that exits in time is not affected. Neither is a program that goes on after the command has returned, such
+  as a test runner or a debugger.
+* The watcher does nothing that can block. It gives each such action to a thread of its own, and stops waiting for that
+  thread at the action's limit.
+* All these threads are started when the countdown starts, because Python refuses new threads while it shuts down. They
+  are plain threads of ``_thread``, whose start takes no lock that the code interrupted by the signal may hold.
+* The exit handlers run only once. The main thread and the watcher compete for a lock, and the winner runs them.
 * A worker process needs no watcher, because its node kills it together with its children.
 """
 
@@ -44,18 +45,18 @@ from typing import Any
 from .exiting import flush_files, flush_files_at_exit, run_exit_handlers
 
 _THREAD_SECONDS = 17.0
-"""The limit of step 2 after the drain timeout. The next five limits count from this one."""
-_SERVER_AFTER = 1.0
-_LATEST_THREADS_AFTER = 1.5
-_EXIT_HANDLERS_AFTER = 2.0
-_FLUSH_AFTER = 2.7
-_DEADLINE_AFTER = 3.0
+"""The limit of step 2, in seconds after the drain timeout. The next five limits are in seconds after this limit."""
+_SERVER_AFTER = 1.0  # step 1
+_LATEST_THREADS_AFTER = 1.5  # step 2, if step 1 has ended late
+_EXIT_HANDLERS_AFTER = 2.0  # step 3
+_FLUSH_AFTER = 2.7  # step 4
+_DEADLINE_AFTER = 3.0  # step 5
 
 _LEAST_THREAD_SECONDS = 1.0
-"""Even after the slowest shutdown, the idle threads of an executor can end."""
+"""Step 2 gets this long even after the slowest step 1, so that the idle threads of an executor can end."""
 _REPORT_SECONDS = 0.2
 _ALARM_DELAY = 0.2
-"""The alarm comes last, because it leaves no exit code."""
+"""Seconds after the deadline at which SIGALRM kills the process. It comes last, because it leaves no exit code."""
 _TERMINATE_SECONDS = 0.3
 """The time of a child process between SIGTERM and SIGKILL."""
 _LONGEST_DRAIN = 30 * 86400.0
@@ -78,23 +79,28 @@ class _Action:
             self._ends.put(None)
 
     def run(self, *, until: float) -> None:
-        """Call the function, and wait until it returns or the time has come."""
+        """Let the thread call the function, and wait until it returns or until a time of ``monotonic()``."""
         self._requests.put(None)
         with suppress(Empty):
             self._ends.get(timeout=_seconds_until(until))
 
 
 class ExitLimit:
-    """The end of this process. Outside of :meth:`enforced`, as in a program that embeds a command, it does nothing."""
+    """Limits the exit of this process.
+
+    It does nothing unless :meth:`enforced` was entered, so it does not affect a program that embeds a command.
+    """
 
     def __init__(self) -> None:
         self._pid: int | None = None
+        """The process that has entered :meth:`enforced`. A fork of that process must not be limited."""
         self._limit: float | None = None
-        """The time from which the limits count; None until the end has begun."""
+        """The time of the limit of step 2, from which all other limits count; None until the countdown starts."""
         self._code: int | None = None
         """The exit code; None during step 1."""
         self._has_command_returned = False
         self._server_ends: SimpleQueue[None] = SimpleQueue()
+        """Gets an item when step 1 is over. A queue wakes the watcher without needing a lock in the main thread."""
         self._exit_handlers = threading.RLock()
         """Acquired for good by the thread that claims the exit handlers."""
 
@@ -121,7 +127,10 @@ class ExitLimit:
 
     @contextmanager
     def started_by(self, signals: Iterable[int], drain_timeout: float) -> Iterator[None]:
-        """Start the time when a signal arrives during the block. Each signal must have a handler, which still runs."""
+        """Start the countdown when one of the signals arrives during the block.
+
+        Each signal must already have a handler, which is still called.
+        """
         handlers: dict[int, Any] = {number: signal.getsignal(number) for number in signals}
 
         def on_signal(number: int, frame: FrameType | None) -> None:
@@ -143,7 +152,7 @@ class ExitLimit:
         self.start(drain_timeout=0)
 
     def start(self, drain_timeout: float) -> None:
-        """Start the time, unless it runs already. A signal handler may call this."""
+        """Start the countdown, unless it is already running. A signal handler may call this."""
         if self._pid != os.getpid() or self._limit is not None:
             return
         limit = monotonic() + min(drain_timeout, _LONGEST_DRAIN) + _THREAD_SECONDS
@@ -159,12 +168,15 @@ class ExitLimit:
             faulthandler.dump_traceback_later(_seconds_until(limit + _DEADLINE_AFTER), exit=True, file=nowhere)
 
     def _claim_exit_handlers(self) -> None:
-        """Be the first exit handler. If the watcher has claimed the handlers, wait until it ends the process."""
+        """Run as the first exit handler. If the watcher has claimed the handlers, block until it ends the process."""
         if self._is_main_thread():
             self._exit_handlers.acquire()
 
     def _set_alarm(self) -> None:
-        """Be the last exit handler. Python stops all threads in step 5, so only the kernel can end a stuck library."""
+        """Run as the last exit handler, and let the kernel kill the process if step 5 is late.
+
+        Python stops all threads in step 5, so the watcher cannot end a process in which a library is stuck.
+        """
         if sys.platform != "win32" and self._is_main_thread() and self._limit is not None:
             signal.signal(signal.SIGALRM, signal.SIG_DFL)
             signal.setitimer(signal.ITIMER_REAL, _seconds_until(self._limit + _DEADLINE_AFTER) + _ALARM_DELAY)
@@ -176,15 +188,18 @@ class ExitLimit:
     # --- in other threads
 
     def _watch(self, limit: float, report: _Action, exit_handlers: _Action, flush: _Action) -> None:
+        """Run the watcher. If the process exits in time, this thread ends with it while it is still waiting."""
         self._wait_for_first_steps(limit)
         if self._has_command_returned and _program_goes_on():
             faulthandler.cancel_dump_traceback_later()
             self._limit = None
             return
+        # The process still exists, so it is late.
         if self._exit_handlers.acquire(blocking=False):
             report.run(until=monotonic() + _REPORT_SECONDS)
             exit_handlers.run(until=limit + _EXIT_HANDLERS_AFTER)
         else:
+            # The main thread is running the exit handlers, and may use all the time of step 3.
             sleep(_seconds_until(limit + _EXIT_HANDLERS_AFTER))
             report.run(until=monotonic() + _REPORT_SECONDS)
         flush.run(until=limit + _FLUSH_AFTER)
@@ -203,6 +218,7 @@ class ExitLimit:
         sleep(_seconds_until(min(threads_limit, limit + _LATEST_THREADS_AFTER)))
 
     def _report(self) -> None:
+        """Write to stderr what keeps the process from exiting."""
         place = _place_of_main_thread()
         if self._code is None:
             text = f"the server has not stopped in time. The main thread is in {place}"
@@ -260,14 +276,20 @@ def _children() -> list[Any]:
 
 
 def _awaited_threads() -> list[str]:
-    """Return the names of the threads that are not daemons, or that belong to an executor, which waits for daemons."""
+    """Return the names of the threads for which Python waits at exit.
+
+    These are the threads that are not daemons, and the threads of executors, which are joined even if they are daemons.
+    """
     of_executors = getattr(sys.modules.get("concurrent.futures.thread"), "_threads_queues", ())
     others = [thread for thread in threading.enumerate() if thread is not threading.main_thread()]
     return [thread.name for thread in others if not thread.daemon or thread in of_executors]
 
 
 def _program_goes_on() -> bool:
-    """Return whether the main thread still runs its program. Without a frame, it is flushing the standard streams."""
+    """Return whether the main thread still runs its program, instead of shutting down the interpreter.
+
+    A main thread without a frame is flushing the standard streams, which is part of the shutdown.
+    """
     is_shutting_down = getattr(threading, "_SHUTTING_DOWN", True)
     return not is_shutting_down and _frame_of_main_thread() is not None
 
@@ -277,6 +299,7 @@ def _frame_of_main_thread() -> FrameType | None:
 
 
 def _place_of_main_thread() -> str:
+    """Return the function and the line that the main thread is executing, for a message."""
     frame = _frame_of_main_thread()
     if frame is None:
         return "native code"

@@ -1,10 +1,11 @@
-"""The end of a serving process, which must lose nothing that a service has written.
+"""Flushes open files at the end of a serving process, so that nothing that a service has written is lost.
 
-In a script, an object is freed when its last reference goes, and closes its files from the outside in. Here the service
-objects are in reference cycles with their handlers. The garbage collector may close the descriptor of such a file
-before it has flushed its buffer, and Python then drops the error.
+In a script, an object is freed when its last reference goes, and a file is closed from the outside in: first the text
+layer, then the buffer, then the descriptor. In a server, the service objects are in reference cycles with their
+handlers, so the garbage collector frees them, in any order. It may close the descriptor of a file before the buffer is
+flushed, and Python then drops the error. So this file finds all open files, and flushes them explicitly.
 
-``exit_limit.py`` lists the steps of the end, and limits their time.
+``exit_limit.py`` lists the steps of the exit, and limits their time.
 """
 
 from __future__ import annotations
@@ -27,14 +28,16 @@ _READER_SECONDS = 1.0
 
 
 def release(services: list[object]) -> None:
-    """Free the service objects after everything that refers to them, and empty their list."""
-    _flush(_open_files())  # for an object that the application keeps alive, or has put into a cycle itself
+    """Free the service objects by emptying their list, so that they close their files in the usual order."""
+    # Flush first, for a service that the application keeps alive, or has put into a cycle itself.
+    _flush(_open_files())
+    # Collect the cycles that refer to the services, while the list still keeps the services themselves alive.
     gc.collect()
     services.clear()
 
 
 def exit_without_main_thread(code: int) -> NoReturn:
-    """End the process from another thread, because the main one runs a handler that was abandoned."""
+    """End the process from another thread, because the main thread is stuck in a handler that was abandoned."""
     run_exit_handlers()
     flush_files()
     os._exit(code)
@@ -65,18 +68,19 @@ def flush_files() -> None:
 
 
 def _open_files() -> list[IO[Any]]:
-    return [found for found in gc.get_objects() if type(found) in _BUFFERED]
+    """Return all buffered files of this process that the garbage collector knows."""
+    return [candidate for candidate in gc.get_objects() if type(candidate) in _BUFFERED]
 
 
 def _flush(files: Iterable[IO[Any]]) -> None:
-    """Flush the files on disk first, because the other kinds may block."""
+    """Flush files, beginning with the regular files on disk, because pipes, sockets and devices may block."""
     on_disk = []
     without_descriptor = []
     with_reader = []
     for file in files:
         try:
             is_on_disk = stat.S_ISREG(os.fstat(file.fileno()).st_mode)
-        except Exception:  # noqa: BLE001 - it is closed, or its target is the application's own
+        except Exception:  # noqa: BLE001 - the file is closed, or it wraps an object of the application
             without_descriptor.append(file)
             continue
         if is_on_disk:
@@ -93,12 +97,12 @@ def _flush(files: Iterable[IO[Any]]) -> None:
 
 def _flush_each(files: Iterable[IO[Any]]) -> None:
     for file in files:
-        with suppress(Exception):  # it is closed, or its target is the application's own
+        with suppress(Exception):  # the file is closed, or it wraps an object of the application
             file.flush()
 
 
 def _has_room(file: IO[Any], until: float) -> bool:
-    """Wait until a pipe, a socket or a device accepts data; return False if that has not happened by a time."""
+    """Wait until a pipe, a socket or a device accepts data. Return False if it has not done so at ``until``."""
     if sys.platform == "win32":  # It cannot poll a pipe.
         return True
     try:

@@ -12,13 +12,14 @@ a *status socket*, which the node creates for that one start::
 
 The rules of this file:
 
-* The server reads nothing but descriptors, so it has no secret that it could pass on to another process.
-* The node gives up by ending the stream. Until a fork has its variables, it leaves its other descriptors alone, so the
-  node can pass them to a spawned process instead.
+* The server receives nothing but descriptors, so it has no secret that one of its forks could inherit.
+* The node gives up on a start by shutting down the status socket. Until a fork has received its variables, it does not
+  use its other descriptors, so the node can still pass them to a spawned process instead.
 * If a fork would differ from a new interpreter, the server exits. The node then spawns the processes.
 * A fork undoes all that the server has set up, and returns from :func:`serve`. So it ends like any program,
   with its threads and exit handlers.
-* Only the node ends the server, or the death of the node. A worker process that has started does not need it.
+* The server only ends when the node closes the socket for requests, or when the node dies. A worker process that has
+  started does not need the server.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ MAX_VARIABLES_BYTES = 1 << 16
 _MAX_DESCRIPTORS = 16
 _NODE_CHECK_INTERVAL = 1.0
 _STANDARD_LIBRARY = Path(contextlib.__file__).parent
-"""It also has the modules that a build of Python generates, and Debian's own ``sitecustomize``."""
+"""This directory also has the modules that a build of Python generates, and Debian's own ``sitecustomize``."""
 _HARMLESS_MODULES = re.compile(
     r"rpcnet|__main__|apport_python_hook|_virtualenv|_distutils_hack|editables|_.*editable.*|_cuda_bindings_redirector"
 )
@@ -62,7 +63,9 @@ class Forked(NamedTuple):
 def find_pickler(path: list[str]) -> str:
     """Return the file of cloudpickle, the only library that a spawned process imports from its program's path."""
     spec = PathFinder.find_spec("cloudpickle", path)
-    return "" if spec is None else spec.origin or ""
+    if spec is None:
+        return ""
+    return spec.origin or ""
 
 
 def is_customized() -> bool:
@@ -75,7 +78,10 @@ def is_customized() -> bool:
 
 
 def has_run_hooks() -> bool:
-    """Return whether this new interpreter has run unknown code, which may have drawn an id or noted the process id."""
+    """Return whether this new interpreter has run unknown code at its start, as from a ``.pth`` file.
+
+    Such code may have drawn a random id or noted the process id, which all forks would then share.
+    """
     for name, module in sys.modules.copy().items():
         file = getattr(module, "__file__", None)
         if file is None:
@@ -91,11 +97,12 @@ def has_threads_or_files(requests: int) -> bool:
     """Return whether this process has a thread that its forks would lack, or a file that they would share.
 
     Args:
-        requests: the only descriptor that it should have besides the standard streams.
+        requests: the only descriptor that the process should have besides the standard streams.
     """
     threads = list(Path("/proc/self/task").iterdir())
     links = list(Path("/proc/self/fd").iterdir())
-    descriptors = {int(link.name) for link in links if link.is_symlink()}  # that of the listing is closed by now
+    # The listing includes the descriptor that was used for listing. That one is closed by now, so its link is gone.
+    descriptors = {int(link.name) for link in links if link.is_symlink()}
     return len(threads) > 1 or descriptors != {0, 1, 2, requests}
 
 
@@ -104,7 +111,10 @@ if sys.platform == "linux":  # pragma: no branch: for mypy
     """The server blocks these, because systemd and Slurm signal every process of a job."""
 
     def serve(requests_descriptor: int, node: int) -> Forked | None:
-        """Fork on request. This returns in each worker process, and with None in the server when its work is over.
+        """Fork a worker process for each request of the node.
+
+        Like ``os.fork``, this function returns in several processes: with a :class:`Forked` in each worker process, and
+        with None in the server when its work is over.
 
         Args:
             requests_descriptor: the socket for requests.
@@ -169,7 +179,7 @@ if sys.platform == "linux":  # pragma: no branch: for mypy
         with to_middle:
             os.setsid()
             to_middle.shutdown(socket.SHUT_WR)
-            to_middle.recv(1)  # Until the middle process exits, the node's messages are for that one.
+            to_middle.recv(1)  # Until the middle process exits, the node's messages on the status socket are for it.
 
     def _hand_over_and_exit(worker: int, status: socket.socket) -> NoReturn:
         """End the middle process when the node is ready to adopt the worker process."""
@@ -185,12 +195,16 @@ if sys.platform == "linux":  # pragma: no branch: for mypy
 
 
 def _refuse(status: socket.socket) -> None:
-    """Make the node spawn the process. Closing is not enough: a fork of the program may have a copy of this end."""
+    """Make the node spawn the process instead.
+
+    Closing the status socket would not be enough, because a fork of the program may have a copy of this end.
+    """
     with contextlib.suppress(OSError):
         status.shutdown(socket.SHUT_RDWR)
 
 
 def _receive_variables(status: socket.socket) -> dict[str, str]:
+    """Wait for the node's last message in a new worker process. Exit if the node has given up."""
     try:
         variables: dict[str, str] = json.loads(status.recv(MAX_VARIABLES_BYTES))
     except (OSError, ValueError):  # the node has not adopted this process

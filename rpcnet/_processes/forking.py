@@ -1,12 +1,16 @@
 """The node's side of a fork server, whose protocol is in ``fork_server.py``.
 
+Importing rpcnet takes most of the start of a worker process. A fork server imports it once, and then forks each worker
+process of a pool. The alternative is to *spawn* a process, which starts a new interpreter.
+
 The rules of this file:
 
 * Forking only saves time. Whenever it does not work, the caller spawns the process instead.
-* A spawned process inherits the current state of the program, and a fork the state at the server's start. So nothing
-  is forked while the two differ, as after the program has redirected its output or dropped its privileges.
-* A fork becomes a child of this program, so a killed server does not affect it. The next start replaces the server,
-  unless it has never forked anything.
+* A spawned process inherits the current state of the program, but a fork inherits the state at the server's start. So
+  nothing is forked while the two states differ, as after the program has redirected its output or dropped its
+  privileges.
+* A fork becomes a child of this program, so it is not affected if the server is killed. The next start of a worker
+  process replaces a dead server, unless that server has never forked anything.
 """
 
 from __future__ import annotations
@@ -31,7 +35,11 @@ from .fork_server import FORKED, MAX_VARIABLES_BYTES, ORPHANED, RELEASE, REPORT,
 log = logging.getLogger("rpcnet.node")
 _SWITCH_FOR_TESTS = "_RPCNET_NO_FORK_SERVER"
 _OWN_VARIABLES = re.compile(r"_?RPCNET_(?!ENGINE$)")
-"""Only a fork gets these, such as its number and a cluster's secret. The engine decides what the server imports."""
+"""Matches the environment variables that are sent to each fork, but hidden from the server.
+
+Examples are the index of the worker process and a cluster's secret. The server does get ``RPCNET_ENGINE``, because the
+engine decides what the server imports.
+"""
 _INHERITED_STATUS = re.compile(rb"^(?:Umask|[UG]id|Groups|Cap\w+|NoNewPrivs|Seccomp\w*|\w+_allowed):.*", re.MULTILINE)
 _INHERITED_SIGNALS = re.compile(rb"^Sig(?:Blk|Ign):(.*)", re.MULTILINE)
 _ADOPTION_TIMEOUT = 5.0
@@ -49,21 +57,22 @@ class Forker:
     """Runs the fork server of one pool.
 
     Args:
-        command: that of the server, without its last two arguments.
-        environment: that of any worker process.
+        command: the command of the server, without its last two arguments.
+        environment: the environment of any worker process of the pool.
     """
 
     def __init__(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
         self._command = command
         self._environment = {name: value for name, value in environment.items() if not _OWN_VARIABLES.match(name)}
         self._server: subprocess.Popen[bytes] | None = None
-        """None if processes are spawned."""
+        """None while no server runs, so that processes are spawned."""
         self._requests: socket.socket
         self._state_at_start: object = None
+        """What :func:`_inherited_state` returned when the server was started."""
         self._has_forked = False
         """Whether the latest server has proved to work."""
         self.turn = trio.Lock()
-        """Held during each start, because a process needs twice as many descriptors until it runs."""
+        """Lets one process start at a time, because a process needs twice as many descriptors until it runs."""
 
     def start(self, directory: Path | None) -> None:
         """Start the server if that is possible, and do not wait for its imports. It needs no event loop."""
@@ -101,6 +110,7 @@ class Forker:
         return None
 
     def _replace_lost_server(self, directory: Path | None) -> None:
+        """If the server has exited, start a new one, or give up forking if the old server never worked."""
         if self._server is None or (code := self._server.poll()) is None:
             return
         self.stop()
@@ -115,6 +125,7 @@ class Forker:
     async def _request(
         self, server: subprocess.Popen[bytes], descriptors: Sequence[int], variables: bytes
     ) -> AdoptedProcess | None:
+        """Ask the server for a fork, and adopt the fork. Return None if the server refuses or is gone."""
         if sys.platform != "linux":
             raise NotImplementedError
         status, theirs = _socket_pair()
@@ -133,7 +144,7 @@ class Forker:
                     self._stop(_EXIT_TIMEOUT)
                 raise
             self._has_forked = True
-            with contextlib.suppress(OSError):  # it was killed, which its exit code will tell
+            with contextlib.suppress(OSError):  # the fork was killed, which its exit code will tell
                 status.send(variables)
             return process
         finally:
@@ -141,7 +152,8 @@ class Forker:
 
     def stop(self) -> None:
         """End the server, and wait for it. That blocks for some milliseconds."""
-        # A server that has not forked may still be importing. If it has just begun to, its forks exit by themselves.
+        # A server that has not forked may still be importing, so it is killed immediately. If it has just begun to
+        # fork, its forks exit by themselves.
         self._stop(_EXIT_TIMEOUT if self._has_forked else 0)
 
     def _stop(self, kill_after: float) -> None:
@@ -169,19 +181,27 @@ def _hang_up(sock: socket.socket) -> None:
 
 
 async def _adopt(pid: int, status: socket.socket, server: subprocess.Popen[bytes]) -> AdoptedProcess:
-    """Take over a fork from its middle process, or raise ``OSError``. It is shielded, or a zombie could stay."""
+    """Take over a fork from its middle process, or raise ``OSError``.
+
+    This is shielded from cancellation, which could leave a zombie behind.
+    """
     with trio.CancelScope(shield=True):
         with subreaper.enabled(), trio.move_on_after(_ADOPTION_TIMEOUT):
             status.send(RELEASE)
             await _receive(status, ORPHANED, server)
-        if server.poll() is not None:  # It was just killed, so this program may have adopted the middle process too.
+        if server.poll() is not None:
+            # The server was just killed, so this program may have adopted the middle process too.
             await reap_group(server.pid)
     return AdoptedProcess(pid)
 
 
 async def _receive(status: socket.socket, expected: bytes, server: subprocess.Popen[bytes]) -> int | None:
-    """Return the process id in the next report; None if that is of another kind, or if none will come."""
-    # A fork of the program may have a lost server's socket. That keeps an unread request and its status socket open.
+    """Return the process id in the next report on a status socket.
+
+    Returns None if the report is not of the expected kind, or if no report will come.
+    """
+    # The death of the server does not always close the status socket: a fork of the program may have a copy of the
+    # server's socket, in which the unread request keeps the status socket open. So check the server regularly.
     while server.poll() is None:
         with trio.move_on_after(_SERVER_CHECK_INTERVAL):
             await trio.lowlevel.wait_readable(status)
@@ -195,7 +215,10 @@ async def _receive(status: socket.socket, expected: bytes, server: subprocess.Po
 
 
 def _inherited_state(directory: Path | None) -> object:
-    """Return what a process would inherit from this thread now, or raise ``OSError``."""
+    """Return a snapshot of what a process would inherit from this thread now, or raise ``OSError``.
+
+    The snapshot is only compared with other snapshots.
+    """
     if sys.platform != "linux":
         raise NotImplementedError
     thread = Path("/proc/thread-self")

@@ -1,13 +1,18 @@
-"""The node's handlers for the methods of worker processes: they pass calls on without decoding them.
+"""The node's handlers for the methods that run in worker processes. They pass calls on without decoding them.
+
+The node has one :class:`Forwarder` for each such method. A call takes one of two code paths. A unary call for which a
+process is ready is sent immediately, and needs no Trio task (:meth:`Forwarder.offloading`). Any other call runs in a
+task (:meth:`Forwarder.invoking`), which can wait for a process and relay streams.
 
 The rules of this file:
 
-* A stream is accepted when the worker process has accepted it, so a call that goes to another worker process has lost
-  no request.
-* Each value is read only when the next hop has room for the one before, so back-pressure reaches from end to end.
+* The node accepts a caller's stream only after the worker process has accepted it. So if the call must go to another
+  worker process, none of its requests has been consumed yet.
+* Each value of a stream is read only when the next hop has had room for the previous value, so back-pressure reaches
+  from end to end.
 * A worker process's error reaches the caller unchanged, with its fields, its traceback and whether a handler ran.
-* A cancelled call counts as running until the worker process's handler has ended, as it does without worker processes.
-  So does one that middleware has answered meanwhile.
+* A cancelled call counts as running until its handler in the worker process has ended, as it does without worker
+  processes. The same holds for a call that the node's middleware has answered in the meantime.
 """
 
 from __future__ import annotations
@@ -39,7 +44,7 @@ _plain = str.__str__
 
 
 class _InProcess:
-    """A unary call that was sent without a task; see ``Pending``."""
+    """A unary call that was sent to a worker process without a task. Implements the dispatcher's ``Pending``."""
 
     __slots__ = ("_resume", "_sent")
     blocked_seconds = 0.0
@@ -64,11 +69,11 @@ class Forwarder:
 
     Args:
         pool: the worker processes.
-        number: of the method in their table.
+        number: the number of the method in the handler table of the worker processes.
         method: the method.
-        owner: knows the callers.
-        place: where the method runs in them.
-        timeouts: learns when the timeout of a handler begins there.
+        owner: finds the cluster member that has made a call.
+        place: where the method runs inside a worker process, for example ``"thread"``.
+        timeouts: is told when the timeout of a handler begins in a worker process.
     """
 
     def __init__(
@@ -106,9 +111,13 @@ class Forwarder:
         return lambda call, _: capture.awaited(self._forward, call, [call, None])
 
     def offloading(self, encoding: Encoding) -> Offload:
-        """Return a function that passes a unary call on without a task, if a worker process is ready."""
+        """Return a function that passes a unary call on without a task.
+
+        That function returns None if no worker process can take the call now. The call then needs a task.
+        """
 
         def resume(sent: SentCall) -> Coroutine[Any, Any, Captured[bytes]]:
+            # The call needs a task after all, for example because it has failed or was cancelled.
             return encoding.awaited(self._forward, sent.call, [sent.call, sent])
 
         def offload(call: IncomingCall, _: list[object]) -> _InProcess | None:
@@ -121,10 +130,19 @@ class Forwarder:
         return offload
 
     async def _forward(self, call: IncomingCall, sent: SentCall | None) -> EncodedResult | None:
+        """Run a call in a worker process, and return its result; None for a method that streams its results.
+
+        Args:
+            call: the call.
+            sent: the call's attempt that was already sent without a task, if any.
+        """
         while True:
             try:
-                body = await self._finish(call, sent or await self._send(call))
+                if sent is None:
+                    sent = await self._send(call)
+                body = await self._finish(call, sent)
             except NotStarted:
+                # The call was taken back from a stalled or dead process. Try another process.
                 sent = None
                 await trio.lowlevel.checkpoint_if_cancelled()
             except StatusError as error:
@@ -134,6 +152,7 @@ class Forwarder:
                 return None if self._method.shape.streams_results else EncodedResult(body)
 
     async def _send(self, call: IncomingCall) -> SentCall:
+        """Wait for a worker process, and send the call to it. The wait does not count as run time."""
         call.started_at = None
         process = await self.pool.choose(self._route, call)
         call.started_at = trio.current_time()
@@ -143,6 +162,7 @@ class Forwarder:
         return sent
 
     async def _finish(self, call: IncomingCall, sent: SentCall) -> bytes:
+        """Wait for the end of a sent call, and return its encoded result. An interrupted wait cancels it."""
         response = sent.response
         try:
             if isinstance(response, CallStream):
@@ -151,7 +171,9 @@ class Forwarder:
         finally:
             if not response.has_ended:
                 sent.process.cancel(sent.call_id)
-                call.forwarded = response  # if middleware has given up, its answer does not wait
+                # The call keeps counting as running until this response ends. If middleware has given up on the call,
+                # its answer is sent without waiting for that. After a cancellation or the deadline, this task waits.
+                call.forwarded = response
                 if call.is_cancelled or trio.current_time() >= call.deadline:
                     with trio.CancelScope(shield=True), suppress(RpcNetError):
                         await response.wait_end()
@@ -166,11 +188,12 @@ class Forwarder:
             stream.finish()
 
     def _header(self, call: IncomingCall, claim: int) -> CallHeader:
+        """Return what the worker process needs to know about a call and its caller."""
         session = call.session
         member = self._owner.member_of(call)
         return CallHeader(
             claim,
-            call.deadline - self._now() + time.monotonic(),
+            call.deadline - self._now() + time.monotonic(),  # from Trio's clock to the clock that processes share
             call.metadata,
             _plain(session.peer_name or ""),
             "" if member is None else member.id,
@@ -185,14 +208,18 @@ class Forwarder:
         """Pass values on in both directions, until the worker process has ended the call."""
         has_requests = self._method.shape.streams_requests
         caller = call.open_stream(self._config.stream_window_bytes if has_requests else 0)
-        callee.passes_to = caller
+        callee.passes_to = caller  # lets the socket's reader forward small results without waking this task
         try:
-            await (_copy_both_ways if has_requests else _copy)(callee, caller)
+            if has_requests:
+                await _copy_both_ways(callee, caller)
+            else:
+                await _copy(callee, caller)
         finally:
             callee.passes_to = None
 
 
 async def _copy_both_ways(callee: CallStream, caller: CallStream) -> None:
+    """Copy requests and results concurrently, until the results end."""
     failure: RpcNetError | None = None
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_relay_requests, caller, callee)
@@ -206,6 +233,7 @@ async def _copy_both_ways(callee: CallStream, caller: CallStream) -> None:
 
 
 async def _relay_requests(caller: CallStream, callee: CallStream) -> None:
+    """Copy the caller's requests to the worker process, followed by their end or their error."""
     try:
         await _copy(caller, callee)
     except StatusError as error:
@@ -215,11 +243,17 @@ async def _relay_requests(caller: CallStream, callee: CallStream) -> None:
 
 
 async def _copy(source: CallStream, sink: CallStream) -> None:
+    """Copy values until the source ends or the sink takes no more. The ``nowait`` methods are the fast path."""
     count = 0
-    while (body := source.receive_nowait()) is not None or (body := await source.receive()) is not None:
+    while True:
+        body = source.receive_nowait()
+        if body is None:
+            body = await source.receive()
+        if body is None:
+            return
         body = bytes(body)
         if not sink.send_nowait(body) and not await sink.send(body):
             return
         count += 1
         if count % CHUNK == 0:
-            await trio.lowlevel.checkpoint()
+            await trio.lowlevel.checkpoint()  # The fast path alone would never let other tasks run.

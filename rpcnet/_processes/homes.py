@@ -1,17 +1,24 @@
 """Decides in which threads the services of a worker process live.
 
+Some objects only work in the thread that has created them, and signal handlers can only be set in the main thread.
+So a simple service should find the same conditions as in a script. A service is *plain* if it has no async handler and
+no ``__aenter__``. A plain service with ``concurrency=1`` gets a *home*: a single thread that runs its ``__enter__``,
+all its calls and its ``__exit__``. If possible, the home is the main thread.
+
 The rules of this file:
 
-* The application's start always runs in the main thread, because it may set signal handlers: the import, a factory and
-  all constructors.
-* A *plain* service has no async handler, and no ``__aenter__``. With ``concurrency=1`` it has a *home*: one thread for
-  ``__enter__``, its calls and ``__exit__``.
-* The event loop keeps the main thread if it runs code of the application, which may need signals too, or an object of
-  the start that belongs to its thread. Otherwise the first home is the main thread, and the loop runs in another one.
-* What a factory returns is unknown until the loop runs, so all services that have been declared count.
-* The main thread gets the stack that the application has chosen for threads, because it runs handlers in their place.
-* A thread is a daemon if the one that creates it is. Handlers run in daemons everywhere else, so the main thread
-  pretends to be one for them. Otherwise an endless thread of a job would keep the process from exiting.
+* The application's start always runs in the main thread, because it may set signal handlers. The start consists of
+  the import, the factory and all constructors.
+* If the event loop runs any code of the application, it keeps the main thread. That code may need signals too, or an
+  object that was created during the start and belongs to the main thread. Otherwise the first home is the main thread,
+  and the event loop runs in another thread.
+* This must be decided before a factory is called, when its result is still unknown. So with a factory, all service
+  classes that have been declared count.
+* If the application has chosen a stack size for threads, a main thread that is a home gets that size too, because it
+  runs the handlers that would otherwise run in such threads.
+* A new thread is a daemon if the thread that creates it is a daemon. Everywhere else, handlers run in daemon threads,
+  so the main thread pretends to be a daemon while it runs handlers. Otherwise an endless thread that a handler has
+  started would keep the process from exiting.
 """
 
 from __future__ import annotations
@@ -39,16 +46,17 @@ class Homes:
 
     def __init__(self) -> None:
         self._main: HomeThread | None = None
-        """None while the event loop runs in the main thread."""
+        """The main thread as a home; None while the event loop runs in the main thread."""
         self._homes: dict[int, HomeThread] = {}
         """By the ``id()`` of the service object."""
 
     def run_loop_aside(self, run_loop: Callable[[], T], on_stuck: Callable[[Outcome[T]], object]) -> T:
-        """Run the event loop in a new thread, and serve as a home in this one, the main thread, until it has ended.
+        """Run the event loop in a new thread. Until the loop has ended, the calling main thread serves as a home.
 
         Args:
             run_loop: runs the event loop.
-            on_stuck: gets its outcome, in its thread, if it has abandoned a handler that keeps this one from returning.
+            on_stuck: is called if the loop has ended, but an abandoned handler keeps the main thread from returning.
+                It gets the outcome of ``run_loop``, and runs in the loop's thread.
         """
         main = self._main = HomeThread(is_main=True)
         outcomes: list[Outcome[T]] = []
@@ -65,15 +73,20 @@ class Homes:
         return outcomes.pop().unwrap()
 
     def in_main_thread(self, function: Callable[[], T]) -> T:
-        """Call a function of the application's start."""
-        return function() if self._main is None else self._main.call_blocking(_main_thread_as(daemon=False)(function))
+        """Call a function of the application's start in the main thread, and return its result."""
+        if self._main is None:
+            return function()
+        # Threads that the start creates are not daemons, as in a script.
+        as_in_script = _main_thread_as(daemon=False)(function)
+        return self._main.call_blocking(as_in_script)
 
     def widen_main_stack(self) -> None:
         """Apply ``threading.stack_size`` to the main thread if that is a home. Linux lets its stack grow on demand."""
         if sys.platform == "linux" and self._main is not None:
             import resource  # noqa: PLC0415 - not on Windows
 
-            threading.stack_size(size := threading.stack_size())  # reading it resets it
+            size = threading.stack_size()
+            threading.stack_size(size)  # reading the size has reset it
             soft, hard = resource.getrlimit(resource.RLIMIT_STACK)
             if soft != resource.RLIM_INFINITY and soft < size:
                 allowed = size if hard == resource.RLIM_INFINITY else min(size, hard)
@@ -87,7 +100,7 @@ class Homes:
         return self._homes.get(id(service))
 
     def _free_home(self, cls: type) -> HomeThread:
-        """Return a thread of its own for a service, which may call another one in the same process."""
+        """Return a thread that is no other service's home, because services in one process may call each other."""
         if self._main is not None and self._main not in self._homes.values():
             return self._main
         home = HomeThread()
@@ -97,9 +110,13 @@ class Homes:
 
 @contextmanager
 def _main_thread_as(*, daemon: bool) -> Iterator[None]:
-    """Set the default for the threads that the main thread creates. The public setter refuses a running thread."""
+    """Set whether the threads that the main thread creates during the block are daemons by default.
+
+    This writes a private attribute, because the public setter refuses a running thread.
+    """
     variables = vars(threading.main_thread())
-    before, variables["_daemonic"] = threading.main_thread().daemon, daemon
+    before = threading.main_thread().daemon
+    variables["_daemonic"] = daemon
     try:
         yield
     finally:
@@ -107,17 +124,26 @@ def _main_thread_as(*, daemon: bool) -> Iterator[None]:
 
 
 def wants_main_thread(application: object) -> bool:
-    """Return whether a service, its class, a sequence of these or a factory should get the main thread."""
-    services = (
-        list(application) if isinstance(application, Sequence) and not _is_service(application) else [application]
-    )
-    if callable(application) and not (_is_service(application) or inspect.iscoroutinefunction(application)):
+    """Return whether the main thread should be a home, so that the event loop must run in another thread.
+
+    Args:
+        application: a service, its class, a sequence of services or classes, or a factory.
+    """
+    if _is_service(application):
+        services = [application]
+    elif callable(application) and not inspect.iscoroutinefunction(application):
+        # The factory may return any declared service.
         services = [cls for cls in declared_services if not definition_of(cls).is_builtin]
-    return all(_is_service(each) and not _needs_loop(each) for each in services) and any(map(_needs_home, services))
+    elif isinstance(application, Sequence):
+        services = list(application)
+    else:
+        return False  # For example, an async factory runs in the event loop.
+    loop_is_unused = all(_is_service(service) and not _needs_loop(service) for service in services)
+    return loop_is_unused and any(map(_needs_home, services))
 
 
-def _is_service(found: object) -> bool:
-    return hasattr(found, "__rpcnet_service__")
+def _is_service(candidate: object) -> bool:
+    return hasattr(candidate, "__rpcnet_service__")
 
 
 def _class_of(service: object) -> type:

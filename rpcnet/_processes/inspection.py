@@ -1,11 +1,15 @@
-"""The socket on which a node asks a worker process about its calls: one line of JSON each way.
+"""The socket on which a node asks a worker process what its running calls are doing, for example for their stacks.
+
+A request and its response are one line of JSON each.
 
 The rules of this file:
 
 * A thread of the worker process responds, because the most interesting call is one that blocks the event loop. The
   thread sleeps in ``recv`` until it is asked.
-* The event loop computes the response, so that its tasks stand still. Only if it is blocked, the thread does.
-* A worker process that holds the GIL cannot answer. It gets no further request until it has, so nothing accumulates.
+* The thread asks the event loop to compute the response, because the loop's tasks stand still during that. Only if the
+  loop is blocked does the thread compute the response itself.
+* A worker process in which a handler holds the GIL cannot respond. The node sends it no further request until it has
+  responded, so requests do not accumulate.
 """
 
 from __future__ import annotations
@@ -24,26 +28,32 @@ import trio
 log = logging.getLogger("rpcnet.node")
 _READ_BYTES = 64 << 10
 _BLOCKED_AFTER = 0.3
+"""Seconds for which the thread waits for the event loop, before it computes a response itself."""
 
 
 class Inspector:
-    """The node's end."""
+    """The node's end of the socket."""
 
     def __init__(self) -> None:
         self._socket: trio.socket.SocketType
         self._lock = trio.Lock()
         self._unsent = b""
+        """The part of the current request that has not been sent."""
         self._is_pending = False
+        """Whether the response to the current request has not been read completely."""
 
     def open(self, sock: socket.socket, stack: ExitStack) -> None:
         """Use a socket until the stack is closed."""
         self._socket = stack.enter_context(trio.socket.from_stdlib_socket(sock))
 
     async def ask(self, *arguments: object) -> Any:
-        """Return the response of the worker process; None if it has ended. A checkpoint, and safe to cancel."""
+        """Send a request, and return the response of the worker process; None if the process has ended.
+
+        A checkpoint, and safe to cancel.
+        """
         async with self._lock:
             try:
-                await self._exchange()  # what is left of a cancelled request
+                await self._exchange()  # finish an earlier request that was cancelled, and discard its response
                 self._unsent = _line(arguments)
                 self._is_pending = True
                 return json.loads(await self._exchange())
@@ -51,8 +61,10 @@ class Inspector:
                 return None
 
     async def _exchange(self) -> bytes:
+        """Send the rest of the current request, and return the rest of its response."""
         while self._unsent:
-            self._unsent = self._unsent[await self._socket.send(self._unsent) :]
+            sent_bytes = await self._socket.send(self._unsent)
+            self._unsent = self._unsent[sent_bytes:]
         parts = []
         while self._is_pending:
             if not (part := await self._socket.recv(_READ_BYTES)):
@@ -64,9 +76,10 @@ class Inspector:
 
 @contextmanager
 def answering_in_thread(descriptor: int, answer: Callable[..., object]) -> Iterator[None]:
-    """Start the thread that passes the arguments of each request to a function, and sends its result.
+    """Run the worker process's end: a thread that calls ``answer`` with the arguments of each request.
 
-    After the block it lets go of the function, because a daemon thread would keep the services from being freed.
+    The thread outlives the block. So the reference to ``answer`` is dropped at the end of the block, or it would keep
+    the services from being freed.
     """
     token = trio.lowlevel.current_trio_token()
     is_loop_free = threading.Event()
@@ -85,13 +98,15 @@ def answering_in_thread(descriptor: int, answer: Callable[..., object]) -> Itera
             response.set_result(compute(request))
 
     def respond(request: bytes) -> bytes:
-        if not is_loop_free.is_set():  # it has not even got to an earlier request
+        if not is_loop_free.is_set():  # the loop has not even got to an earlier request, so it is still blocked
             return compute(request)
         is_loop_free.clear()
         response = Future[bytes]()
         token.run_sync_soon(compute_in_loop, request, response)
         wait([response], _BLOCKED_AFTER)
-        return compute(request) if response.cancel() else response.result()
+        if response.cancel():  # the loop has not begun to compute the response
+            return compute(request)
+        return response.result()
 
     def serve() -> None:
         with (

@@ -1,13 +1,23 @@
-"""What failures mean for the place of a *job*, which is a call of a method with ``concurrency``.
+"""Chooses the worker process for a job, and keeps jobs away from processes that keep failing.
 
-``_core/balancing/places.py`` has the rules for failures. The rules of this file:
+A *job* is a call of a method with ``concurrency``, and needs one of the *slots* that each process has for that method.
+A broken process, for example one whose GPU has failed, ends each job within milliseconds. So it always has a free slot,
+and would attract and fail most jobs. A *judge* (``Places`` in ``_core/balancing/places.py``) decides from the outcomes
+of jobs which processes must pause. This file tells the judge the outcomes, and applies its decisions to the *takers*:
+the processes that get the calls of a method (``takers.py``).
 
-* An undeclared error, a crash and the method's timeout count against a process. The failure of a nested call does not.
-* Neither does that of a caller whose jobs have failed in several processes, until one of its jobs works.
-* A process is known by its index, because its successor has the same device. But a single crash does not keep a job
-  from the successor.
-* Only callers repeat jobs. The node knows such a job by its arguments. While it waits for a process that it has not
-  tried, it uses no slot. Equal jobs then count as new ones, or a whole batch of them could gather here.
+The rules of this file:
+
+* An undeclared error, a crash and the method's timeout count against a process. The failure of a nested call does not,
+  because it has happened elsewhere.
+* If the jobs of one caller have failed in several processes, its inputs are probably bad. Its failures then do not
+  count, until one of its jobs succeeds.
+* The judge knows a process by its index in the pool, because its successor uses the same device. But after a single
+  crash, the retry of the job may still run in the successor.
+* The node never repeats a job; only callers do. The node recognizes such a *retry* by a checksum of its arguments, and
+  lets it wait for a process in which it has not failed yet. A retry uses no slot while it waits.
+* While a retry waits, further jobs with the same checksum count as new jobs. Otherwise a whole batch of equal jobs
+  could pile up in this node, since waiting retries use no slots.
 """
 
 from __future__ import annotations
@@ -35,9 +45,14 @@ from .takers import PoolTakers, Takers
 log = logging.getLogger("rpcnet.node")
 _FAILURES = (Status.INTERNAL, Status.UNAVAILABLE, Status.RESOURCE_EXHAUSTED)
 _SAMPLE_BYTES = 4096
+"""The checksum of a job covers this many bytes at each end of its arguments."""
 _WARN_AFTER = 5
+"""A warning is logged when a process has failed this many jobs in a row."""
 _NEARLY_ALL = 0.9
-"""The share of its timeout after which a job's error is put down to it. The clock of its process starts earlier."""
+"""A job that fails after this share of its timeout counts as timed out.
+
+The share is below 1 because the timeout starts earlier in the worker process than in the node.
+"""
 _MAX_FAILED_JOBS = 4096
 _MAX_FAILURES_OF_A_JOB = 8
 _MAX_CALLERS = 1024
@@ -55,16 +70,18 @@ class Retry:
 
     @property
     def tried(self) -> tuple[int, ...]:
-        """The indexes of its processes."""
-        return tuple(sorted([each.place for each in self.failures]))
+        """The sorted indexes of the processes in which the job has failed."""
+        return tuple(sorted([failure.place for failure in self.failures]))
 
 
 @attrs.define(eq=False)
 class _Queue:
-    """The retries that wait for the same processes. Only the first one looks for a slot."""
+    """The retries of one method that have failed in the same processes. Only the oldest retry looks for a slot."""
 
     turn: trio.Lock = attrs.Factory(trio.Lock)
+    """Held by the oldest retry."""
     retries: dict[Retry, None] = attrs.Factory(dict)
+    """An ordered set, the oldest retry first."""
 
 
 class _History:
@@ -75,79 +92,132 @@ class _History:
         self.jobs: BoundedDict[int | None, Sequence[Failure[int]]] = BoundedDict(_MAX_FAILED_JOBS)
         """The failures of each job, by its checksum."""
         self.callers: BoundedDict[str, set[int]] = BoundedDict(_MAX_CALLERS)
-        """The processes in which the jobs of each caller have failed since its latest result, by its address."""
+        """By the address of a caller: the indexes of the processes that have failed its jobs since its last success."""
 
 
 class PoolJobs:
-    """The jobs of one pool, given its processes with their counts."""
+    """Chooses processes for the jobs of one pool, and records how the jobs end."""
 
     def __init__(self, takers: PoolTakers) -> None:
         self._processes = takers.processes
         self._takers = takers
         self._histories = defaultdict[int, _History](_History)
+        """By the number of the method."""
         self._queues: dict[tuple[int, tuple[int, ...]], _Queue] = {}
+        """By the number of the method and :attr:`Retry.tried`."""
         self._waiting: set[int] = set()
-        """The checksums of the retries in them."""
+        """The checksums of all retries in the queues."""
 
     def least_busy(self, route: Route, retry: Retry | None) -> WorkerProcess | None:
-        """Return the taker with room that has the fewest jobs, no failure, the fewest calls and the longest rest."""
-        takers, failing = self._takers.of(route), self._histories[route.number].judge.failing
-        if not (failing or retry):
-            return takers.processes[takers.order[0][-1]] if takers.order else None
-        able = [each for each in self._free(takers, retry) if each in takers.ranks]
-        return min(able, key=lambda each: (len(each.jobs), each.index in failing, takers.ranks[each]), default=None)
+        """Return the best process that has room for a call; None if there is none.
+
+        The criteria are, in this order: the fewest jobs, no recent failure, the fewest calls, and the longest time
+        since the last call.
+        """
+        takers = self._takers.of(route)
+        failing = self._histories[route.number].judge.failing
+        if not failing and not retry:
+            # The usual case is fast, because the takers are already sorted.
+            if not takers.order:
+                return None
+            _, _, _, position = takers.order[0]
+            return takers.processes[position]
+        candidates = [process for process in self._free(takers, retry) if process in takers.ranks]
+        return min(
+            candidates,
+            key=lambda process: (len(process.jobs), process.index in failing, takers.ranks[process]),
+            default=None,
+        )
 
     def places(self, takers: Takers) -> tuple[int, int]:
-        """Return how many jobs of a method the pool has and could start, and how many of its service."""
-        route, places, in_service = takers.route, takers.places, takers.places_of_service
+        """Return how many jobs the pool can hold now: first for the method of the takers, then for its whole service.
+
+        Each number is the sum of the running jobs, the usable free slots and the retries that wait without a slot.
+        """
+        route = takers.route
+        of_method = takers.places
+        of_service = takers.places_of_service
         if self._histories[route.number].judge.failing:
-            places += sum(self._free(takers, None).values()) - sum(takers.free.values())
+            # The free slots of paused processes cannot be used.
+            usable = sum(self._free(takers, None).values())
+            of_method += usable - sum(takers.free.values())
         for queue in self._queues.values():
-            if (first := next(iter(queue.retries))).route.service == route.service:
-                waiting = len(queue.retries) - bool(self._free(self._takers.of(first.route), first))
-                places, in_service = places + waiting * (first.route is route), in_service + waiting
-        return places, in_service
+            oldest = next(iter(queue.retries))
+            if oldest.route.service != route.service:
+                continue
+            waiting = len(queue.retries)
+            if self._free(self._takers.of(oldest.route), oldest):
+                waiting -= 1  # The oldest retry is about to take a free slot, which is counted already.
+            if oldest.route is route:
+                of_method += waiting
+            of_service += waiting
+        return of_method, of_service
 
     def _free(self, takers: Takers, retry: Retry | None) -> dict[WorkerProcess, int]:
-        """Return the free slots that recent failures allow a job to use. This looks at all processes."""
-        free, judge = takers.free, self._histories[takers.route.number].judge
-        if not (free and (starts := self._starts(takers.route))):
+        """Return how many free slots of each process a job may use, given the recent failures.
+
+        This is slow, because it looks at all processes.
+
+        Args:
+            takers: the takers of the job's method.
+            retry: the earlier failures of the job; None for a new job.
+        """
+        free = takers.free
+        judge = self._histories[takers.route.number].judge
+        if not free:
+            return free
+        starts = self._starts(takers.route)
+        if not starts:
             return free
         now = trio.current_time()
-        judge.review(starts, [(index, start) for index in starts for start in starts[index]], now)
+        running_jobs = [(index, start) for index in starts for start in starts[index]]
+        judge.review(starts, running_jobs, now)
         if retry is None:
-            return {each: most for each, left in free.items() if (most := judge.paused.get(each.index, left))}
+            # A paused process may get no job, and a process on trial may get one.
+            allowed = {process: judge.paused.get(process.index, slots) for process, slots in free.items()}
+            return {process: slots for process, slots in allowed.items() if slots}
         is_last = len(retry.failures) + 1 >= min(_USUAL_ATTEMPTS, len(starts))
         chosen = judge.for_retry(
             list(starts), retry.tried, retry.arrived_at, now, is_last=is_last, is_busy=lambda index: bool(starts[index])
         )
-        return {each: left for each, left in free.items() if each.index in chosen or each.index not in starts}
+        # The judge has only considered the processes in `starts`, so it has not ruled out the others.
+        return {
+            process: slots for process, slots in free.items() if process.index in chosen or process.index not in starts
+        }
 
     def _starts(self, route: Route) -> dict[int, list[float]]:
-        """Return the processes that are worth waiting for, with the starts of their jobs."""
+        """Return, for each process that is worth waiting for, when its running jobs of a method were sent, by index."""
         starts = {}
         for process in self._processes:
             live = [job for call_id, job in process.jobs.items() if call_id not in process.cancelled]
+            # Without a live job, a process may still be busy with cancelled jobs that do not end, or be frozen.
             is_stuck = not live and (process.jobs or process.is_frozen)
             if process.state is State.READY and route.service not in process.not_ready and not is_stuck:
                 starts[process.index] = [job.sent_at for job in live if job.route is route]
         return starts
 
     def retry_of(self, route: Route, call: IncomingCall) -> Retry | None:
-        """Return what is known about a call if it repeats a job that has failed here."""
-        if route.method.concurrency is None or not (history := self._histories[route.number]).jobs:
+        """Return the earlier failures of a call if it repeats a job that has failed here; None for any other call."""
+        if route.method.concurrency is None:
+            return None
+        history = self._histories[route.number]
+        if not history.jobs:
             return None
         checksum = _checksum(route, call)
         now = trio.current_time()
-        if checksum is None or checksum in self._waiting or (failures := history.jobs.get(checksum)) is None:
+        if checksum is None or checksum in self._waiting:
+            return None
+        failures = history.jobs.get(checksum)
+        if failures is None:
             return None
         history.judge.repeats(failures[-1])
         return Retry(route, checksum, failures, now)
 
     @contextlib.asynccontextmanager
     async def turn_of(self, retry: Retry) -> AsyncGenerator[None, None]:
-        """Wait until a retry is the oldest of its kind. It uses no slot until the end of the block."""
-        queue = self._queues.setdefault(key := (retry.route.number, retry.tried), _Queue())
+        """Queue a retry, and enter the block when it is the oldest in its queue. It uses no slot until the end."""
+        key = (retry.route.number, retry.tried)
+        queue = self._queues.setdefault(key, _Queue())
         queue.retries[retry] = None
         self._waiting.add(retry.checksum)
         try:
@@ -160,51 +230,72 @@ class PoolJobs:
                 del self._queues[key]
 
     def on_end(self, process: WorkerProcess, job: SentCall, error: StatusError | None) -> None:
-        """Record the outcome of a job."""
+        """Record the outcome of a job. The error is None if the job has returned a result."""
         route = job.route
         call = job.call
         now = trio.current_time()
         history = self._histories[route.number]
         is_late = call.timeout is not None and now >= call.deadline - (1 - _NEARLY_ALL) * call.timeout
-        if not call.is_cancelled and (error is None or error.wire_fields is not None):
+        # A declared error, which has fields, shows that the process works, just as a result does.
+        has_worked = error is None or error.wire_fields is not None
+        if has_worked and not call.is_cancelled:
             earlier = history.jobs.pop(_checksum(route, call), ()) if history.jobs else ()
             history.judge.succeeded(process.index, job.sent_at, now, earlier)
             if history.callers:
                 history.callers.pop(call.session.peer_address, None)
-        elif is_late or (error is not None and not call.is_cancelled and _is_failure(error)):
-            self._on_failure(process, job, None if is_late else _checksum(route, call), now)
+        elif is_late:
+            self._on_failure(process, job, None, now)
+        elif error is not None and not call.is_cancelled and _is_failure(error):
+            self._on_failure(process, job, _checksum(route, call), now)
 
     def _on_failure(self, process: WorkerProcess, job: SentCall, checksum: int | None, now: float) -> None:
-        history, index = self._histories[job.route.number], process.index
+        """Record a failed job. If it has a checksum, remember the job, so that its retry is recognized."""
+        history = self._histories[job.route.number]
+        index = process.index
         earlier = history.jobs.get(checksum, ())
-        has_failed_before = index in history.judge.failing
-        if checksum is not None and (has_failed_before or process.state is not State.ENDED):
-            history.jobs.renew(checksum, [*earlier, Failure(index, job.sent_at)][-_MAX_FAILURES_OF_A_JOB:])
+        is_single_crash = process.state is State.ENDED and index not in history.judge.failing
+        if checksum is not None and not is_single_crash:
+            failures = [*earlier, Failure(index, job.sent_at)]
+            history.jobs.renew(checksum, failures[-_MAX_FAILURES_OF_A_JOB:])
         if not earlier and self._has_only_bad_requests(job, index, now):
             return
-        if history.judge.failed(index, job.sent_at, now, earlier) == _WARN_AFTER:
+        failures_in_a_row = history.judge.failed(index, job.sent_at, now, earlier)
+        if failures_in_a_row == _WARN_AFTER:
             text = "%s has failed %d jobs of %s in a row; it gets fewer if it is broken"
             log.warning(text, process, _WARN_AFTER, job.route.method.full_name)
 
     def _has_only_bad_requests(self, job: SentCall, index: int, now: float) -> bool:
-        """Note a failure; return whether its caller has others elsewhere, and no job that has outlasted it."""
+        """Record a failure for the job's caller, and return whether the caller seems to send only bad inputs.
+
+        That is the case if its jobs have failed in several processes, and none of its running jobs has already lasted
+        twice as long as the failed job.
+        """
         callers = self._histories[job.route.number].callers
         address = job.call.session.peer_address
-        callers.renew(address, indexes := {index, *callers.get(address, ())})
+        indexes = {index, *callers.get(address, ())}
+        callers.renew(address, indexes)
+        failed_after = now - job.sent_at
         return len(indexes) > 1 and not any(
-            other.call.session is job.call.session and now - other.sent_at > 2 * (now - job.sent_at)
+            running.call.session is job.call.session and now - running.sent_at > 2 * failed_after
             for process in self._processes
-            for other in process.jobs.values()
+            for running in process.jobs.values()
         )
 
 
 def _is_failure(error: StatusError) -> bool:
+    """Return whether an error counts against a process: a handler has run there, and no nested call is the cause."""
     return error.status in _FAILURES and not (error.never_ran or error.hops or error.is_passed_on)
 
 
 def _checksum(route: Route, call: IncomingCall) -> int | None:
-    """Return what identifies an idempotent job. A collision only changes where a job runs."""
-    if not route.method.idempotent or route.method.shape is not Shape.UNARY:  # the streams before it may never end
+    """Return the checksum by which the retry of a job is recognized; None unless the job is idempotent and unary.
+
+    A collision is harmless, because it only changes where a job runs.
+    """
+    if not route.method.idempotent:
+        return None
+    if route.method.shape is not Shape.UNARY:
+        return None  # The retry of a stream would wait for other streams, which may never end.
         return None
     body = as_parts(call.body)  # a slice of the body itself would join all its parts
     return hash((route.number, len(body), zlib.crc32(body[:_SAMPLE_BYTES]), zlib.crc32(body[-_SAMPLE_BYTES:])))

@@ -1,11 +1,16 @@
-"""A file in which a worker process records the progress of its call, and which its node keeps beyond a crash.
+"""The *journal* of a worker process: a file in which it records the progress of its call, and which survives a crash.
 
-Only the pool of an executor has these. Its processes run one call at a time, and empty the file before they claim the
-next one. If a process ends with something in its file, that is the result of the call, so the caller's farm does not
-repeat it. The node does not look at the content.
+Only the pool of an executor (``rpcnet.ext.futures``) has journals. There, a call is a chunk of tasks, and a process
+runs one call at a time. The process empties its journal before it claims the next call. If the process dies with
+something in its journal, the node returns that content as the result of the call. So the caller learns how far the
+chunk has got, and its retry logic does not repeat the whole call. The node does not interpret the content.
 
-Before the content, the file has the deadline of the running task. The node kills a process that misses it, so no task
-can escape it. A chunk may have thousands of short tasks, and a message for each would keep the node busy.
+The file begins with the deadline of the running task::
+
+    | deadline (8 bytes) | content ... |
+
+The node kills a process that misses this deadline, so no task can escape its timeout. The deadline is in the file
+because a chunk may have thousands of short tasks, and a message for each task would keep the node busy.
 """
 
 from __future__ import annotations
@@ -24,7 +29,7 @@ import cbor2
 from rpcnet._net.rpc.sealed_parts import create_file
 
 VARIABLE = "_RPCNET_JOURNAL"
-"""Has the descriptor. It is not a setting, so it lacks the prefix of those."""
+"""The environment variable with the descriptor. It is not a setting, so it does not begin with ``RPCNET_``."""
 TIMED_OUT = b"Timeout ("
 """Follows the content if a task has missed its deadline. The stacks that ``faulthandler`` writes begin with it too."""
 NO_DEADLINE = 0.0
@@ -32,6 +37,7 @@ _DEADLINE = struct.Struct("d")
 _GRACE = 0.5
 """Seconds after a deadline in which a process may write its stacks, and end by itself."""
 _own: list[io.FileIO] = []
+"""The journal of this worker process, once it is open. Empty in a process without a journal."""
 
 
 def create() -> IO[bytes]:
@@ -42,15 +48,21 @@ def create() -> IO[bytes]:
 
 
 def inherited() -> io.FileIO:
-    """Return the file of this worker process, once."""
-    os.set_inheritable(descriptor := int(os.environ.pop(VARIABLE)), False)  # noqa: FBT003 - positional only
-    _own.append(io.FileIO(descriptor, "w", closefd=False))
-    _own[0].seek(_DEADLINE.size)
-    return _own[0]
+    """Open the journal of this worker process, and return it. This may only be called once."""
+    descriptor = int(os.environ.pop(VARIABLE))
+    os.set_inheritable(descriptor, False)  # noqa: FBT003 - positional only
+    file = io.FileIO(descriptor, "w", closefd=False)
+    _own.append(file)
+    file.seek(_DEADLINE.size)
+    return file
 
 
 def clear() -> None:
-    """Empty the file of this worker process, if it has one. At the end of a call, its response could still be lost."""
+    """Empty the journal of this worker process, if it has one.
+
+    This is done before the next call starts. The end of a call would be too early, because the response could still be
+    lost in a crash.
+    """
     for file in _own:
         if file.tell() > _DEADLINE.size:
             file.truncate(_DEADLINE.size)
@@ -69,7 +81,8 @@ def is_overdue(file: IO[bytes]) -> bool:
     """Return whether the task that a worker process runs has missed its deadline."""
     if sys.platform == "win32":
         raise NotImplementedError
-    now = time.monotonic()  # first, or a pause of the node would count against a task that has ended meanwhile
+    # Read the clock first. Otherwise a pause of the node would count against a task that has ended meanwhile.
+    now = time.monotonic()
     recorded = os.pread(file.fileno(), _DEADLINE.size, 0)
     if len(recorded) < _DEADLINE.size:
         return False
@@ -80,7 +93,10 @@ def is_overdue(file: IO[bytes]) -> bool:
 
 
 def as_result(file: IO[bytes], cause: str, *, has_timed_out: bool) -> bytes | None:
-    """Encode a list of an empty part, the cause of the process's end, and the content; None if there is none."""
+    """Return the encoded result of a call whose process has died; None if the journal is empty or cannot be read.
+
+    The result is a list of three byte strings: an empty one, the cause of the process's end, and the journal's content.
+    """
     with contextlib.suppress(OSError):
         file.seek(_DEADLINE.size)
         content = file.read()

@@ -1,11 +1,14 @@
-"""Fetch the description of a large service's JSON from a worker process, when a gateway asks for it.
+"""Fetches the JSON description of a large service from a worker process, when a gateway asks the node for it.
+
+A JSON description says how the values of a service look in JSON, in one of several styles. Only a worker process can
+compute it, because the node does not import the application. The description of a small service is sent at the start.
 
 The rules of this file:
 
-* Such a description takes up to seconds, so a worker process computes it on demand, in a thread.
+* Describing a large service can take seconds, so a worker process does that on demand, in a thread.
 * The node asks its newest worker process, because a reload can change the description. That process may be blocked,
-  so the node asks one more at intervals, and takes the first response.
-* A worker process is asked once for each description, and the node keeps the response for as long as it lives.
+  so the node asks one more process at intervals, and takes the first response.
+* A worker process is asked only once for each description. The node keeps the response as long as that process lives.
 """
 
 from __future__ import annotations
@@ -37,7 +40,7 @@ _Description = dict[str, Any]
 
 
 class JsonDescriptions:
-    """The node's side.
+    """The node's side: asks the worker processes, and keeps their responses.
 
     Args:
         processes: the live list of the worker processes of a pool.
@@ -47,7 +50,7 @@ class JsonDescriptions:
         self._processes = processes
         self._responses: WeakKeyDictionary[WorkerProcess, dict[tuple[str, str], _Description | str | None]]
         self._responses = WeakKeyDictionary()
-        """By service and style: a description, the name of an error, or None while the response is pending."""
+        """By process, then by service and style: a description, the name of an error, or None while it is pending."""
         self._waiting = trio.lowlevel.ParkingLot()
 
     def provide(self, definitions: Iterable[ServiceDefinition]) -> None:
@@ -61,30 +64,43 @@ class JsonDescriptions:
         self._waiting.unpark_all()
 
     async def _fetch(self, service: str, style: str) -> _Description:
+        """Return a description, from the first process that responds."""
         asked: list[WorkerProcess] = []
         key = service, style
-        while running := [one for one in self._processes if one.has_entered and not one.failure]:
-            if others := [one for one in running if one not in asked]:
-                asked.append(newest := max(others, key=lambda one: one.ready_since or -math.inf))
-                if key not in self._responses.setdefault(newest, {}):
-                    self._responses[newest][key] = None
+        while running := [process for process in self._processes if process.has_entered and not process.failure]:
+            not_asked = [process for process in running if process not in asked]
+            if not_asked:
+                newest = max(not_asked, key=lambda process: process.ready_since or -math.inf)
+                asked.append(newest)
+                responses = self._responses.setdefault(newest, {})
+                if key not in responses:  # otherwise an earlier fetch has sent the request already
+                    responses[key] = None
                     newest.tell(Message.DESCRIBE_JSON, key)
             with trio.move_on_after(_ASK_INTERVAL):
-                while not (responses := [found for one in asked if (found := self._responses[one][key])]):
-                    await self._waiting.park()
-                if isinstance(responses[0], str):
-                    raise Internal(f"describing the JSON of {service} failed with {responses[0]}")
-                return responses[0]
+                response = await self._first_response(asked, key)
+                if isinstance(response, str):
+                    raise Internal(f"describing the JSON of {service} failed with {response}")
+                return response
         raise Unavailable(f"no worker process is running that could describe {service}")
+
+    async def _first_response(self, asked: Sequence[WorkerProcess], key: tuple[str, str]) -> _Description | str:
+        """Wait until one of the asked processes has responded, and return its response."""
+        while True:
+            for process in asked:
+                if response := self._responses[process][key]:
+                    return response
+            await self._waiting.park()
 
 
 class JsonDescriber:
-    """The side of a worker process."""
+    """The worker process's side: computes the descriptions that the node asks for."""
 
     def __init__(self, definitions: Iterable[ServiceDefinition], sock: ProcessSocket) -> None:
         self._definitions = {definition.name: definition for definition in definitions}
         self._socket = sock
-        self._send, self._requests = trio.open_memory_channel[tuple[str, str]](len(self._definitions) * len(Style))
+        # The node asks for each description at most once, so the channel never overflows.
+        capacity = len(self._definitions) * len(Style)
+        self._send, self._requests = trio.open_memory_channel[tuple[str, str]](capacity)
 
     def take(self, service: str, style: str) -> None:
         """Take a request of the node."""

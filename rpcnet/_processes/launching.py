@@ -1,13 +1,18 @@
-"""The command line, the descriptors, the environment and the working directory of worker processes.
+"""Starts worker processes: their command line, descriptors, environment and working directory.
+
+A :class:`Launcher` belongs to a pool, and returns a :class:`Launch`, which says how to start one process. A
+:class:`Child` has the sockets of that process, and starts it.
 
 The rules of this file:
 
 * A worker process gets the options of the node's interpreter, as with ``multiprocessing``, and also ``-u``.
-* The numerical libraries of all worker processes share the processors, unless the user has chosen a number of threads.
-* If the node was started in a directory that ``PWD`` names through a symbolic link, each worker process starts where
-  the link points at that time, as in gunicorn. It then stays with that release, even for later imports.
-* The processes of a script's own pool are forks of a fork server, if they have no variables of their own. Any variable
-  might be one that the loader, the interpreter or an import reads.
+* Numerical libraries start one thread for each CPU in every process. So the CPUs are divided among the worker
+  processes, unless the user has chosen a number of threads.
+* A deployment often switches a symbolic link from one release to the next. If the node was started in such a link,
+  according to ``PWD``, each worker process starts in the directory to which the link points at that time, as in
+  gunicorn. The process then stays with that release, even for later imports.
+* The processes of a script's own pool are forked from a fork server (``forking.py``), unless they have environment
+  variables of their own. A fork would get them too late if the dynamic loader, the interpreter or an import reads them.
 """
 
 from __future__ import annotations
@@ -45,21 +50,22 @@ class Launch:
     """How to start one worker process."""
 
     command: list[str]
-    """Without the descriptors."""
+    """The command line, without the descriptors that are appended to it."""
     environment: dict[str, str] = attrs.field(repr=False)
     """May contain credentials."""
     directory: Path | None
-    """None for that of the node."""
+    """The working directory; None for the node's own."""
     path: list[str]
-    """Its ``sys.path``."""
+    """The ``sys.path`` of the process."""
     child: Child | None = None
-    """The process, if it runs already."""
+    """The process, if it was already spawned before its node."""
     has_journal: bool = False
+    """See ``journals.py``."""
     forker: forking.Forker | None = None
-    """None if it must be spawned."""
+    """The fork server of the pool; None if the process must be spawned."""
 
     def turn(self) -> contextlib.AbstractAsyncContextManager[None]:
-        """Return the block in which to create the descriptors of the process, and to start it."""
+        """Return the context manager inside which the caller creates the descriptors of the process, and starts it."""
         return contextlib.nullcontext() if self.forker is None else self.forker.turn
 
 
@@ -68,7 +74,7 @@ class Child:
 
     def __init__(self, *, has_journal: bool = False) -> None:
         self.spawned: trio.Process | None = None
-        """None for a fork."""
+        """The process, if it was spawned; None before its start, and for a fork."""
         with contextlib.ExitStack() as stack:
             pairs = [[stack.enter_context(end) for end in socket.socketpair()] for _ in range(4)]
             self.calls, self.log, self.inspection, self.parts = (ours for ours, _ in pairs)
@@ -86,6 +92,7 @@ class Child:
         if self.spawned is not None:
             return self.spawned
         descriptors = [end.fileno() for end in self._theirs]
+        # The worker process expects this order: calls, log, claims, inspection, parts.
         descriptors.insert(2, self.claims.pipe)
         command = [*launch.command, *map(str, descriptors)]
         environment = launch.environment
@@ -129,7 +136,7 @@ class Launcher:
         self._roots = roots
         self._threads = max(1, usable_processors() // n_processes)
         self._link: tuple[Path, Path] | None = None
-        """The working directory through a symbolic link, and where that pointed at first."""
+        """The symbolic link that is the working directory, and its target at the node's start; None without a link."""
         with contextlib.suppress(KeyError, OSError):
             named = Path(os.environ["PWD"])
             real = Path.cwd()
@@ -137,12 +144,37 @@ class Launcher:
                 self._link = named, real
 
     def launch(self, index: int) -> Launch:
-        """Return how to start the worker process with a number now."""
+        """Return how to start the worker process with this index now."""
         return self._launch(index, {})
 
     def _launch(self, index: int, variables: Mapping[str, str]) -> Launch:
+        """Return how to start a worker process, given further environment variables for it."""
         environment = {**os.environ, **variables, "RPCNET_WORKER_INDEX": str(index)}
         environment.pop("NOTIFY_SOCKET", None)  # only the node talks to systemd
+        self._limit_threads(environment)
+
+        options = _interpreter_options()
+        root = Path(__file__).parents[2]  # the directory that contains the package rpcnet
+        if root.name not in ("site-packages", "dist-packages"):
+            # The program may have found rpcnet by its own means, so the worker process must be told where it is.
+            _prepend_to_python_path(environment, str(root))
+            options = [option for option in options if option not in ("-E", "-I")]  # they would ignore PYTHONPATH
+        instrumentation = auto_instrumentation_path()
+        if instrumentation is not None:
+            # Older versions of OpenTelemetry's auto-instrumentation remove their directory from the variable.
+            _prepend_to_python_path(environment, instrumentation)
+
+        added = filter(None, variables.get("PYTHONPATH", "").split(os.pathsep))
+        directory = None
+        path = [*self._roots, *added, *map(str, sys.path)]
+        if self._link is not None:
+            link, _ = self._link
+            directory = Path(os.path.realpath(link))
+            path = [_moved(entry, self._link, directory) for entry in path]
+        return Launch([sys.executable, *options, "-P", "-m", self._main, self._app], environment, directory, path)
+
+    def _limit_threads(self, environment: dict[str, str]) -> None:
+        """Set the variables that restrict libraries to a process's share of the CPUs, unless the user has set them."""
         if self._threads < (os.cpu_count() or 1):
             if not any(map(environment.get, _THREAD_VARIABLES)):
                 environment |= dict.fromkeys(_THREAD_VARIABLES, str(self._threads))
@@ -150,31 +182,19 @@ class Launcher:
                 environment.setdefault(name, str(self._threads))
         # glibc gives each thread an arena, and each arena keeps up to 16 MB of the messages that were decoded in it.
         environment.setdefault("MALLOC_ARENA_MAX", str(max(2, self._threads)))
-        options = _interpreter_options()
-        root = Path(__file__).parents[2]
-        if root.name not in ("site-packages", "dist-packages"):  # the program may have found rpcnet by its own means
-            environment["PYTHONPATH"] = os.pathsep.join(filter(None, (str(root), environment.get("PYTHONPATH"))))
-            options = [option for option in options if option not in ("-E", "-I")]  # they would ignore that
-        if (instrumenting := auto_instrumentation_path()) is not None:  # older versions remove it from the variable
-            environment["PYTHONPATH"] = os.pathsep.join(filter(None, (instrumenting, environment.get("PYTHONPATH"))))
-        added = filter(None, variables.get("PYTHONPATH", "").split(os.pathsep))
-        directory = None
-        path = [*self._roots, *added, *map(str, sys.path)]
-        if self._link is not None:
-            directory = Path(os.path.realpath(self._link[0]))
-            path = [_moved(entry, self._link, directory) for entry in path]
-        return Launch([sys.executable, *options, "-P", "-m", self._main, self._app], environment, directory, path)
 
 
 class EagerLauncher(Launcher):
-    """Starts the fork server or the processes of a program's only pool before its node, so that their imports overlap.
+    """The launcher of a script's only pool. It starts the fork server or the processes before the node starts.
 
-    A replacement gets what the first process got. Otherwise a relative path would mean different files in different
-    processes, once the program has changed its directory.
+    That saves time, because the processes import their modules while the script imports the node.
+
+    A replacement process gets the same directory and environment as the first process. Otherwise a relative path would
+    mean different files in different processes, once the program has changed its directory.
 
     Args:
-        variables: returns further environment variables for the process with a number.
-        processors: how many the processes share.
+        variables: returns further environment variables for the process with an index.
+        processors: the number of CPUs that the processes share.
         has_journals: see ``journals.py``.
     """
 
@@ -189,7 +209,7 @@ class EagerLauncher(Launcher):
         has_journals: bool,
     ) -> None:
         super().__init__(app, n_processes, roots)
-        open_files.check_limit(n_processes, further=n_processes * has_journals)
+        open_files.check_limit(n_processes, further=n_processes if has_journals else 0)
         self._threads = max(1, processors // n_processes)
         self._launches = [
             attrs.evolve(self._launch(index, variables(index)), has_journal=has_journals)
@@ -201,12 +221,13 @@ class EagerLauncher(Launcher):
             command = [_FORK_SERVER if word == _MAIN else word for word in first.command]
             self._forker = forking.Forker([*command, find_pickler(first.path)], first.environment)
         self._children: dict[int, Child] = {}
+        """The processes that were spawned early, and that the node has not taken over yet, by index."""
         self._directory: Path | None = None
-        with contextlib.suppress(OSError):  # it was deleted
+        with contextlib.suppress(OSError):  # the working directory was deleted
             self._directory = Path.cwd()
 
     def launch(self, index: int) -> Launch:
-        """Return how to start the worker process with a number, or hand over the one that runs."""
+        """Return how to start the worker process with this index. If it was spawned early, hand it over."""
         directory = self._directory if self._directory and self._directory.is_dir() else None
         child = self._children.pop(index, None)
         return attrs.evolve(self._launches[index], directory=directory, child=child, forker=self._forker)
@@ -223,7 +244,7 @@ class EagerLauncher(Launcher):
 
     @contextlib.asynccontextmanager
     async def started(self) -> AsyncGenerator[None, None]:
-        """Spawn the processes, unless they will be forked. After a block, end all that the node has not taken over."""
+        """Spawn the processes, unless they will be forked. After the block, kill any that the node has not taken."""
         try:
             if self._forker is None:
                 await self._spawn_all()
@@ -251,6 +272,7 @@ async def spawn(command: Sequence[str], **options: Any) -> trio.Process:
 
 
 def _interpreter_options() -> list[str]:
+    """Return the command-line options of this interpreter that a worker process gets too."""
     options: list[str] = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]  # noqa: SLF001
     for name, value in sys._xoptions.items():  # noqa: SLF001 - documented; the function knows only some of them
         options += ["-X", name if value is True else f"{name}={value}"]
@@ -259,9 +281,16 @@ def _interpreter_options() -> list[str]:
     return [option for option in options if option != "-S"]  # rpcnet needs its dependencies before it gets the path
 
 
+def _prepend_to_python_path(environment: dict[str, str], directory: str) -> None:
+    entries = (directory, environment.get("PYTHONPATH"))
+    environment["PYTHONPATH"] = os.pathsep.join(filter(None, entries))
+
+
 def _moved(entry: str, old_directories: tuple[Path, Path], new: Path) -> str:
-    """Return an entry of ``sys.path`` in the new release, if it belongs to the old one."""
+    """Move an entry of ``sys.path`` from the old release to the new release, if it exists there."""
     for old in old_directories:
-        if Path(entry).is_relative_to(old) and (moved := new / Path(entry).relative_to(old)).exists():
-            return str(moved)
+        if Path(entry).is_relative_to(old):
+            moved = new / Path(entry).relative_to(old)
+            if moved.exists():
+                return str(moved)
     return entry

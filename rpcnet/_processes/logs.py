@@ -1,13 +1,18 @@
-"""The log of a worker process, which goes to the handlers of its node.
+"""Passes log records between a worker process and its node.
+
+Usually the records of a worker process go to the handlers of its node (:func:`send_log`, :func:`log_received`). If only
+the worker processes have the application's log handlers, the node's records go the other way (:func:`offer_own_log`,
+:func:`log_for_node`); ``node_log.py`` has the node's side of that.
 
 The rules of this file:
 
-* A record is sent by the thread that logs it, on a socket of its own, so that it is not lost in a crash.
-* An application that configures logging in the worker process gets what it has configured, and nothing is sent.
-* The node does not import the application. So the fields of a record keep their types if these are common ones of the
-  standard library, and anything else becomes text.
-* If both processes have an exporter, such as OpenTelemetry's handler, only the one that logs a record exports it.
-* An exception arrives as one with the same name, text, causes and traceback, but without local variables.
+* The thread that logs a record also sends it, on a socket that is only used for logs, so that the record is not lost in
+  a crash.
+* If the application configures logging in the worker process, its configuration applies, and nothing is sent.
+* The node does not import the application, so it cannot unpickle the application's types. The fields of a record keep
+  their types if these are common types of the standard library. Any other value becomes a string.
+* If both processes have an exporter, such as OpenTelemetry's handler, only the process that logs a record exports it.
+* An exception is rebuilt with the same name, text, causes and traceback, but without local variables.
 """
 
 from __future__ import annotations
@@ -37,11 +42,16 @@ _SCALARS = (type(None), bool, int, float, str, bytes, Decimal, UUID, PosixPath, 
 _COLLECTIONS = (list, tuple, set, frozenset)
 _MAX_DEPTH = 16
 _EXPORTED = "rpcnet_exported_by"
+"""A field that is added to a pickled record: the classes of the exporters that have already exported the record."""
 _FORMATTER = logging.Formatter()
 
 is_received: ContextVar[bool] = ContextVar("rpcnet record of another process", default=False)
+"""True while the handlers of this process get a record that another process has logged."""
 on_confirmation: list[Callable[[int], None]] = []
-"""These get the number of a record of the node that a worker process has logged, or 0 for its offer to do so."""
+"""Callbacks in the node. They get the number of a record that a worker process has logged for the node.
+
+The number 0 means that a worker process offers to log the node's records.
+"""
 
 
 def log_levels() -> dict[str, int]:
@@ -59,7 +69,7 @@ def send_log(sock: ProcessSocket, levels: Mapping[str, int]) -> None:
 
 
 def log_received(argument: bytes | int) -> None:
-    """Pass a record of a worker process to the handlers of the node, or take note of a confirmation."""
+    """Take a ``Message.LOG`` in the node: a pickled record for its handlers, or a number for ``on_confirmation``."""
     if isinstance(argument, int):
         for confirm in on_confirmation:
             confirm(argument)
@@ -73,10 +83,11 @@ def log_received(argument: bytes | int) -> None:
 
 
 def offer_own_log(sock: ProcessSocket) -> None:
-    """Tell the node if the application has configured logging or Sentry here; see ``node_log.py``."""
+    """Offer to log the node's records, if the application has configured logging or Sentry in this worker process."""
     loggers = (logging.root, *map(logging.getLogger, ("rpcnet", *LOGGERS)))
     handlers = [handler for logger in loggers for handler in logger.handlers if handler not in exporters]
-    if "sentry_sdk" in sys.modules or not all(isinstance(each, (_Sender, logging.NullHandler)) for each in handlers):
+    has_own_handler = not all(isinstance(handler, (_Sender, logging.NullHandler)) for handler in handlers)
+    if "sentry_sdk" in sys.modules or has_own_handler:
         sock.tell(Message.LOG, 0)
 
 
@@ -94,15 +105,17 @@ def log_for_node(sock: ProcessSocket, number: int, encoded: bytes) -> None:
 
 
 def pickled(record: logging.LogRecord) -> bytes:
-    """Return a record for another process."""
+    """Pickle a record so that another process can read it without importing the application."""
     _FORMATTER.format(record)  # sets the message, and the text of the traceback
     fields = {**vars(record), "msg": record.message, "args": (), "exc_info": None}
     del fields["message"]
-    fields[_EXPORTED] = [str(type(each)) for each in exporters if each in logging.root.handlers]
-    return pickle.dumps((_plain(fields, ()), _describe(record.exc_info[1] if record.exc_info else None, [])))
+    fields[_EXPORTED] = [str(type(exporter)) for exporter in exporters if exporter in logging.root.handlers]
+    error = record.exc_info[1] if record.exc_info else None
+    return pickle.dumps((_plain(fields, ()), _describe(error, [])))
 
 
 def _unpickled(encoded: bytes) -> logging.LogRecord:
+    """Rebuild the record of another process, and make sure that no exporter exports it a second time."""
     fields, described = pickle.loads(encoded)  # noqa: S301 - from a parent or a child, with the same rights
     if described is not None:
         error = described.rebuilt()
@@ -115,13 +128,17 @@ def _unpickled(encoded: bytes) -> logging.LogRecord:
 
 
 def _is_own(_: logging.LogRecord) -> bool:
+    """A log filter that only lets the records of this process pass."""
     return not is_received.get()
 
 
 class _Sender(logging.Handler):
+    """The default log handler of a worker process, which sends each record to the node."""
+
     def __init__(self, sock: ProcessSocket) -> None:
         super().__init__()
-        self._socket, self._pid = sock, os.getpid()
+        self._socket = sock
+        self._pid = os.getpid()
         self.addFilter(LogFields())
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -135,7 +152,12 @@ class _Sender(logging.Handler):
 
 
 def _plain(value: Any, above: tuple[int, ...]) -> Any:
-    """Return a value that the node can unpickle, given the ids of the collections that it is in."""
+    """Return a copy of a value that consists only of types of the standard library.
+
+    Args:
+        value: any value.
+        above: the ids of the collections that contain the value. They reveal cycles, and limit the depth.
+    """
     if type(value) in _SCALARS:
         return value
     if type(value) is dt.datetime:
@@ -144,10 +166,10 @@ def _plain(value: Any, above: tuple[int, ...]) -> Any:
     if id(value) not in above and len(above) < _MAX_DEPTH:
         above = (*above, id(value))
         if isinstance(value, dict):
-            return {_plain(key, above): _plain(each, above) for key, each in list(value.items())}
+            return {_plain(key, above): _plain(item, above) for key, item in list(value.items())}
         for kind in _COLLECTIONS:
             if isinstance(value, kind):
-                return kind([_plain(each, above) for each in list(value)])
+                return kind([_plain(item, above) for item in list(value)])
     return printable(value)
 
 
@@ -160,14 +182,22 @@ def printable(value: object) -> str:
 
 
 def _describe(error: BaseException | None, seen: list[BaseException]) -> _Error | None:
-    if error is None or len(seen) >= _MAX_DEPTH or any(error is each for each in seen):
+    """Return an exception as plain data; None if there is none, or if its chain is too long or has a cycle.
+
+    Args:
+        error: the exception.
+        seen: the exceptions through whose causes, contexts or groups this exception was reached.
+    """
+    if error is None or len(seen) >= _MAX_DEPTH or any(error is outer for outer in seen):
         return None
-    kind, seen = type(error), [*seen, error]
-    members = [_describe(each, seen) for each in error.exceptions] if isinstance(error, BaseExceptionGroup) else []
+    kind = type(error)
+    seen = [*seen, error]
+    members = [_describe(member, seen) for member in error.exceptions] if isinstance(error, BaseExceptionGroup) else []
+    builtin_base = next(base for base in kind.__mro__ if getattr(builtins, base.__name__, None) is base)
     return _Error(
         module=kind.__module__,
         name=kind.__qualname__,
-        base=next(each.__name__ for each in kind.__mro__ if getattr(builtins, each.__name__, None) is each),
+        base=builtin_base.__name__,
         text=printable(error),
         arguments=(error.message,) if isinstance(error, BaseExceptionGroup) else _plain(error.args, ()),
         notes=_plain(getattr(error, "__notes__", None), ()),

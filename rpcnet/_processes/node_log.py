@@ -1,13 +1,15 @@
-"""The log of the node of ``rpcnet run --workers``, which goes to the handlers of a worker process.
+"""Sends the log records of the node of ``rpcnet run --workers`` to the log handlers of a worker process.
 
-Only worker processes import the application, so only they have its log format and its error reporter.
+Only worker processes import the application, so only they have its log format and its error reporter. The node gives
+each record a number, and a worker process confirms that number when it has logged the record (``logs.py``).
 
 The rules of this file:
 
-* Nothing is passed on until a worker process has said that it has a log of its own.
-* No record is lost. The node writes one itself if no worker process has confirmed it in time, if too many wait, or if
-  the pool ends. So it can appear twice.
-* An error waits for a worker process even after that, because the successor of a crashed one may take long to start.
+* No record is sent until a worker process has said that the application has configured logging.
+* No record is lost. The node writes a record with its own handler if no worker process has confirmed it in time, if too
+  many records are waiting, or if the pool ends. So a record can appear twice.
+* If no worker process was available, a record of level ERROR keeps waiting even after the node has written it. The
+  application's error reporter should get it, and the successor of a crashed process may take long to start.
 """
 
 from __future__ import annotations
@@ -31,10 +33,15 @@ _CHECK_INTERVAL = 0.05
 
 @attrs.define(eq=False)
 class _Entry:
+    """A record that no worker process has confirmed yet."""
+
     record: logging.LogRecord
     due_at: float
+    """When the node writes the record itself."""
     process: WorkerProcess | None = None
+    """The process to which the record was last sent; None if it has not been sent."""
     is_written: bool = False
+    """Whether the node has written the record itself."""
 
 
 class NodeLog:
@@ -42,7 +49,7 @@ class NodeLog:
 
     Args:
         handler: the node's default handler.
-        processes: returns those that can take a record now.
+        processes: returns the worker processes that can take a record now.
     """
 
     def __init__(self, handler: logging.Handler, processes: Callable[[], Sequence[WorkerProcess]]) -> None:
@@ -50,8 +57,12 @@ class NodeLog:
         self._processes = processes
         self._token = trio.lowlevel.current_trio_token()
         self._waiting: dict[int, _Entry] = {}
+        """The unconfirmed records, by their number."""
         self._numbers = itertools.count(1)
-        self._is_wanted = self._is_watching = False
+        self._is_wanted = False
+        """Whether a worker process has offered to log the node's records."""
+        self._is_watching = False
+        """Whether the task of :meth:`_watch` is running."""
 
     @contextmanager
     def diverting(self) -> Iterator[None]:
@@ -69,11 +80,12 @@ class NodeLog:
             self._waiting.clear()
 
     def _confirm(self, number: int) -> None:
+        """Take the confirmation of a record. The number 0 belongs to no record, and is the offer of a process."""
         self._is_wanted = True
         self._waiting.pop(number, None)
 
     def _divert(self, record: logging.LogRecord) -> bool:
-        """Return whether the handler keeps a record; runs in any thread."""
+        """Filter the records of the node's handler: return False for a record that is diverted. Runs in any thread."""
         if not self._is_wanted or is_received.get():
             return True
         self._token.run_sync_soon(self._add, record)
@@ -92,14 +104,16 @@ class NodeLog:
             trio.lowlevel.spawn_system_task(self._watch, name="rpcnet node log")
 
     def _send(self, number: int, entry: _Entry, processes: Sequence[WorkerProcess]) -> None:
+        """Send a record to the least busy of the processes, if there are any."""
         if processes:
-            entry.process = min(processes, key=lambda each: len(each.calls))
+            entry.process = min(processes, key=lambda process: len(process.calls))
             try:
                 entry.process.tell(Message.LOG, (number, pickled(entry.record)))
             except Exception:  # noqa: BLE001 - the handler reports a record that cannot be formatted
                 self._write(entry)
 
     async def _watch(self) -> None:
+        """While records wait, resend the records whose process has ended, and write the records that are overdue."""
         while self._waiting:
             await trio.sleep(_CHECK_INTERVAL)
             now = trio.current_time()
@@ -109,11 +123,13 @@ class NodeLog:
                     self._send(number, entry, processes)
                 if now >= entry.due_at:
                     self._write(entry)
-                    if entry.process is not None or entry.record.levelno < logging.ERROR:
+                    keeps_waiting = entry.process is None and entry.record.levelno >= logging.ERROR
+                    if not keeps_waiting:
                         del self._waiting[number]
         self._is_watching = False
 
     def _write(self, entry: _Entry) -> None:
+        """Write a record with the node's own handler, at most once."""
         if not entry.is_written:
             entry.is_written = True
             self._handler.emit(entry.record)

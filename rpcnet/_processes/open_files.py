@@ -1,7 +1,8 @@
-"""The limit of open files. A node needs several for each worker process, and a gateway one for each connection.
+"""Raises and checks the limit of open files of this process.
 
-The usual soft limit is 1,024, and 256 on macOS. It is only raised as far as needed, because child processes inherit it,
-and ``select`` fails above 1,024.
+A node needs several descriptors for each worker process, and a gateway needs one for each connection. The usual soft
+limit is 1,024, and 256 on macOS. It is only raised as far as needed, because child processes inherit it, and ``select``
+fails with descriptors above 1,024.
 """
 
 from __future__ import annotations
@@ -14,10 +15,11 @@ from rpcnet.errors import ConfigError
 
 ADVICE = "raise the limit of open files (`ulimit -n`), or start fewer workers"
 _WHILE_RUNNING = 7
+"""The descriptors that the node has for one running worker process."""
 _WHILE_SPAWNED = 14
-"""The descriptors of one worker process."""
+"""The descriptors that the node has for one worker process while it starts that process."""
 _FOR_NODE = 20
-"""Including the three of its event loop."""
+"""The descriptors of the node itself, including the three of its event loop."""
 _SPARE = 256
 
 
@@ -38,7 +40,7 @@ def make_room(n_files: int) -> int | None:
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         needed = _count_open() + n_files
         wanted = needed + _SPARE
-        if 0 <= soft < wanted:  # no limit is -1 on Linux
+        if 0 <= soft < wanted:  # on Linux, -1 means unlimited
             with suppress(ValueError, OSError):
                 resource.setrlimit(resource.RLIMIT_NOFILE, (wanted if hard < 0 else min(wanted, hard), hard))
         limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
@@ -48,7 +50,12 @@ def make_room(n_files: int) -> int | None:
 
 
 def check_limit(n_processes: int, further: int = 0) -> None:
-    """Raise ConfigError if the limit is too low for worker processes that are about to start one after another."""
+    """Raise ConfigError if the limit is too low for worker processes that are about to start one after another.
+
+    Args:
+        n_processes: the number of worker processes.
+        further: the number of additional descriptors that all of them need together.
+    """
     if sys.platform != "win32":  # pragma: no branch: for mypy
         limit = os.sysconf("SC_OPEN_MAX")
         needed = _count_open() + _WHILE_RUNNING * n_processes + further + _FOR_NODE

@@ -1,11 +1,16 @@
-"""Passes the sealed parts of a request to a worker process as descriptors, instead of their bytes.
+"""Passes the large shared parts of a request to a worker process as descriptors, instead of copying their bytes.
+
+A *part* is a large piece of a request that several calls share, such as a big argument. The node keeps it in a *sealed*
+part: a read-only file in memory (``_net/rpc/sealed_parts.py``). For such a request, the node sends the descriptors of
+those files, and a frame that has references in place of the parts. The worker process maps the files, and *splices* the
+request together again.
 
 The rules of this file:
 
-* Descriptors have a socket pair of their own, so that other calls are read as before. Those of a call are sent before
-  its frame, so they are there when that is read, and in the same order.
-* If they cannot be sent, the request is sent whole.
-* A worker process holds a part only while it has calls with it, and only once.
+* Descriptors travel on a socket pair of their own, so that reading other calls stays as cheap as before. The
+  descriptors of a call are sent before its frame. So they have arrived when the frame is read, and in the same order.
+* If the descriptors cannot be sent, the whole request is sent as bytes.
+* A worker process maps each part only once, and keeps it only as long as a call uses it.
 """
 
 from __future__ import annotations
@@ -43,9 +48,14 @@ class PassedParts:
         self._socket = socket.socket(fileno=descriptor)
         weakref.finalize(self, self._socket.close)
         self._parts: weakref.WeakValueDictionary[int, SealedPart] = weakref.WeakValueDictionary()
+        """The parts that calls still use, by their serial number."""
 
     def splice(self, own: bytes, references: Sequence[tuple[int, int]]) -> bytes:
-        """Return the next request that has references.
+        """Receive the descriptors of the next request that has references, and return the complete request.
+
+        Args:
+            own: the bytes of the request without its parts.
+            references: the offset and the serial number of each part.
 
         Raises:
             OSError: this process has run out of descriptors or of memory.
@@ -54,14 +64,22 @@ class PassedParts:
             raise NotImplementedError
         # `socket.recv_fds` ignores its flags, and a subprocess of a handler must not inherit another caller's data.
         _, passed, _, _ = self._socket.recvmsg(1, socket.CMSG_SPACE(4 * MAX_SEALED), socket.MSG_CMSG_CLOEXEC)
-        descriptors = [each for _, _, data in passed for each in memoryview(data).cast("i")]
+        descriptors = [descriptor for _, _, data in passed for descriptor in memoryview(data).cast("i")]
         with ExitStack() as stack:
             for descriptor in descriptors:
                 stack.callback(os.close, descriptor)
-            if len(descriptors) != len(references):
+            if len(descriptors) != len(references):  # the kernel drops the descriptors that exceed the limit
                 raise OSError("too many open files")
-            pairs = zip(references, descriptors, strict=True)
-            return cast(bytes, Spliced(own, [(offset, self._part(serial, each)) for (offset, serial), each in pairs]))
+            parts = [
+                (offset, self._part(serial, descriptor))
+                for (offset, serial), descriptor in zip(references, descriptors, strict=True)
+            ]
+            return cast(bytes, Spliced(own, parts))
 
     def _part(self, serial: int, descriptor: int) -> SealedPart:
-        return self._parts.get(serial) or self._parts.setdefault(serial, SealedPart(os.dup(descriptor)))
+        """Return the part with a serial number. Map it from the descriptor, unless another call already uses it."""
+        part = self._parts.get(serial)
+        if part is None:
+            part = SealedPart(os.dup(descriptor))
+            self._parts[serial] = part
+        return part

@@ -1,13 +1,24 @@
-"""Moves keys whose loaded values evict each other to worker processes with room.
+"""Moves a key to another worker process if its loaded value keeps being evicted in its own process.
+
+Calls with the same key, such as the name of a model, go to the same worker process, the key's *owner*. Keys are hashed
+to *slots*, and each slot has an order of the processes, with the owner first. If the owner is crowded, calls *spill
+over* to the next process in that order. A ``@loaded`` method caches a limited number of values in each process.
+
+Two busy keys may have the same owner, whose cache has space for only one value. Each call then evicts the value of the
+other key, which is called *thrashing*, while the cache of another process may be unused. So the worker processes report
+thrashing and free room to the node, and the node gives one of the keys a new owner.
 
 The rules of this file:
 
-* A key only moves if it is an argument of the value. Any other, such as a conversation, may have state in its process.
-  So may one that never spills over.
-* A process has room if it has a free place, or a value that was not used between the last two loads of the key.
-* After a move, only later loads count in both processes. So of two keys that collide, one stays.
-* If a key cannot move, room is scarce, and a hot key that spills over would evict the values of others. From then on,
-  the calls of the service only spill over to spare processes: those that have since had room for a while.
+* A key only moves if it is an argument of the loaded value. Any other key, such as the id of a conversation, may have
+  state in its process that would be lost. For the same reason, a key that never spills over does not move either.
+* A process has *room* for a key if its cache is not full, or has a value that was not used between the last two loads
+  of the key.
+* After a move, earlier loads and earlier room no longer count in the two processes. So if two keys collide, only one of
+  them moves.
+* If a thrashing key cannot move, the service has a *shortage* of room, and a hot key that spills over would evict the
+  values of other keys. From then on, the calls of the service only spill over to *spare* processes: processes that
+  have had room for a while since the shortage.
 """
 
 from __future__ import annotations
@@ -25,38 +36,55 @@ from rpcnet._util.bounded_dict import BoundedDict
 
 _MAX_MOVED = 4096
 _LEAST_IDLE = 0.5
-"""Seconds; longer than the interval at which a busy process reports its room."""
+"""Seconds for which a process must have had room. This is longer than the interval at which it reports its room."""
 _SPARE_AFTER = 5.0
 _SPARE_AFTER_RELOADS = 3
-"""Room is spare after so many seconds, and intervals between reloads, so that keys that collide get it first."""
+"""A process is spare once it has had room for ``_SPARE_AFTER`` seconds, and for this many intervals between reloads.
+
+The delay lets a thrashing key move to the room before calls that spill over fill it.
+"""
 
 
 def movable_slots(entry: Entry) -> list[int]:
-    """Return the slots of the keys that have led calls to a value, and are among its arguments."""
+    """Return the slots of the keys that may move because a value is thrashing. Runs in the worker process.
+
+    These are the keys that are arguments of the value, and that have also routed a call that now uses the value.
+    """
     texts = map(key_text, cast("tuple[object, ...]", entry.key))
-    slots = {slot_of(text) for text in texts if text is not None}
-    uses = list(entry.uses)
-    uses += [outer for use in uses if use.loading is not None for outer in list(use.loading.uses)]
-    return sorted(slots & {affinity[0] for use in uses if (affinity := getattr(use.call, "affinity", None))})
+    argument_slots = {slot_of(text) for text in texts if text is not None}
+    direct_uses = list(entry.uses)
+    # If the load of another value uses this value, then the calls that wait for that other value count too.
+    indirect_uses = [outer for use in direct_uses if use.loading is not None for outer in list(use.loading.uses)]
+    routing_slots = set()
+    for use in direct_uses + indirect_uses:
+        if affinity := getattr(use.call, "affinity", None):
+            key_slot, _ = affinity
+            routing_slots.add(key_slot)
+    return sorted(argument_slots & routing_slots)
 
 
 @attrs.define
 class _Shortage:
-    """The last time at which a value was thrashing and its key could not move."""
+    """The latest occasion on which a value of a service was thrashing, and its key could not move."""
 
     method: str
+    """The ``@loaded`` method of the value."""
     at: float
     spare_after: float
+    """Seconds for which a process must have had room to become spare."""
     spare: set[int] = attrs.field(factory=set)
+    """The indexes of the processes that have become spare since then."""
 
 
 class Placement:
-    """The keys of a pool that have moved, given its number of processes."""
+    """The order of the processes for each key of a pool, given the pool's number of processes."""
 
     def __init__(self, count: int) -> None:
         self._count = count
         self._moved: BoundedDict[tuple[str, int], Sequence[int]] = BoundedDict(_MAX_MOVED)
+        """The new order of the processes for each key that has moved, by service and key slot."""
         self._changed_at = [-math.inf] * count
+        """When a key has last moved from or to each process, by the index of the process."""
         self.shortages: dict[str, _Shortage] = {}
         """By service."""
 
@@ -65,32 +93,43 @@ class Placement:
         return self._moved.get((service, key_slot)) or process_order(key_slot, self._count)
 
     def note_shortage(self, service: str, method: str, interval: float, now: float) -> None:
-        """Restrict spill-over, because a value that is loaded again after each interval has nowhere to go."""
+        """Restrict spill-over, because a thrashing key cannot move. Its value reloads every ``interval`` seconds."""
         self.shortages[service] = _Shortage(method, now, max(_SPARE_AFTER, _SPARE_AFTER_RELOADS * interval))
 
     def is_spare(self, service: str, index: int, room_since: Mapping[str, float], now: float) -> bool:
-        """Return whether calls of a service with a shortage may spill over to a process, given its room by method."""
+        """Return whether calls of a service with a shortage may spill over to a process.
+
+        Args:
+            service: the name of the service.
+            index: the index of the process.
+            room_since: since when the process has had room, by ``@loaded`` method.
+            now: the time.
+        """
         shortage = self.shortages[service]
-        if now - max(room_since.get(shortage.method, math.inf), shortage.at) >= shortage.spare_after:
-            shortage.spare.add(index)  # it stays so while those calls fill it
+        since = max(room_since.get(shortage.method, math.inf), shortage.at)
+        if now - since >= shortage.spare_after:
+            shortage.spare.add(index)  # The process stays spare, even when the calls that spill over fill its room.
         return index in shortage.spare
 
     def move(
         self, service: str, key_slot: int, *, source: int, loaded_at: float, room_since: Mapping[int, float], now: float
     ) -> int | None:
-        """Move a key that is thrashing, if that helps; return the index of its new owner.
+        """Move a thrashing key if that helps. Return the index of its new owner, or None if the key stays.
 
         Args:
             service: the name of the service.
             key_slot: the slot of the key.
-            source: the process that has just loaded its value.
-            loaded_at: the time of the load before.
-            room_since: since when each process that is ready has had room.
+            source: the index of the process that has just loaded the key's value again.
+            loaded_at: when that process had loaded the value before.
+            room_since: since when each ready process has had room, by index.
             now: the time.
         """
         order = self.order(service, key_slot)
-        if order[0] != source or loaded_at < self._changed_at[source]:
-            return None
+        if order[0] != source:
+            return None  # The calls have only spilled over to that process.
+        if loaded_at < self._changed_at[source]:
+            return None  # The move of another key may have solved the problem.
+        # Choose the process that has had room for the longest time.
         since = {index: max(room_since.get(index, math.inf), self._changed_at[index]) for index in order[1:]}
         target = min(since, key=since.__getitem__, default=None)
         if target is None or since[target] >= min(loaded_at, now - _LEAST_IDLE):

@@ -1,20 +1,26 @@
-"""One worker process as its node sees it: its life, and its calls in progress.
+"""One worker process as its node sees it: its state, its socket, and the calls that it has not answered yet.
 
-Only a process changes its own state. The supervisor decides when, and calls a transition::
+Only the methods of :class:`WorkerProcess` change its state. The supervisor (``supervisor.py``) decides when, and calls
+a transition::
 
     STARTING --become_ready()--> READY --retire()--> STOPPING --it exits--> ENDED
 
-While it starts, it first enters its services (``note_entered``). From then on ``request_stop`` lets it leave them;
-before that, it is killed. It can exit or be killed in any state. A stall is independent of the state.
+While a process starts, it first *enters* its services, which runs their ``__enter__`` or ``__aenter__``
+(``note_entered``). From then on, ``request_stop`` lets the process leave its services; before that, ``request_stop``
+kills it. A process can exit or be killed in any state.
+
+Each call has a *claim*, which the process reads just before it starts the call (``claims.py``). So the node knows which
+calls have not started, and can *take them back*. A process that starts none of its waiting calls is *stalled*, for
+example because a handler holds the GIL. After a long stall it is *frozen*. Both are independent of the state.
 
 The rules of this file:
 
 * A worker process runs in a session of its own. So Ctrl-C only reaches the node, which drains first, and the
   processes that a handler has started are killed together with their worker process.
 * The command line has only the name of the application and descriptors. Settings and secrets go through the socket.
-* A call counts until the worker process has answered it, even if it was cancelled.
-* When a worker process ends, its answers are read first. Calls that it has not started end with :class:`NotStarted`,
-  and the others with ``Unavailable``, or with their journal (``journals.py``).
+* A call counts as load until the worker process has answered it, even if the call was cancelled.
+* When a worker process ends, its remaining answers are read first. The calls that it has not started end with
+  :class:`NotStarted`. The other calls end with ``Unavailable``, or with the content of the journal (``journals.py``).
 """
 
 from __future__ import annotations
@@ -62,6 +68,7 @@ from .socket_reader import SocketReader
 
 log = logging.getLogger("rpcnet.node")
 _CALL_IDS = 1 << 32
+"""A frame has 32 bits for the id of a call, which is the call's claim modulo this number."""
 _STATE = FrameKind.STATE  # in Python 3.11, looking up a member of an enum is slow
 _OF_STREAMS = (ITEM, FrameKind.CREDIT)
 _WARNING_INTERVAL = 60.0
@@ -77,15 +84,17 @@ class NotStarted(RpcNetError):
 
 
 class Route(NamedTuple):
-    """A method of the worker processes."""
+    """A method of the worker processes, with what the node needs to send its calls."""
 
     service: str
     number: int
-    """In their table."""
+    """The number of the method in the handler table of the worker processes."""
     method: MethodDefinition
     is_unary: bool
     uses_threads: bool
+    """Whether the handler is a plain function that runs in a thread of the worker process."""
     start_timeout: Callable[[IncomingCall, float], None]
+    """Is called with a call and its timeout in seconds, when the process reports that the handler starts."""
 
 
 class UnaryResponse:
@@ -130,7 +139,7 @@ class SentCall:
 
     process: WorkerProcess
     call_id: int
-    """On the socket of that process."""
+    """The id of the call on the socket of that process."""
     route: Route
     call: IncomingCall
     response: UnaryResponse | CallStream
@@ -151,33 +160,80 @@ class WorkerProcess:
 
     Args:
         app: the name of the application.
-        index: the number of the worker process in its pool.
-        window: bytes of results that a stream may buffer here.
-        reader: reads its sockets.
-        on_message: takes the messages about the process.
-        on_job_end: takes a job that it has answered or died with, and the error.
-        on_change: is called when its load has changed, after a stall has begun, and before one ends.
+        index: the number of the worker process in its pool. Its successor has the same index.
+        window: bytes of results that a stream may buffer in the node.
+        reader: reads the sockets of the process.
+        on_message: takes the messages of the process that are for the supervisor.
+        on_job_end: takes a job that the process has answered or has died with, and the job's error or None.
+        on_change: is called when the load of the process has changed, after a stall has begun, and before a stall ends.
     """
 
-    calls: dict[int, SentCall]
-    """Those that it has not answered, by id."""
-    jobs: dict[int, SentCall]
-    """The jobs among them."""
-    jobs_of: defaultdict[int | str, int]
-    """How many they are, by the number of their method and by the name of their service."""
-    last_call = 0
-    """How many calls the pool had had when it got its last one."""
-    least_time_left: float | None = None
-    """The fewest seconds that any of its jobs has had until its deadline; None if it has had no job."""
+    # The attributes with an immutable initial value are declared here, and the others in `__init__`.
+
+    # Its life
+    state = State.STARTING
+    has_entered = False
+    """Whether the process has entered its services."""
+    ready_since: float | None = None
+    """When the process became ready; None if it has never been ready."""
+    not_ready: frozenset[str] = frozenset()
+    """The services that the application has marked as not ready in this process."""
+    needs_successor = False
+    """Whether the process should be replaced, because it is worn out or frozen."""
+    is_superseded = False
+    """Whether its start was given up for a newer reload."""
+    kill_at = math.inf
+    """When the supervisor kills the process if it has not exited."""
+    failure = ""
+    """Why the process could not start, or why it has ended, as the rest of a sentence that begins with its name."""
+    is_misconfigured = False
+    """Whether the cause of the failure is a setting, and not an error in the application."""
     lost: Sequence[Route] = ()
-    """The methods of the calls with which it has ended."""
+    """The method of each call that was running when the process ended."""
+    _was_told_to_stop = False
+    _version = 0
+    """The ``SOCKET_VERSION`` that the process has reported."""
+    _services: Sequence[Described] = ()
+    """The services as the process has described them. They are only kept until it is ready."""
+
+    # Its code
     code: Code | None = None
-    """What it has imported; None until it is ready, or if it only has rpcnet's own services."""
+    """What the process has imported; None until it is ready, or if it only has rpcnet's own services."""
     digest = 0
+    """The digest of :attr:`code`; 0 without code."""
     stamps: Stamps | None = None
-    """Those of its files; None until it is ready, and once they have changed."""
+    """The stamps of the files that it has imported; None until it is ready, and once a file has changed."""
+
+    # Its load
+    last_call = 0
+    """The pool's count of calls when this process last got a call. A smaller number means a longer rest."""
+    least_time_left: float | None = None
+    """The fewest seconds that any of its jobs had left until its deadline on arrival; None before its first job."""
+    _last_keyed = 0
+    """The claim of the latest call with a key; 0 if there has been none."""
+    _plain_calls = 0
+    """The number of unanswered calls whose handlers run in threads."""
+    _without_thread = 0
+    """How many of the plain calls need no thread at the moment, as last reported."""
     _lendable = 0
-    """As last reported by its ``ThreadLimiter``."""
+    """How many of the plain calls a job could overtake, as last reported by the process's ``ThreadLimiter``."""
+    _batch_owners: Sequence[int] = ()
+    """The ids of the calls that run a batch for other calls, as last reported."""
+
+    # Stalls
+    stalled_since: float | None = None
+    """Since when the process is known not to start its waiting calls; None if it is not stalled."""
+    is_frozen = False
+    """Whether the stall is so long that the process does not count as ready."""
+    has_given_back = False
+    """Whether its waiting calls went back to their callers during this stall."""
+    _n_taken_back = 0
+    """How many claims the node has ever taken back."""
+    _n_started_at_check = 0
+    """How many calls the process had started at the last :meth:`check_progress`."""
+    _had_backlog_at_check = False
+    """Whether calls were waiting for the process at the last :meth:`check_progress`."""
+    _warned_at = -math.inf
 
     def __init__(
         self,
@@ -190,60 +246,50 @@ class WorkerProcess:
         on_job_end: Callable[[WorkerProcess, SentCall, StatusError | None], None],
         on_change: Callable[[WorkerProcess], None],
     ) -> None:
-        self.app, self.index, self._window = app, index, window
+        self.app = app
+        self.index = index
+        self._window = window
         self._reader = reader
         self._now = trio.lowlevel.current_clock().current_time
-        self._on_message, self._on_job_end, self._on_change = on_message, on_job_end, on_change
+        self._on_message = on_message
+        self._on_job_end = on_job_end
+        self._on_change = on_change
+
+        # These are set when the process is spawned.
         self._process: trio.Process | AdoptedProcess | None = None
         self._socket: ProcessSocket
         self._claims: ClaimIssuer
         self._journal: IO[bytes] | None = None
-        self._n_taken_back = self._last_keyed = self._plain_calls = self._without_thread = self._version = 0
-        self._progress = (0, False)
-        """At the last check: how many calls it had started, and whether others waited."""
-        self._metrics_arrived: trio.Event | None = None
-        self._waiting_inside: Mapping[str, int] = {}
-        self.inspector, self.calls, self.jobs, self.jobs_of = Inspector(), {}, {}, defaultdict(int)
-        self.state = State.STARTING
+        self.inspector = Inspector()
+
+        self.calls: dict[int, SentCall] = {}
+        """The calls that the process has not answered, by id, in the order in which they were sent."""
+        self.jobs: dict[int, SentCall] = {}
+        """The jobs among :attr:`calls`."""
+        self.jobs_of: defaultdict[int | str, int] = defaultdict(int)
+        """The number of jobs, both by the number of their method and by the name of their service."""
         self.cancelled: dict[int, float] = {}
-        """When some calls were cancelled, the earliest first."""
-        self._batch_owners: Sequence[int] = ()
-        """The calls that run a batch for others, as last reported."""
-        self.has_entered = False
-        """Whether it has entered its services."""
-        self._services: Sequence[Described] = ()
-        """As it has described them, until it is ready."""
-        self.ready_since: float | None = None
-        self.not_ready: frozenset[str] = frozenset()
-        """The services that its application has marked as not ready."""
-        self.stalled_since: float | None = None
-        """Since when it is known not to start the calls that wait for it."""
-        self.is_frozen = False
-        """Whether the stall is so long that it does not count as ready."""
-        self.has_given_back = False
-        """Whether its waiting calls went back to their callers during this stall."""
-        self._warned_at = -math.inf
+        """When each cancelled call among :attr:`calls` was cancelled, by id, the earliest first."""
+
+        # The statistics, as the process has last reported them.
+        self._waiting_inside: Mapping[str, int] = {}
+        """The number of calls that the process has claimed but that wait inside it, by service."""
         self.batches: Batches = {}
         self.client: ClientCounts = {}
         self.loaded: Loaded = {}
-        """As last reported."""
         self.metrics: Sequence[Family] = ()
-        """Those of the application, as last reported."""
-        self.needs_successor = False
-        """Whether it is worn out or frozen."""
-        self.is_superseded = False
-        """Whether its start was given up for a newer reload."""
-        self.kill_at = math.inf
-        self._was_told_to_stop = False
-        self.failure = ""
-        """Why it could not start, or why it has ended."""
-        self.is_misconfigured = False
-        """Whether a setting is the reason, and not an error in the application."""
+        """The application's own metrics."""
+        self._metrics_arrived: trio.Event | None = None
+        """Is set when the requested metrics arrive; None while no request is pending."""
 
     def __str__(self) -> str:
-        """Return its name for the log and for errors."""
-        app = self.app and f" of {self.app}"
-        return f"worker process {self.index}{app}" + ("" if self.pid is None else f" (pid {self.pid})")
+        """Return the name of the process for the log and for errors."""
+        name = f"worker process {self.index}"
+        if self.app:
+            name += f" of {self.app}"
+        if self.pid is not None:
+            name += f" (pid {self.pid})"
+        return name
 
     @property
     def pid(self) -> int | None:
@@ -256,7 +302,7 @@ class WorkerProcess:
         return self._was_told_to_stop and self._process is not None and self._process.returncode == 0
 
     def has_current_files(self) -> bool:
-        """Return whether the files on disk are those that it has imported, so that a successor should start too."""
+        """Return whether the files that the process has imported are unchanged, so a successor should start too."""
         if self.stamps is not None and has_changed(self.stamps):
             self.stamps = None
         return self.stamps is not None
@@ -264,15 +310,19 @@ class WorkerProcess:
     # --- transitions
 
     def note_entered(self, services: Sequence[Described]) -> None:
-        """Record that it has entered its services."""
-        self.has_entered, self._services = True, services
+        """Record that the process has entered its services."""
+        self.has_entered = True
+        self._services = services
 
     def become_ready(self, code: Sequence[Any] | None, stamps: Stamps) -> Sequence[Described]:
         """Let a starting process take calls, given the argument of ``Message.READY``, and return its services."""
-        self.code, self.stamps = None if code is None else Code(*code), stamps
+        self.code = None if code is None else Code(*code)
+        self.stamps = stamps
         self.digest = 0 if self.code is None else self.code.digest
-        self.state, self.ready_since = State.READY, trio.current_time()
-        services, self._services = self._services, ()
+        self.state = State.READY
+        self.ready_since = trio.current_time()
+        services = self._services
+        self._services = ()
         return services
 
     def note_health(self, not_ready: Sequence[str]) -> None:
@@ -280,11 +330,12 @@ class WorkerProcess:
         self.not_ready = frozenset(not_ready)
 
     def note_failure(self, reason: str, *, is_misconfigured: bool) -> None:
-        """Record why it cannot serve."""
-        self.failure, self.is_misconfigured = reason, is_misconfigured
+        """Record why the process cannot serve."""
+        self.failure = reason
+        self.is_misconfigured = is_misconfigured
 
     def reject(self, reason: str) -> None:
-        """Stop a starting process whose services do not fit the node. Its start counts as failed when it has exited."""
+        """Stop a starting process whose services differ from the node's. Its start counts as failed when it exits."""
         self.note_failure(reason, is_misconfigured=True)
         self._tell_to_stop()
 
@@ -294,13 +345,14 @@ class WorkerProcess:
         self.kill("was given up for a newer reload")
 
     def request_successor(self) -> bool:
-        """Mark a ready process for replacement; return whether that is new."""
-        is_new = self.state is State.READY and not self.needs_successor
-        self.needs_successor |= is_new
-        return is_new
+        """Mark a ready process for replacement. Return False if it is not ready, or was marked already."""
+        if self.state is not State.READY or self.needs_successor:
+            return False
+        self.needs_successor = True
+        return True
 
     def retire(self) -> bool:
-        """Let a ready process drain; return whether it was ready."""
+        """Give a ready process no more calls, and let it finish its running calls. Return False if it was not ready."""
         if self.state is not State.READY:
             return False
         self.state = State.STOPPING
@@ -308,7 +360,11 @@ class WorkerProcess:
         return True
 
     def request_stop(self) -> bool:
-        """Tell it once to leave its services and exit, or kill it if it has none; return whether it was told now."""
+        """Tell the process to leave its services and exit, or kill it if it has not entered them.
+
+        Returns:
+            Whether the process was told now. False if it was killed, or was told earlier.
+        """
         if not self.has_entered:
             self.kill("was not needed any more")
         elif not self._was_told_to_stop:
@@ -331,20 +387,23 @@ class WorkerProcess:
         """Spawn the process, and serve its socket until it has ended. Cancelling kills it.
 
         Args:
-            launch: how to spawn it.
+            launch: how to spawn the process.
             settings: the argument of ``Message.START``.
-            reap: takes the lines for ``reaper.py``.
+            reap: takes the id of a process group that ``reaper.py`` kills if the node dies, or a negated id to undo
+                that.
         """
         with contextlib.ExitStack() as stack:
             try:
                 async with launch.turn():
                     process, log_socket = await self._spawn(launch, stack)
             except OSError as error:
-                self.state, self.failure = State.ENDED, f"could not be spawned: {error}"
+                self.state = State.ENDED
+                self.failure = f"could not be spawned: {error}"
                 if error.errno == errno.EMFILE:
                     self.failure += f"; {open_files.ADVICE}"
                 return
-            reap(process.pid)  # before the settings, without which the worker process exits by itself
+            # Register the process before it gets its settings. If the node dies earlier, the process exits by itself.
+            reap(process.pid)
             try:
                 if self.failure:  # it was killed while it was spawned
                     return
@@ -356,6 +415,7 @@ class WorkerProcess:
                     await process.wait()
                     nursery.cancel_scope.cancel()
             finally:
+                # However the process has ended, kill its subprocesses, and read its last log records and answers.
                 self._kill_group()
                 with trio.CancelScope(shield=True):
                     code = await process.wait()
@@ -369,9 +429,12 @@ class WorkerProcess:
     async def _spawn(
         self, launch: Launch, stack: contextlib.ExitStack
     ) -> tuple[trio.Process | AdoptedProcess, ProcessSocket]:
-        child = stack.enter_context(contextlib.closing(launch.child or Child(has_journal=launch.has_journal)))
+        """Start the process, and return it together with the socket of its log. The stack closes the descriptors."""
+        child = launch.child or Child(has_journal=launch.has_journal)
+        stack.enter_context(contextlib.closing(child))
         self._journal = child.journal
-        self._socket, self._claims = ProcessSocket(child.calls, waits=False), child.claims
+        self._socket = ProcessSocket(child.calls, waits=False)
+        self._claims = child.claims
         self.inspector.open(child.inspection, stack)
         child.parts.settimeout(0)
         self._parts_socket = child.parts
@@ -379,6 +442,7 @@ class WorkerProcess:
         return self._process, ProcessSocket(child.log, waits=False)
 
     async def _receive(self, sock: ProcessSocket) -> None:
+        """Read a socket until it ends. This task is cancelled when the process exits."""
         try:
             await self._reader.keep_receiving(sock, self._take)
         except ProtocolError as error:
@@ -392,7 +456,7 @@ class WorkerProcess:
         self._socket.tell(message, argument)
 
     def kill(self, reason: str) -> None:
-        """Kill the process, and those that it has started."""
+        """Kill the process and its subprocesses. The reason becomes :attr:`failure`, unless there is an earlier one."""
         self.failure = self.failure or reason
         if self._process is not None and self._process.returncode is None:
             self._kill_group()
@@ -408,13 +472,14 @@ class WorkerProcess:
                 os.killpg(self._process.pid, signal.SIGKILL)
 
     def _end(self, code: int, node: object) -> None:
+        """Record the exit of the process, given its exit code and the node's name, and end all its calls."""
         self.state = State.ENDED
         if self.failure == _OVERDUE and code != _KILLED:
             self.failure = ""  # It had ended by itself, while the node was too busy to notice.
         has_timed_out = self.failure == _OVERDUE
         self.failure = self.failure or cause_of_exit(code)
         self.take_back()
-        self._take_metrics(None)
+        self._take_metrics(None)  # wakes the tasks in `fetch_metrics`
         cause = self.failure.partition(":")[0]  # the rest can be a traceback, which is only for the log
         self.lost = [sent.route for sent in self.calls.values()]
         for call_id in list(self.calls):
@@ -428,7 +493,7 @@ class WorkerProcess:
                 self._end_call(call_id, error).fail(error)
 
     async def fetch_metrics(self) -> None:
-        """Ask for :attr:`metrics`, unless that has been done, and wait for the answer. A checkpoint."""
+        """Ask the process to update :attr:`metrics`, unless a request is pending, and wait for that. A checkpoint."""
         if self._metrics_arrived is None:
             self._metrics_arrived = trio.Event()
             self.tell(Message.METRICS)
@@ -462,7 +527,10 @@ class WorkerProcess:
         call_id = claim % _CALL_IDS
         key = 0
         if call.affinity is not None:
-            key, self._last_keyed = call.affinity[0] << 16 | call.affinity[1], self._claims.issued
+            # The frame has one 32-bit field for both the slot of the key and the threshold for spill-over.
+            key_slot, spill_over = call.affinity
+            key = key_slot << 16 | spill_over
+            self._last_keyed = self._claims.issued
         prefix = header(call, claim).encode()
         request: object = call.body
         if type(request) is Spliced:
@@ -483,18 +551,23 @@ class WorkerProcess:
         return sent
 
     def _count(self, route: Route, change: int) -> None:
-        self._plain_calls += change * route.uses_threads
+        """Update the counters of the load. The change is 1 for a call that was sent, and -1 for one that has ended."""
+        if route.uses_threads:
+            self._plain_calls += change
         if route.method.concurrency is not None:
             self.jobs_of[route.number] += change
             self.jobs_of[route.service] += change
         self._on_change(self)
 
     def busy_threads(self, route: Route) -> int:
-        """Return the calls that have a thread or wait for one, and that a call of a method could not pass."""
-        return max(self._plain_calls - self._without_thread - (self._lendable if route.method.concurrency else 0), 0)
+        """Return the number of calls that have a thread or wait for one, and so are ahead of a new call of a method."""
+        busy = self._plain_calls - self._without_thread
+        if route.method.concurrency:
+            busy -= self._lendable
+        return max(busy, 0)  # the reported numbers may be out of date
 
     def hand_back(self, elsewhere: Sequence[str] | None, seconds: float) -> None:
-        """Tell it that the node drains; see ``ActiveCalls.hand_back``."""
+        """Tell the process that the node drains. ``ActiveCalls.hand_back`` explains the arguments."""
         if self.has_entered:
             self.tell(Message.DRAIN, [elsewhere, seconds])
 
@@ -504,49 +577,71 @@ class WorkerProcess:
         self._socket.send(FrameKind.CANCEL, call_id)
 
     def has_overdue_handler(self, cancelled_before: float) -> bool:
-        """Return whether a call that was cancelled before a time goes on, and not for the other calls of its batch."""
-        since = (at for call_id, at in self.cancelled.items() if call_id not in self._batch_owners)
-        return next(since, math.inf) <= cancelled_before
+        """Return whether a call that was cancelled before the given time is still running.
+
+        A call that runs a batch does not count, because it must go on for the other calls in that batch.
+        """
+        for call_id, cancelled_at in self.cancelled.items():
+            if call_id not in self._batch_owners:
+                return cancelled_at <= cancelled_before  # The other calls were cancelled later.
+        return False
 
     @property
     def has_backlog(self) -> bool:
-        """Whether there are calls that it has not started."""
+        """Whether there are calls that the process has not started."""
         return bool(self.calls) and self._claims.unclaimed > 0
 
     @property
     def owns_keys(self) -> bool:
-        """Whether it has had a call with a key."""
+        """Whether the process has ever had a call with a key."""
         return self._last_keyed > 0
 
     @property
     def has_keyed_backlog(self) -> bool:
-        """Whether there are calls with a key that it has not started."""
-        return self._last_keyed > self._claims.issued - self._claims.unclaimed
+        """Whether there are calls with a key that the process has not started."""
+        last_read_claim = self._claims.issued - self._claims.unclaimed
+        return self._last_keyed > last_read_claim
 
     def waiting_calls(self) -> Counter[str]:
-        """Return by service how many calls it has not started, or has last reported as waiting."""
+        """Return, by service, how many calls the process has not started, or has last reported as waiting inside it."""
         if not self.calls:
             return Counter()
+        # Claims are read in their order, so the unclaimed calls are the newest calls.
         unclaimed = islice(reversed(self.calls.values()), self._claims.unclaimed)
         return Counter(sent.route.service for sent in unclaimed) + Counter(self._waiting_inside)
 
     def forwarded(self) -> list[tuple[IncomingCall, int, bool]]:
-        """Return each call that it has not answered, with its id there and whether it has started."""
+        """Return each unanswered call, with its id in the process and whether the process has started it."""
         n_started = len(self.calls) - self._claims.unclaimed if self.calls else 0
-        return [(sent.call, call_id, at < n_started) for at, (call_id, sent) in enumerate(self.calls.items())]
+        return [
+            (sent.call, call_id, position < n_started) for position, (call_id, sent) in enumerate(self.calls.items())
+        ]
 
     def check_progress(self, now: float, frozen_after: float) -> float:
-        """Note a stall if a call that waited at the last check is still the next one; return its seconds so far."""
+        """Detect the start or the end of a stall. Return for how many seconds the process has been stalled, or 0.
+
+        A stall begins if calls were already waiting at the previous check, and the process has started none since.
+
+        Args:
+            now: the time.
+            frozen_after: the seconds of a stall after which the process is frozen.
+        """
         unclaimed = self._claims.unclaimed
-        before, self._progress = self._progress, (self._claims.issued - unclaimed - self._n_taken_back, unclaimed > 0)
-        if self._progress[0] != before[0]:
+        n_started = self._claims.issued - unclaimed - self._n_taken_back
+        has_progressed = n_started != self._n_started_at_check
+        had_backlog = self._had_backlog_at_check
+        self._n_started_at_check = n_started
+        self._had_backlog_at_check = unclaimed > 0
+        if has_progressed:
             self._end_stall()
-        elif unclaimed and before[1] and self.stalled_since is None:
+        elif unclaimed and had_backlog and self.stalled_since is None:
             self.stalled_since = now
             self._on_change(self)
+
         seconds = 0.0 if self.stalled_since is None else now - self.stalled_since
         self.is_frozen = seconds >= frozen_after
-        self.has_given_back &= self.is_frozen
+        if not self.is_frozen:
+            self.has_given_back = False
         if self.is_frozen and self.calls and now >= self._warned_at + _WARNING_INTERVAL:
             self._warned_at = now
             log.warning("%s starts no calls: a handler holds the GIL or blocks its event loop", self)
@@ -554,7 +649,7 @@ class WorkerProcess:
 
     def _end_stall(self) -> None:
         if self.stalled_since is not None:
-            self._on_change(self)
+            self._on_change(self)  # first, because the takers only recount everything for a process that is stalled
             self.stalled_since = None
 
     def give_back(self) -> None:
@@ -564,36 +659,48 @@ class WorkerProcess:
 
     @property
     def has_started_calls(self) -> bool:
-        """Whether it has started a call that it has not answered."""
+        """Whether the process has started a call that it has not answered."""
         return len(self.calls) > self._claims.unclaimed
 
     def take_back(self, error: Callable[[], RpcNetError] = NotStarted) -> None:
-        """End the calls that it has not started. It answers them when it runs again, which ends a stall."""
+        """End the calls that the process has not started, each with a new error from the given factory.
+
+        The process still has the frames of these calls, and refuses them when it runs again. That answer ends its
+        stall.
+        """
         for claim in self._claims.take_back():
             self._n_taken_back += 1
-            if claim % _CALL_IDS in self.calls:
-                self._forget(claim % _CALL_IDS).fail(error())
+            call_id = claim % _CALL_IDS
+            if call_id in self.calls:
+                self._forget(call_id).fail(error())
 
     def _forget(self, call_id: int) -> UnaryResponse | CallStream:
+        """Remove a call from the load of the process, and return its response, which the caller must end."""
         self.cancelled.pop(call_id, None)
         self.jobs.pop(call_id, None)
-        self._count((sent := self.calls.pop(call_id)).route, -1)
+        sent = self.calls.pop(call_id)
+        self._count(sent.route, -1)
         return sent.response
 
     def _end_call(self, call_id: int, error: StatusError | None) -> UnaryResponse | CallStream:
+        """Like :meth:`_forget`, but for a call that has run, so the outcome of a job is reported."""
         if call_id in self.jobs:
             self._on_job_end(self, self.jobs[call_id], error)
         return self._forget(call_id)
 
+    # --- what the process sends
+
     def _take(self, frames: list[Frame]) -> None:
+        """Handle the frames that have arrived from the process."""
         for frame in frames:
             kind = frame.kind
             if kind == _STATE:
                 self._take_message(*message_of(frame))
                 continue
-            self._end_stall()
-            if (sent := self.calls.get(frame.call_id)) is None:
-                continue  # it was taken back
+            self._end_stall()  # Any frame of a call shows that the process runs.
+            sent = self.calls.get(frame.call_id)
+            if sent is None:
+                continue  # The call was taken back.
             if kind == RESULT:
                 self._take_result(sent.call, frame)
             elif kind not in _OF_STREAMS:
@@ -604,21 +711,24 @@ class WorkerProcess:
             elif kind == ITEM:
                 sent.response.put(frame.body)
             else:
-                sent.response.grant(frame.b)
+                sent.response.grant(frame.b)  # credit for more requests
 
     def _take_result(self, call: IncomingCall, frame: Frame) -> None:
         call.code = self.digest
         if frame.b and call.arrived_at is not None:
-            # The node's clock may have stood still while the handler ran.
+            # The field `b` is the run time of the handler. The node's clock may have stood still while the handler ran,
+            # so the computed start could lie before the arrival.
             call.started_at = max(self._now() - frame.b * RUN_TIME_UNIT, call.arrived_at)
         self._end_call(frame.call_id, None).succeed(for_sending(frame.body))
 
     def _take_message(self, message: Message, argument: Any) -> None:
+        """Handle a message about the process, or pass it on to the supervisor."""
         if message is Message.LOG:
             log_received(argument)
         elif message is Message.VERSION:
             self._version = argument
         elif self._version < SOCKET_VERSION:
+            # The process has an older rpcnet than the node. It fails to start, and `True` blames the configuration.
             self._on_message(self, Message.FAILED, (True, OTHER_VERSION))
             self._tell_to_stop()
         elif message is Message.TRACE:
@@ -646,15 +756,22 @@ class WorkerProcess:
         without_thread: int,
         lendable: int,
     ) -> None:
-        self.client, self._without_thread, self._lendable = client, without_thread, lendable
+        """Take the argument of ``Message.COUNTERS``."""
+        self.client = client
+        self._without_thread = without_thread
+        self._lendable = lendable
         self.loaded = {name: LoadedStatistics(*counts) for name, counts in loaded.items()}
-        for call_id in self._batch_owners:  # the time to stop only begins when nobody waits for its batch
+        # A cancelled call cannot stop while other calls wait for its batch. So its time to stop begins again, and it
+        # moves to the end of the dict, which stays sorted by time.
+        for call_id in self._batch_owners:
             if self.cancelled.pop(call_id, None) is not None:
                 self.cancelled[call_id] = trio.current_time()
-        self._waiting_inside, self.batches, self._batch_owners = waiting, read_batches(batches), owners
+        self._waiting_inside = waiting
+        self.batches = read_batches(batches)
+        self._batch_owners = owners
         self._on_change(self)
         if self.stalled_since is not None and not self._claims.unclaimed:
-            self._end_stall()
+            self._end_stall()  # The process runs, and no call waits for it.
 
 
 def cause_of_exit(code: int) -> str:
@@ -665,4 +782,6 @@ def cause_of_exit(code: int) -> str:
         name = signal.Signals(-code).name
     except ValueError:  # most real-time signals have no name
         return f"was killed by signal {-code}"
-    return f"was killed by {name}" + ", perhaps for lack of memory" * (name == "SIGKILL")
+    if name == "SIGKILL":
+        return "was killed by SIGKILL, perhaps for lack of memory"
+    return f"was killed by {name}"

@@ -1,16 +1,21 @@
 """The private connection between a node and one of its worker processes: the frames of calls on a socket pair.
 
+The frames are those of the wire protocol (``_core/calls/framing.py``). Each has a kind, the id of a call, two numbers
+``a`` and ``b`` whose meaning depends on the kind, and a body.
+
 The rules of this file:
 
 * The pair has no address, so no other process can connect to it.
-* The node never waits for its socket; what does not fit is sent by a task. A worker process does wait, so that an
-  answer has left before the next handler can block its event loop.
-* Streams have credit as on a QUIC connection, which bounds what both sides buffer.
-* A STATE frame is a message about the process itself: a :class:`Message` and its argument.
-* The field ``b`` of a call has the slot of its key in the upper half, and its threshold for spill-over in the lower.
-* A long body is sent from the memory that it is in, and received into memory that is allocated once.
-* After an upgrade of rpcnet, a running node starts newer worker processes. They serve a node of the previous release,
-  and only use what its ``SOCKET_VERSION`` has. A node refuses older worker processes.
+* The node never blocks on its socket: what the socket does not take immediately is sent later by a task. A worker
+  process does block, so that an answer has left before the next handler can block its event loop.
+* Streams have credit-based flow control, as on a QUIC connection, which bounds what both sides buffer.
+* A STATE frame is a message about the process itself. Its ``a`` is a :class:`Message`, and its body is the argument.
+* In the frame of a call with a key, the upper half of ``b`` is the slot of the key, and the lower half is the threshold
+  for spill-over.
+* A long body is not copied: it is sent from the memory that it is in, and received into memory that is allocated once.
+* After an upgrade of rpcnet, a running node starts worker processes of the newer release. So a worker process must be
+  able to serve a node of the previous release, and only uses the messages of that node's ``SOCKET_VERSION``. A node
+  refuses worker processes that are older than itself.
 """
 
 from __future__ import annotations
@@ -42,13 +47,14 @@ OLDEST_NODE_VERSION = 1
 OTHER_VERSION = "has a version of rpcnet that does not work with that of its node; restart the node"
 _READ_BYTES = 120 << 10  # the C library maps larger blocks one by one
 _JOIN_BYTES = 64 << 10
+"""Pieces of output are joined into one system call up to this size. Larger pieces are not worth copying."""
 _BUFFER_BYTES = 4 << 20
 """With the usual 200 KB, the two processes take turns dozens of times for a large body, and a core stays idle."""
 _DONT_WAIT: int = getattr(socket, "MSG_DONTWAIT", 0)  # Windows only imports this file
 _MAX_FRAME_BYTES = (1 << 32) - 1
-"""The node has checked the size of requests, and checks that of results when it passes them on."""
+"""No limit is needed here: the node has checked the size of requests, and checks results when it passes them on."""
 RUN_TIME_UNIT = 1e-4
-"""The field ``b`` of a result is the run time of its handler in this unit, in seconds; 0 if it is unknown."""
+"""Seconds. The field ``b`` of a result is the run time of its handler in this unit, or 0 if that is unknown."""
 
 
 class Message(enum.IntEnum):
@@ -69,7 +75,7 @@ class Message(enum.IntEnum):
     LOG = 6
     """To the node: a pickled log record."""
     COUNTERS = 7
-    """To the node: the waiting calls, the statistics of batches, the calls that own one, and the loaded values."""
+    """To the node: counts of waiting calls and threads, and the statistics of batches, loaded values and clients."""
     DRAIN = 8
     """To the worker process: no further calls follow."""
     STOP = 9
@@ -85,7 +91,7 @@ class Message(enum.IntEnum):
     TRACE = 14
     """To a node with an access log: the id of a call, and that of its trace."""
     TIMEOUT = 15
-    """To the node: the id of a call whose handler starts now, and its seconds."""
+    """To the node: the id of a call whose handler starts now, and its timeout in seconds."""
     RANDOM_STATES = 19
     """To a node of version 3 or later: digests of the random generators, once the services have been entered."""
     DESCRIBE_JSON = 20
@@ -109,12 +115,13 @@ class CallHeader(NamedTuple):
     knows_unset: bool
     wants_tracebacks: bool
     note: tuple[int, bool] = (UNKNOWN_DEPTH, False)
-    """A node of version 1 sends none."""
+    """The fields of the call's ``Note``. A node of version 1 sends none."""
 
     def encode(self) -> bytes:
-        """Return its bytes, after their number.
+        """Return the encoded header, preceded by its length.
 
-        ``marshal`` is several times as fast as cbor2, but refuses or garbles subclasses of the fields' types.
+        This uses ``marshal``, which is several times as fast as cbor2. But it refuses or garbles subclasses, so each
+        field must have exactly its declared type.
         """
         encoded = marshal.dumps(tuple(self))
         encoded += bytes(-(4 + len(encoded)) % ALIGNMENT)  # so that the arguments after it need not be moved
@@ -127,6 +134,7 @@ class CallHeader(NamedTuple):
 
 
 def _encode_hidden(encoder: cbor2.CBOREncoder, value: object) -> None:
+    """Encode a ``Hidden`` secret as its value. cbor2 calls this for any type that it does not know."""
     if not isinstance(value, Hidden):
         raise cbor2.CBOREncodeError(f"cannot encode {type(value).__name__}")
     encoder.encode(value.reveal())
@@ -152,17 +160,19 @@ class ProcessSocket:
         self._socket = sock
         self._reader = FrameReader(_MAX_FRAME_BYTES, frame_splitter())
         self._output: deque[bytes | bytearray | memoryview] = deque()
+        """The pieces that are waiting to be sent."""
         self._sender = trio.lowlevel.ParkingLot()
+        """Where the task of :meth:`keep_sending` waits for output."""
         self._host: HostLoop | None = None
         """The loop around Trio, whose callbacks cost less than waking the sending task."""
         self.unsent_bytes = 0
-        """What was written and has not been sent."""
+        """The total size of the pieces that are waiting to be sent."""
         self.has_ended = False
         """Whether the other side has closed its end, and everything before that was read."""
         self.growth = GrowthBudget(0)
         self.next_flush = float("-inf")
 
-    # --- for the streams; see ``StreamOwner``
+    # --- the interface `StreamOwner`, which a `CallStream` expects of its connection
 
     message_limit = _MAX_FRAME_BYTES
     peer_name = None
@@ -171,7 +181,7 @@ class ProcessSocket:
 
     @property
     def link(self) -> Self:
-        """Counts the unacknowledged bytes."""
+        """The object on which a stream counts unacknowledged bytes, which is this socket itself."""
         return self
 
     def is_congested(self) -> bool:
@@ -179,7 +189,7 @@ class ProcessSocket:
         return False
 
     async def wait_for_turn(self) -> None:
-        """Return at once, for the same reason."""
+        """Return immediately, because the socket is never congested."""
 
     def flush(self) -> None:
         """Send all queued output now."""
@@ -200,7 +210,8 @@ class ProcessSocket:
             return
         self._queue(head)
         message: bytes | Parts = for_sending(body)
-        for part in message.content[0] if isinstance(message, Parts) else (message,):
+        parts = message.content[0] if isinstance(message, Parts) else (message,)
+        for part in parts:
             self._queue(part)
         self.write_out()
 
@@ -235,6 +246,7 @@ class ProcessSocket:
         """Send as much as the socket takes; if the other side is gone, drop everything."""
         output = self._output
         while output:
+            # Join small pieces, to save system calls.
             parts = [output.popleft()]
             size = len(parts[0])
             while output and size + len(output[0]) <= _JOIN_BYTES:
@@ -267,7 +279,8 @@ class ProcessSocket:
                 else:
                     await self._sender.park()
         finally:
-            # A worker process never frees its socket, and the loop would keep its services from closing their files.
+            # A worker process never frees this object. A reference to the loop would keep the services alive, so that
+            # they would not close their files.
             self._host = None
 
     # --- receiving
@@ -276,11 +289,12 @@ class ProcessSocket:
         """Read once, and return the frames that are complete now; None if nothing could be read.
 
         Raises:
-            ProtocolError: the other side has written something else.
+            ProtocolError: the other side has written something that is not a frame.
         """
         flags = 0 if waits else _DONT_WAIT
         try:
             if self._reader.buffered_bytes:
+                # A frame is incomplete. If it is long, read directly into the memory of its body.
                 frames = self._reader.feed_in_place(partial(self._socket.recv_into, flags=flags))
                 if frames is not None:
                     return frames

@@ -1,11 +1,14 @@
-"""Notices worker processes that would draw the same random numbers.
+"""Warns if the worker processes of a pool would draw the same random numbers.
 
-Each process imports the application, and so repeats a ``seed(42)`` at its top level. A simulation then silently has a
-few samples many times. The rules of this file:
+Each process imports the application, and so repeats a ``seed(42)`` at its top level. A simulation then silently gets
+the same few samples many times. So each process sends digests of the states of its generators, and the node compares
+them.
 
-* This only leads to a warning, once for each pool. Equal states are harmless if each job sets a seed of its own.
-* It looks at the global generators of ``random`` and numpy, and at those in the attributes of a service object and in
-  the globals of its module. It imports nothing, and draws nothing.
+The rules of this file:
+
+* Equal states only lead to a warning, once for each pool, because they are harmless if each job sets its own seed.
+* The check covers the global generators of ``random`` and numpy, and generators in the attributes of a service object
+  or in the globals of its module. The check imports nothing, and draws no numbers.
 """
 
 from __future__ import annotations
@@ -34,6 +37,7 @@ def random_states(services: Sequence[object]) -> dict[str, bytes]:
 
 
 def _generators(services: Sequence[object]) -> Iterator[tuple[str, Callable[[], object]]]:
+    """Yield the name of each generator, and a function that returns its state."""
     yield "random", random.getstate
     numpy: Any = sys.modules.get("numpy.random")
     if hasattr(numpy, "get_state"):
@@ -51,11 +55,12 @@ def _generators(services: Sequence[object]) -> Iterator[tuple[str, Callable[[], 
 
 
 class RandomStates:
-    """The node's comparison for one pool."""
+    """Compares the states of the generators in the processes of one pool. Runs in the node."""
 
     def __init__(self, app: str) -> None:
         self._app = app
         self._first: Mapping[str, bytes] | None = None
+        """The states of the first process; None until it has reported, and empty after the warning."""
 
     def compare(self, states: Mapping[str, bytes]) -> None:
         """Take the states with which a process has started."""

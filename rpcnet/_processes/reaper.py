@@ -1,10 +1,11 @@
 """A small program that kills the worker processes of a node that has died, even of ``kill -9``.
 
-They cannot do that themselves while a handler holds the GIL, and ``PR_SET_PDEATHSIG`` exists only on Linux, fires when
-the spawning thread ends, and misses the processes that a handler has started.
+The worker processes cannot notice that themselves while a handler holds the GIL. ``PR_SET_PDEATHSIG`` is no solution
+either: it exists only on Linux, fires when the spawning thread ends, and misses the processes that a handler has
+started.
 
-Its argument is the node's process id. Each line of its input is the id of a process group to kill, or the negative id
-of one to forget. It runs without ``site``, so it imports only the standard library.
+The program's argument is the node's process id. Each line of its input is the id of a process group to kill when the
+node dies, or the negated id of a group to forget. It runs without ``site``, so it imports only the standard library.
 """
 
 import contextlib
@@ -23,13 +24,14 @@ def main(node: int) -> None:
     groups: set[int] = set()
     rest = b""
     while True:
-        if not select.select([0], [], [], 1.0)[0]:
+        has_input, _, _ = select.select([0], [], [], 1.0)
+        if not has_input:
             if os.getppid() == node:
                 continue
-            break  # a fork of the node keeps the pipe open
+            break  # The node has died, but a fork of the node keeps the pipe open.
         data = os.read(0, 4096)
         if not data:
-            break
+            break  # The node has died, which has closed the pipe.
         *lines, rest = (rest + data).split(b"\n")
         for group in map(int, lines):
             if group > 0:

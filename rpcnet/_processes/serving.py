@@ -1,11 +1,16 @@
 """The worker process's side of calls: turns frames into incoming calls for the usual dispatcher.
 
+``process.py`` is the node's side. Each call has a *claim*, and may only start here if this process reads the claim
+before the node takes it back (``claims.py``). The process also reports its counters to the node at intervals.
+
 The rules of this file:
 
-* Every call is answered, even a cancelled one, when its handler has ended. The node waits for that.
-* The claim of a call is taken just before its handler starts, so that a handler that blocks the event loop does not
-  keep the calls behind it from going to another worker process.
-* The node has checked everything that concerns it as a whole, such as draining.
+* Every call is answered when its handler has ended, even a cancelled call, because the node counts the call as running
+  until then.
+* The claim of a call is read just before its handler starts. So if a handler blocks the event loop, the node can still
+  give the calls behind it to another worker process.
+* The node has already made all checks that concern the node as a whole, such as whether it drains. They are not
+  repeated here.
 """
 
 from __future__ import annotations
@@ -64,14 +69,18 @@ class ForwardedSession:
     def __init__(self, server: ProcessServer, header: CallHeader) -> None:
         self._server = server
         self.header = header
-        self.peer_name, self.peer_id, self.peer_address = header.peer_name, header.peer_id, header.peer_address
+        self.peer_name = header.peer_name
+        self.peer_id = header.peer_id
+        self.peer_address = header.peer_address
         self.knows_unset = header.knows_unset
         self.wants_tracebacks = header.wants_tracebacks
 
     def answer(self, call: IncomingCall, body: bytes) -> None:
-        """Send the result of a call."""
-        ran = 0 if call.started_at is None else int((trio.current_time() - call.started_at) / RUN_TIME_UNIT) + 1
-        self._server.end(call).send(RESULT, call.call_id, 0, min(ran, 0xFFFF_FFFF), body)
+        """Send the result of a call, together with the run time of its handler."""
+        run_time = 0  # unknown
+        if call.started_at is not None:
+            run_time = int((trio.current_time() - call.started_at) / RUN_TIME_UNIT) + 1
+        self._server.end(call).send(RESULT, call.call_id, 0, min(run_time, 0xFFFF_FFFF), body)
 
     def refuse(self, call: IncomingCall, error: StatusError) -> None:
         """Send the error that a call ended with."""
@@ -97,17 +106,25 @@ def header_of(call: IncomingCall) -> CallHeader:
 
 def report_trace(call: IncomingCall, trace_id: int) -> None:
     """Tell the node, which writes the access record, about a trace that begins in this worker process."""
-    cast("ForwardedSession", call.session)._server._socket.tell(Message.TRACE, (call.call_id, trace_id))  # noqa: SLF001 - of this file
+    server = cast("ForwardedSession", call.session)._server  # noqa: SLF001 - of this file
+    server._socket.tell(Message.TRACE, (call.call_id, trace_id))  # noqa: SLF001 - of this file
 
 
 class _SocketPump(Corkable):
-    """The ``Pump`` of a worker process: the host loop or the dispatcher's leader reads, and answers need no flush."""
+    """Reads the socket for the dispatcher. This is the ``Pump`` of a worker process; its answers need no flush.
+
+    If Trio is the guest of a host loop on Linux, the callbacks of that loop read. Otherwise the task of :meth:`run`
+    reads, and offers the *reading role* to the dispatcher's leader whenever calls have arrived. A leader that takes the
+    role reads the next calls itself, which saves a task switch, until it releases the role.
+    """
 
     def __init__(self, sock: ProcessSocket, take: Callable[[list[Frame]], None]) -> None:
         self._socket = sock
         self._take = take
         self._reader = trio.lowlevel.ParkingLot()
+        """Where the task of :meth:`run` waits while the leader has the reading role."""
         self._is_offered = False
+        """Whether the leader may take the reading role now."""
         self._scope = trio.CancelScope()
         super().__init__()
 
@@ -143,6 +160,7 @@ class _SocketPump(Corkable):
             self._scope.cancel()
 
     def take_reading(self) -> bool:
+        """Take the reading role if it is offered, and return whether it was."""
         was_offered = self._is_offered
         self._is_offered = False
         return was_offered
@@ -184,20 +202,22 @@ class ProcessServer:
         self._wear = wear
         self._queue = CallQueue()
         self._calls: dict[int, IncomingCall] = {}
+        """The calls that have not been answered, by id."""
         self._parts: PassedParts | None = None
         self._unmapped: dict[IncomingCall, str] = {}
-        """The calls whose shared parts are missing, with the reason."""
+        """The calls whose shared parts could not be mapped (``passed_parts.py``), each with the text of its error."""
         self._idle = trio.lowlevel.ParkingLot()
+        """Where :meth:`_report_counters` waits while there are no calls."""
         self._count_client: Callable[[], ClientCounts] = dict
         self._counters: list[object] = []
-        """As last reported."""
+        """The argument of the latest ``Message.COUNTERS``."""
 
     async def run(self, inspection: int, parts: int | None, count_client: Callable[[], ClientCounts]) -> None:
         """Serve until the node closes the socket, or until cancelled; then end the handlers.
 
         Args:
             inspection: the descriptor of the socket of ``inspection.py``.
-            parts: that of ``passed_parts.py``; None for a node of version 1.
+            parts: the descriptor of the socket of ``passed_parts.py``; None for a node of version 1.
             count_client: returns the counters of the calls that this process makes.
         """
         self._count_client = count_client
@@ -225,15 +245,26 @@ class ProcessServer:
                 self._send_counters()
 
     def _inspect(self, local: LocalCalls, asked: list[tuple[int, str]], stacks: bool) -> list[object]:  # noqa: FBT001
-        """Give calls the ids that the node shows, and return the details of each, or None. May run in a thread."""
+        """Answer a request on the inspection socket. May run in a thread.
+
+        Args:
+            local: describes the calls of this process.
+            asked: for each call, its id on the socket and the id under which the node shows it.
+            stacks: whether to include the stacks of the handlers.
+
+        Returns:
+            The details of each call, or None for a call that has ended.
+        """
         calls = {}
-        for number, log_id in asked:
-            if (call := self._calls.get(number)) is not None:
-                calls[number], call.log_id = call, log_id
+        for call_id, log_id in asked:
+            if (call := self._calls.get(call_id)) is not None:
+                calls[call_id] = call
+                call.log_id = log_id
         details = dict(zip(calls, local.details(calls.values(), stacks=stacks), strict=True))
-        return [details.get(number) for number, _ in asked]
+        return [details.get(call_id) for call_id, _ in asked]
 
     async def _watch_client(self) -> None:
+        """Report the counters while there are no calls, because background tasks may make calls of their own."""
         while True:
             await trio.sleep(_CLIENT_INTERVAL)
             if self._idle:
@@ -252,22 +283,27 @@ class ProcessServer:
             self._wear.check_memory()
 
     def _send_counters(self) -> None:
+        """Send ``Message.COUNTERS`` if necessary, and ``Message.ROOM`` if the node moves keys."""
         batchers = self._table.batchers
         batches = {name: attrs.asdict(batcher.statistics()) for name, batcher in batchers.items()}
         owners = [call.call_id for batcher in batchers.values() for call in batcher.owners]
         waiting = self._table.waiting_calls(())  # the node counts the queue
-        loaded = {name: attrs.astuple(each) for name, each in self._table.loaded.statistics().items()}
-        plain = [each for each in self._table.suspended if each.handler.definition.kind is Kind.THREAD]
-        without_thread = max(len(plain) - self._table.threads.usage()[1], 0)  # in middleware, or stepped aside
+        loaded = {name: attrs.astuple(statistics) for name, statistics in self._table.loaded.statistics().items()}
+        # A call of a plain handler needs no thread while it is in middleware, or while it has stepped aside.
+        plain = [running for running in self._table.suspended if running.handler.definition.kind is Kind.THREAD]
+        _, with_thread, *_ = self._table.threads.usage()
+        without_thread = max(len(plain) - with_thread, 0)
         lendable = self._table.threads.lendable
         counters: list[object] = [waiting, batches, owners, loaded, self._count_client(), without_thread, lendable]
-        if counters != self._counters or owners or self._queue.waiting:  # for those two, the node needs a sign of life
+        # While a batch runs or calls are queued, the node needs a sign of life, even if nothing has changed.
+        if counters != self._counters or owners or self._queue.waiting:
             self._socket.tell(Message.COUNTERS, counters)
         self._counters = counters
         if self._table.loaded.on_thrashing is not None:
             self._socket.tell(Message.ROOM, {cache.name: cache.room_seconds() for cache in self._table.loaded.caches})
 
     def _report_thrashing(self, entry: Entry, interval: float) -> None:
+        """Tell the node that a loaded value keeps being evicted; see ``placement.py``."""
         for key_slot in movable_slots(entry):
             self._socket.tell(Message.THRASHING, (entry.cache.name, key_slot, interval))
 
@@ -285,14 +321,17 @@ class ProcessServer:
         )
 
     def _claim(self, call: IncomingCall, _: Handler | None) -> None:
+        """Read the claim of a call that is about to start, or raise the error with which the call is refused."""
         journals.clear()
         if not self._claims.take(header_of(call).claim):
             raise Unavailable("the node has given the call to another worker process")
-        if self._unmapped and call in self._unmapped:  # only now, because claims are taken in their order
+        # This call is only refused now, and not on its arrival, because claims must be read in their order.
+        if self._unmapped and call in self._unmapped:
             raise ResourceExhausted(self._unmapped[call], never_ran=True)
         self._wear.count_call()
 
     def _take(self, frames: list[Frame]) -> None:
+        """Handle the frames that have arrived from the node."""
         for frame in frames:
             kind = frame.kind
             if kind == CALL_WITH_METADATA:
@@ -316,16 +355,20 @@ class ProcessServer:
         self._on_message(message, argument)
 
     def _accept(self, frame: Frame, references: Sequence[tuple[int, int]] = ()) -> None:
+        """Queue a new call for the dispatcher. The references name the shared parts that its frame leaves out."""
         encoded, body = split_metadata(frame.body)
         header = CallHeader.decode(encoded)
         call = self._calls[frame.call_id] = IncomingCall(
             ForwardedSession(self, header), 0, frame.call_id, frame.a, body
         )
-        call.own_stream, call.metadata, call.note = True, header.metadata, Note(*header.note)
+        call.own_stream = True
+        call.metadata = header.metadata
+        call.note = Note(*header.note)
         call.arrived_at = trio.current_time()
-        call.deadline = header.deadline - time.monotonic() + call.arrived_at
-        if frame.b & 0xFFFF != NEVER:
-            call.affinity = divmod(frame.b, 1 << 16)
+        call.deadline = header.deadline - time.monotonic() + call.arrived_at  # converted to Trio's clock
+        spill_over = frame.b & 0xFFFF
+        if spill_over != NEVER:  # only a key that can spill over can move; see `placement.py`
+            call.affinity = (frame.b >> 16, spill_over)
         if references:
             try:
                 call.body = cast("PassedParts", self._parts).splice(body, references)
@@ -351,6 +394,7 @@ class ProcessServer:
 
 
 def _take_for_stream(stream: CallStream, frame: Frame) -> None:
+    """Pass a frame of a streaming call to its stream: a request, credit for results, or the end of the requests."""
     if frame.kind == ITEM:
         stream.put(frame.body)
     elif frame.kind == FrameKind.CREDIT:

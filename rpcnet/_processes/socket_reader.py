@@ -1,12 +1,19 @@
 """Reads any number of the sockets between a node and its worker processes, without waking a task for each.
 
+A *host loop* is an event loop in which Trio runs as a guest (``_net/host_loop.py``). Its callbacks cost much less than
+waking a Trio task.
+
 The rules of this file:
 
-* One epoll object contains the sockets. If Trio has a suitable host loop, that watches it, and reading takes no
-  iteration of Trio. Otherwise one task does. On a system without epoll, each socket is read by its own task.
-* The host loop never gets a socket itself. uvloop would make it non-blocking, and stop watching it after an error.
-* Each readable socket is read once in a round, so a busy worker process cannot starve the others, or the port.
-* An error ends the reading of one socket only, and is raised in the task that has asked for that socket.
+* One epoll object contains all sockets. If there is a suitable host loop, that loop watches the epoll object, and
+  reading needs no iteration of Trio. Otherwise a single task watches it. On a system without epoll, each socket is read
+  by its own task.
+* The host loop only gets the epoll object, never a socket. uvloop would make a socket non-blocking, and stop watching
+  it after an error.
+* Each readable socket is read once in a round, so a busy worker process cannot starve the other processes, or the
+  node's UDP port.
+* An error ends the reading of one socket only. It is raised in the task that has called ``keep_receiving`` for that
+  socket.
 """
 
 from __future__ import annotations
@@ -30,7 +37,7 @@ from .process_socket import ProcessSocket
 
 _EPOLLIN: int = getattr(select, "EPOLLIN", 0)  # only Linux has it
 _MAX_SOCKETS_PER_ROUND = 32
-"""The next round begins with the other readable ones; see epoll_wait(2)."""
+"""If more sockets are readable, the next round begins with the remaining sockets; see epoll_wait(2)."""
 
 
 @attrs.define(eq=False)
@@ -47,7 +54,8 @@ class SocketReader:
     """The reader of all sockets of a pool, or of the one socket of a worker process.
 
     Args:
-        needs_task: whether the frames must be taken with a current task. The callbacks of asyncio have none.
+        needs_task: whether the functions that take the frames need a current Trio task. If so, the only suitable host
+            loop is a ``CallbackLoop``, because the callbacks of asyncio have no such task.
     """
 
     def __init__(self, *, needs_task: bool = False) -> None:
@@ -74,6 +82,7 @@ class SocketReader:
             task_status.started()
 
     async def _watch(self, descriptor: int) -> None:
+        """Read a round whenever the descriptor of the epoll object is readable, until cancelled."""
         loop = current_callback_loop() if self._needs_task else host_loop.get()
         if loop is not None:
             with suppress(NotImplementedError):  # from a loop that cannot watch descriptors
@@ -112,6 +121,7 @@ class SocketReader:
 
     @enable_ki_protection
     def _read_round(self) -> None:
+        """Read once from each socket that is readable."""
         for descriptor, _ in self._epoll.poll(0, _MAX_SOCKETS_PER_ROUND):
             source = self._sources[descriptor]
             try:
@@ -124,6 +134,7 @@ class SocketReader:
                 self._remove(descriptor)
 
     def _remove(self, descriptor: int) -> None:
+        """Stop reading a socket, and wake the task that waits in :meth:`keep_receiving`."""
         if (source := self._sources.pop(descriptor, None)) is not None:
             if os.getpid() == self._pid:  # a fork shares the epoll object, and would make its parent deaf
                 self._epoll.unregister(descriptor)

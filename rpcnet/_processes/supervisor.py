@@ -1,31 +1,54 @@
-"""Keeps the worker processes of a pool running, and chooses one for each call.
+"""Keeps the worker processes of a pool running, replaces them when necessary, and chooses a process for each call.
 
-The rules of this file:
+A pool has a fixed number of positions (:class:`_Slot`), each with an index. One task keeps each position filled, and
+the next process with the same index is the *successor* of the one before. ``process.py`` has the states of a process.
 
-* The first process that has entered its services defines the methods that the node serves. Callers keep them for as
-  long as they are connected, so a later process with other methods counts as one that could not start.
-* A process that ends is restarted, after a pause that doubles while processes end soon after their start. If
-  it had a job, the input is the likely reason, and there is no pause.
-* If no process can start, the node does not start. Later, it crashes when all have failed to start several times.
-* On a reload, a process is only stopped when its successor is ready. It then finishes its calls, however long they
-  take, unless its successor is replaced too.
-* A process whose cancelled handler does not end is replaced at once. Its other calls have ``drain_timeout`` to finish.
-* A call goes to the process with the fewest calls. One that starts none of its waiting calls is stalled: it gets no
-  more, and those that wait go to others.
-* A job waits here for a process with a slot; see ``takers.py``. With no more ``max_running_handlers`` than processes,
-  a call waits for one without any other.
-* A call with a key goes to the first process in the key's order that is not crowded. It bears with a short stall,
-  because what it needs is in that process. ``placement.py`` changes the order for keys that evict each other.
-* After a second a stalled process is frozen, and does not count as ready. If none is left, the waiting calls go back to
-  their callers, once, if another node is ready. Calls that come later have chosen this node although it is not ready.
-  A process with keys has two seconds, like a silent node.
-* A process that is frozen for ``kill_after`` is killed if that fails no call. Otherwise it is replaced as on a reload,
-  like one that is worn out. That waits until its predecessor has ended, so that it fails no call either.
-* Such a process is *spent*, and gets no further job, if its jobs have the time to wait for the successor. Once it is
-  idle, it stops without waiting for its turn, unless it is the last one, or its keys would have to move. If its files
-  have changed, it waits too: the new code may not start, and a process that has stopped cannot be brought back.
-* An executor may replace a process after each task, and the next task waits for that. So an idle process that has
-  a successor stops immediately, and its slot is offered as soon as it has ended.
+Words that this file uses:
+
+* A *job* is a call of a method with ``concurrency``. Each process runs a limited number of jobs at a time.
+* A process is *stalled* if it starts none of its waiting calls, for example because a handler holds the GIL. After a
+  second of that, it is *frozen*. If it has had calls with keys, it is frozen after two seconds, like a silent node.
+* A process is *worn out* when it has reached ``max_calls`` or ``max_memory_bytes`` (``wear.py``).
+* To *retire* a process is to give it no more calls, and to stop it when it has finished its running calls.
+
+Starting and restarting:
+
+* The first process that has entered its services defines the methods that the node serves. Callers rely on these
+  methods for as long as they are connected, so a later process with other methods counts as a failed start.
+* A process that ends is restarted, with exponential backoff while processes end soon after their start. If the process
+  was running a job, the job's input is the likely reason, so there is no pause.
+* If no process can start, the node does not start. A running node crashes when no process is serving, and every
+  position has failed to start several times in a row.
+
+Choosing a process:
+
+* A call goes to the process with the fewest calls. A stalled process gets no more calls, and its waiting calls go to
+  other processes.
+* A job waits in the node until a process has room for it (``takers.py``, ``jobs.py``). If ``max_running_handlers`` is
+  at most the number of processes, every call waits for a process that has no other call.
+* A call with a key goes to the first process in the key's order that is not crowded. It waits out a short stall,
+  because its state is in that process. ``placement.py`` changes the order for keys that evict each other's values.
+* A frozen process does not count as ready. If no other process can take its waiting calls and another node is ready,
+  these calls go back to their callers. That happens only once in a stall, because later calls have chosen this node
+  although it is known not to be ready.
+
+Replacing a process:
+
+* On a reload, a process is only retired when its successor is ready. It then finishes its calls, however long they
+  take. Only if the successor is replaced too does the old process get a limit of ``drain_timeout``.
+* If a cancelled handler does not end, its process is retired immediately. The other calls of that process have
+  ``drain_timeout`` to finish.
+* A process that has been frozen for ``kill_after`` is killed, if that fails no call. Otherwise it is replaced as on a
+  reload, and so is a process that is worn out. Such a replacement waits until the process's own predecessor has
+  ended, because it would put a limit on the predecessor's calls.
+* A process that waits for such a replacement is *spent* if its jobs have enough time to wait for the successor. A spent
+  process gets no further job.
+* Processes are replaced one at a time, but an idle spent process stops without waiting for its turn. The exceptions are
+  the last ready process, a process whose keys would have to move, and a process whose files have changed on disk: the
+  new code may not start, and a process that has stopped cannot be brought back.
+* An executor may replace a process after each task, and the next task waits for that. So in its pool, an idle process
+  that has a successor stops immediately, and the successor's room is offered to callers as soon as the old process has
+  ended.
 """
 
 from __future__ import annotations
@@ -80,12 +103,13 @@ from .takers import PoolTakers
 log = logging.getLogger("rpcnet.node")
 _CHECK_INTERVAL = 0.05
 _LONG_STALL = 1.0
-"""Seconds after which calls leave a stalled process even for one that has a backlog of its own."""
+"""Seconds after which a stalled process is frozen. Its calls then leave it even for a process with a backlog."""
 _GIVE_BACK_AFTER = 1.0
-"""Further seconds after which they leave the node; by then, callers have heard that it is not ready."""
+"""Further seconds after which these calls leave the node. By then, callers have heard that the node is not ready."""
 _FIRST_PAUSE = 0.1
 _LONGEST_PAUSE = 10.0
 _STABLE_AFTER = 10.0
+"""A process that has been ready for this many seconds resets the backoff of restarts."""
 _MAX_FAILED_STARTS = 5
 _MAX_RECENT_CODE = 16
 _RAISED = re.compile(r"^  .*\n([\w.]+)(?=:|$)", re.MULTILINE)
@@ -94,24 +118,33 @@ _RAISED = re.compile(r"^  .*\n([\w.]+)(?=:|$)", re.MULTILINE)
 
 @attrs.define(eq=False)
 class _Slot:
-    """A number in the pool, which processes fill one after another."""
+    """A position in the pool, which processes with the same index fill one after another."""
 
     index: int
     current: WorkerProcess | None = None
+    """The latest process that has become ready. It may have ended since."""
     previous: WorkerProcess | None = None
+    """The predecessor of the current process, which may still be finishing its calls."""
     last_failed: WorkerProcess | None = None
+    """The latest process that could not start."""
     starts: int = 0
+    """How many starts have begun."""
     finished_starts: int = 0
+    """How many starts have succeeded or failed."""
     failed_starts: int = 0
-    """In a row."""
+    """How many starts have failed in a row."""
     restarts: int = 0
+    """How many starts were needed because of a failure, for the statistics."""
     pause: float = 0.0
+    """The seconds of the latest pause before a restart."""
     start_seconds: float = 0.0
     """How long the last start has taken."""
     is_stale: bool = False
+    """Set to make the slot's task start a successor, although the current process still serves."""
 
     @property
     def longest_start(self) -> float:
+        """The seconds within which a start is expected to end. A longer start may hang."""
         return PATIENT_AFTER + 2 * self.start_seconds
 
     @property
@@ -120,6 +153,7 @@ class _Slot:
 
     @property
     def was_recycled(self) -> bool:
+        """Whether the current process has exited because it was told to, and no start has failed since."""
         return self.current is not None and self.current.has_stopped_on_request and not self.failed_starts
 
 
@@ -127,9 +161,9 @@ class PoolSupervisor:
     """The running worker processes of one pool on one node.
 
     Args:
-        settings: those of the pool.
-        name: of the node.
-        config: its settings.
+        settings: the settings of the pool.
+        name: the name of the node.
+        config: the settings of the node.
         launcher: says how to start a process.
         about_node: what a process needs to know before it enters its services.
         draining: set when the node rejects new calls.
@@ -138,6 +172,21 @@ class PoolSupervisor:
         set_ready: takes whether a service is ready, and its name.
         is_ready_elsewhere: returns whether another node is ready for a service.
     """
+
+    # The attributes with an immutable initial value are declared here, and the others in `__init__`.
+    _services: Sequence[Described] | None = None
+    """The services of the first process that has entered them; None until then."""
+    _node: Mapping[str, object] | None = None
+    """The argument of ``Message.NODE_RUNS``; None until the node runs."""
+    _calls = 0
+    """How many calls have been given to processes."""
+    _is_closing = False
+    _wants_reload = False
+    """Whether a reload was requested that has not begun yet."""
+    _reload_problem: str | None = ""
+    """Why the latest reload has left old code running; empty if it has worked, and None until it has ended."""
+    _logged_failure = ""
+    """The latest failure of a start that was logged, so that the same traceback is not repeated."""
 
     def __init__(
         self,
@@ -153,7 +202,8 @@ class PoolSupervisor:
         set_ready: Callable[[bool, str], None],
         is_ready_elsewhere: Callable[[str], bool],
     ) -> None:
-        self.settings, self.config = settings, config
+        self.settings = settings
+        self.config = config
         self.definitions: list[ServiceDefinition] = []
         """The services as the node serves them."""
         self._name = name
@@ -161,57 +211,72 @@ class PoolSupervisor:
         self._about_node = about_node
         self._draining = draining
         self._on_described = on_described
+        self._offer_slots = offer_slots
         self._set_ready = set_ready
         self._is_ready_elsewhere = is_ready_elsewhere
-        self._slots = [_Slot(index) for index in range(settings.workers)]
-        self._offer_slots = offer_slots
-        self._is_executor = settings._is_executor  # noqa: SLF001 - they are one component
+        self._is_executor = settings._is_executor  # noqa: SLF001 - a pool and its supervisor are one component
         self._shown_app = "" if self._is_executor else settings.app
+        self._working_arguments = settings._arguments  # noqa: SLF001 - as above
+        """The application's arguments before a reload, which are restored if the reload fails."""
+        self._init_processes()
+        self._init_reports()
+        self._changes = ParkingLot()
+        """Where the tasks that manage processes wait for any change; see :meth:`_until`."""
+        self._room = ParkingLot()
+        """Where calls wait for a process with room."""
+        self._idle = ParkingLot()
+        """Where :meth:`_watch` waits while there is nothing to check."""
+
+    def _init_processes(self) -> None:
+        """Create the empty slots, and the helpers that look at the processes."""
+        workers = self.settings.workers
+        self._slots = [_Slot(index) for index in range(workers)]
         self._failing: set[_Slot] = set()
-        """Those whose last start has failed, or whose start in progress has taken so long that it may hang."""
-        self._placement = Placement(settings.workers)
-        self._random_states = RandomStates(settings.app)
-        self._room_since: dict[WorkerProcess, dict[str, float]] = {}
+        """The slots whose last start has failed, or whose start in progress has taken so long that it may hang."""
         self._processes: list[WorkerProcess] = []
+        """The processes that have not ended, the oldest first. The helpers share this list."""
         self._takers = PoolTakers(
             self._processes,
             self._is_spent,
-            is_exclusive=config.rpc.max_running_handlers <= settings.workers,
+            is_exclusive=self.config.rpc.max_running_handlers <= workers,
             waits_for_exit=self._is_executor,
         )
-        self._json, self._jobs = JsonDescriptions(self._processes), PoolJobs(self._takers)
-        self._services: Sequence[Described] | None = None
-        self._ready: dict[str, bool] = {}
-        self._node: Mapping[str, object] | None = None
-        self._changes, self._room, self._idle = ParkingLot(), ParkingLot(), ParkingLot()
-        """For the tasks that manage processes, for the calls that wait for one, and for :meth:`_watch`."""
-        self._calls = 0
+        self._jobs = PoolJobs(self._takers)
+        self._json = JsonDescriptions(self._processes)
+        self._placement = Placement(workers)
         self._reader = SocketReader(needs_task=True)  # a result resumes hooks, which may use anyio
         self._waiting = Counter[str]()
+        """The number of calls that wait in the node for a process, by service."""
+
+    def _init_reports(self) -> None:
+        """Create the records of what the processes report."""
+        self._ready: dict[str, bool] = {}
+        """Whether each service is ready, as the node was last told."""
+        self._random_states = RandomStates(self.settings.app)
+        self._room_since: dict[WorkerProcess, dict[str, float]] = {}
+        """Since when the cache of each ``@loaded`` method has had room in each process; see ``placement.py``."""
+        self._recent_code: BoundedDict[int, Code] = BoundedDict(_MAX_RECENT_CODE)
+        """The code of the latest processes, by digest."""
+        # The totals of the processes that have ended.
         self._ended_batches: Batches = {}
         self._ended_loaded: Loaded = {}
         self._ended_client: ClientCounts = {}
         self._ended_metrics: Sequence[Family] = ()
-        self._wants_reload = self._is_closing = False
-        self._reload_problem: str | None = ""
-        """Why the latest reload has left old code; empty if it has worked, and None until it has ended."""
-        self._recent_code: BoundedDict[int, Code] = BoundedDict(_MAX_RECENT_CODE)
-        self._logged_failure = ""
-        self._working_arguments = settings._arguments  # noqa: SLF001 - a pool and its supervisor are one component
 
     def statistics(self) -> list[ProcessStatistics]:
         """Return the state of each process, and of each slot that has none."""
-        found = []
+        statistics = []
         for slot in self._slots:
             down = ProcessStatistics(
                 pool=self.settings.app, index=slot.index, pid=None, state="down", calls=0, restarts=slot.restarts
             )
-            found += [
+            in_slot = [
                 attrs.evolve(down, pid=process.pid, state=_state_of(process), calls=len(process.calls))
                 for process in self._processes
                 if process.index == slot.index
-            ] or [down]
-        return found
+            ]
+            statistics += in_slot or [down]
+        return statistics
 
     @property
     def processes(self) -> Sequence[WorkerProcess]:
@@ -220,17 +285,18 @@ class PoolSupervisor:
 
     def running_processes(self) -> list[WorkerProcess]:
         """Return the processes that take calls, and are not stalled."""
-        return [each for each in self._processes if _state_of(each) == "ready"]
+        return [process for process in self._processes if _state_of(process) == "ready"]
 
     def code(self, *, also_earlier: bool = False) -> dict[int, Code]:
-        """Return the code of the processes that take calls, by digest, and optionally that of earlier ones."""
-        chosen = (each for each in self._processes if also_earlier or each.state is State.READY)
-        found = {each.digest: each.code for each in chosen if each.code is not None}
-        return {**self._recent_code, **found} if also_earlier else found
+        """Return the code of the ready processes, by digest. Optionally include all other recent processes."""
+        chosen = (process for process in self._processes if also_earlier or process.state is State.READY)
+        by_digest = {process.digest: process.code for process in chosen if process.code is not None}
+        return {**self._recent_code, **by_digest} if also_earlier else by_digest
 
     def waiting_calls(self) -> Counter[str]:
         """Return by service how many calls wait for a process or inside one."""
-        return sum((process.waiting_calls() for process in self._processes), +self._waiting)
+        in_node = +self._waiting  # a copy without the zeros
+        return sum((process.waiting_calls() for process in self._processes), in_node)
 
     def batches(self) -> Batches:
         """Return the statistics of batches, including those of earlier processes."""
@@ -257,7 +323,9 @@ class PoolSupervisor:
         parts: list[Part] = [(None, self._ended_metrics)]
         for process in self._processes:
             labels = {"pool": self.settings.app, "worker": str(process.index)}
-            parts.append((labels if process is self._slots[process.index].current else None, process.metrics))
+            # A process and its successor would have the same labels, so only the current process gets them.
+            is_current = process is self._slots[process.index].current
+            parts.append((labels if is_current else None, process.metrics))
         return parts
 
     # --- the life of the pool
@@ -288,6 +356,7 @@ class PoolSupervisor:
             raise outcome
 
     async def _wait_entered(self) -> None:
+        """Wait until the first process has entered its services, or raise if every slot has failed to start."""
         await self._until(lambda: self._services is not None or all(slot.failed_starts for slot in self._slots))
         if self._services is None:
             raise self._error_of_start()
@@ -296,6 +365,7 @@ class PoolSupervisor:
         self._ready = {service["name"]: True for service in self._services}
 
     def _error_of_start(self) -> RpcNetError:
+        """Return the error with which the node ends because no process can start."""
         process = next(slot.last_failed for slot in self._slots if slot.last_failed is not None)
         return ConfigError(process.failure) if process.is_misconfigured else NodeCrashed(f"{process} {process.failure}")
 
@@ -321,6 +391,7 @@ class PoolSupervisor:
         await self._until(lambda: not any(process.has_entered for process in self._processes))
 
     def _stop(self, process: WorkerProcess) -> None:
+        """Tell a process to exit, and limit the time that it has for that."""
         if process.request_stop():
             self._takers.reset()
             self._limit(process)
@@ -339,10 +410,12 @@ class PoolSupervisor:
             self._note_change()
 
     async def _until(self, condition: Callable[[], bool]) -> None:
+        """Wait until a condition is true. It is checked again after each change of the pool."""
         while not condition():
             await self._changes.park()
 
     def _note_change(self) -> None:
+        """Wake the tasks and calls that wait for a change of the pool, and update the readiness of the services."""
         self._takers.reset()
         self._changes.unpark_all()
         self._room.unpark_all()
@@ -352,12 +425,14 @@ class PoolSupervisor:
             self._offer_slots()
         serving = [process for process in self._processes if process.state is State.READY and not process.is_frozen]
         for name, was_ready in self._ready.items():
-            is_ready = self._ready[name] = any(name not in process.not_ready for process in serving)
+            is_ready = any(name not in process.not_ready for process in serving)
+            self._ready[name] = is_ready
             if is_ready != was_ready:
                 self._set_ready(is_ready, name)
 
     @enable_ki_protection
     async def _drain_with_node(self) -> None:
+        """Wake everything that waits when the node begins to drain."""
         await self._draining.wait()
         self._note_change()
 
@@ -365,10 +440,13 @@ class PoolSupervisor:
 
     @enable_ki_protection
     async def _keep_filled(self, slot: _Slot, nursery: trio.Nursery, reap: Callable[[int], None]) -> None:
+        """Start a process in a slot, and another whenever the current process has stopped serving or is stale."""
         while not (self._is_closing or self._draining.is_set()):
             slot.is_stale = False
             slot.starts += 1
-            slot.restarts += slot.starts > 1 and not (slot.is_serving or slot.was_recycled)
+            is_planned = slot.starts == 1 or slot.is_serving or slot.was_recycled
+            if not is_planned:
+                slot.restarts += 1
             process = WorkerProcess(
                 self._shown_app,
                 slot.index,
@@ -386,41 +464,56 @@ class PoolSupervisor:
                 await self._wait_before_restart(slot, process)
 
     async def _wait_before_restart(self, slot: _Slot, process: WorkerProcess) -> None:
+        """Wait before the next start in a slot whose process has stopped serving, or could not start."""
         if process.needs_successor and not process.calls:  # so that its memory is free
             await self._until(lambda: process not in self._processes)
         had_job = bool(process.jobs) or any(route.method.concurrency for route in process.lost)
-        is_excused = had_job or slot.was_recycled
-        slot.pause = 0.0 if is_excused else pause_before_restart(slot.pause, process.ready_since)
+        if had_job or slot.was_recycled:
+            slot.pause = 0.0  # Nothing suggests that the next process will fail too.
+        else:
+            slot.pause = pause_before_restart(slot.pause, process.ready_since)
         await trio.sleep(slot.pause)
 
     async def _fill(self, slot: _Slot, process: WorkerProcess) -> None:
-        """Wait for the start of a process, and let it replace the current one of its slot."""
+        """Wait until a process has started or failed. A started process replaces the current process of its slot."""
         begun = trio.current_time()
         with trio.move_on_after(slot.longest_start) as overdue:
             await self._until(lambda: process.state is not State.STARTING)
         if overdue.cancelled_caught:
+            # The start may hang. It is not given up, but no other process may count on a quick successor.
             self._failing.add(slot)
             self._note_change()
             await self._until(lambda: process.state is not State.STARTING)
         slot.start_seconds = trio.current_time() - begun
         slot.finished_starts += 1
+        node_drains = self._node is not None and self._draining.is_set()
+        was_given_up = process.is_superseded or self._is_closing or node_drains
         if process.ready_since is not None:
             if slot.previous is not None:
-                self._limit(slot.previous)
+                self._limit(slot.previous)  # or old processes with endless calls would pile up
             slot.previous = slot.current
             slot.current = process
             slot.failed_starts = 0
             if slot.previous is not None:
                 self._retire(slot.previous)
-        elif not (process.is_superseded or self._is_closing or (self._node is not None and self._draining.is_set())):
-            slot.failed_starts += 1
-            slot.last_failed = process
-            if self._services is not None or not all(each.failed_starts for each in self._slots):
-                self._log_failed_start(process)
-            if all(each.failed_starts >= _MAX_FAILED_STARTS and not each.is_serving for each in self._slots):
-                raise self._error_of_start()
-        (self._failing.add if slot.failed_starts else self._failing.discard)(slot)
+        elif not was_given_up:
+            self._note_failed_start(slot, process)
+        if slot.failed_starts:
+            self._failing.add(slot)
+        else:
+            self._failing.discard(slot)
         self._note_change()
+
+    def _note_failed_start(self, failed_slot: _Slot, process: WorkerProcess) -> None:
+        """Count and log a failed start. Crash the node if no slot can start a process any more."""
+        failed_slot.failed_starts += 1
+        failed_slot.last_failed = process
+        # If the node cannot start, `_wait_entered` raises the failure, so logging it would show it twice.
+        node_cannot_start = self._services is None and all(slot.failed_starts for slot in self._slots)
+        if not node_cannot_start:
+            self._log_failed_start(process)
+        if all(slot.failed_starts >= _MAX_FAILED_STARTS and not slot.is_serving for slot in self._slots):
+            raise self._error_of_start()
 
     def _log_failed_start(self, process: WorkerProcess) -> None:
         is_repeated = process.failure == self._logged_failure and "\n" in process.failure
@@ -429,8 +522,11 @@ class PoolSupervisor:
 
     @enable_ki_protection
     async def _run(self, process: WorkerProcess, reap: Callable[[int], None]) -> None:
+        """Run a process until it has ended. Then keep its counters, and log an unexpected end."""
         launch = self._launcher.launch(process.index)
         max_calls = self.settings.max_calls
+        if max_calls:
+            max_calls += Random().randint(0, self.settings.max_calls_jitter)
         settings = {
             "name": self._name,
             "node": self._about_node,
@@ -443,7 +539,7 @@ class PoolSupervisor:
             "log_levels": log_levels(),
             "rpc": attrs.asdict(self.config.rpc),
             "drain_timeout": self.config.drain_timeout,
-            "max_calls": max_calls and max_calls + Random().randint(0, self.settings.max_calls_jitter),
+            "max_calls": max_calls,
             "max_memory_bytes": self.settings.max_memory_bytes,
             "is_executor": self._is_executor,
         }
@@ -460,11 +556,11 @@ class PoolSupervisor:
         if process.ready_since is not None and not process.has_stopped_on_request:
             self._logged_failure = ""
             methods = ", ".join(sorted({route.method.full_name for route in process.lost}))
-            log.error(
-                "%s %s%s", process, process.failure, self._shown_app and methods and f"; it was running {methods}"
-            )
+            detail = f"; it was running {methods}" if self._shown_app and methods else ""
+            log.error("%s %s%s", process, process.failure, detail)
 
     def _take(self, process: WorkerProcess, message: Message, argument: Any) -> None:
+        """Handle a message of a process. A process that has failed or was killed is ignored."""
         if process.failure:
             return
         if message is Message.FAILED:
@@ -488,14 +584,16 @@ class PoolSupervisor:
             return  # this is sent regularly, and nothing waits for it
         elif message is Message.THRASHING:
             self._move_key(process, *argument)
-        elif process.state is State.STARTING:
-            for definition, described in zip(self.definitions, process.become_ready(*argument), strict=False):
+        elif process.state is State.STARTING:  # the only remaining message is READY
+            services = process.become_ready(*argument)
+            for definition, described in zip(self.definitions, services, strict=False):
                 use_descriptions(definition, described)
             if process.code is not None:
                 self._recent_code.renew(process.digest, process.code)
         self._note_change()
 
     def _check_services(self, process: WorkerProcess, services: Sequence[Described]) -> None:
+        """Let a process that has entered its services go on, unless its methods differ from the node's."""
         self._services = self._services or services
         process.note_entered(services)
         if changed := changes(self._services, services):
@@ -512,13 +610,14 @@ class PoolSupervisor:
         self._wants_reload = True
         self._logged_failure = ""
         self._reload_problem = None
-        for process in self._processes:  # a successor has older code, and its start may hang
+        for process in self._processes:
+            # A successor that is still starting has older code, and its start may hang.
             if not process.has_entered and self._slots[process.index].is_serving:
                 process.supersede()
         self._changes.unpark_all()
 
     async def wait_reloaded(self) -> str:
-        """Wait until no reload is in progress, and return why the latest one has left old code, if it has."""
+        """Wait until no reload is in progress. Return why the latest one has left old code; empty if it worked."""
         await self._until(lambda: self._reload_problem is not None or self._draining.is_set())
         return "the node stops before the end of the reload" if self._reload_problem is None else self._reload_problem
 
@@ -528,7 +627,7 @@ class PoolSupervisor:
             self._note_change()
 
     def _slot_to_renew(self) -> _Slot | None:
-        """Return the slot of the oldest process that needs a successor and can have one."""
+        """Return the slot of the oldest process that needs a successor, and whose own predecessor has ended."""
         for process in self._processes:
             slot = self._slots[process.index]
             if process.needs_successor and process.state is State.READY and slot.previous not in self._processes:
@@ -536,20 +635,23 @@ class PoolSupervisor:
         return None
 
     def _is_spent(self, process: WorkerProcess) -> bool:
+        """Return whether a process gets no further job, because jobs can wait for its successor instead."""
         if not process.needs_successor or process.least_time_left is None or self._draining.is_set():
             return False
         slot = self._slots[process.index]
         if self._failing or (slot.previous is not None and slot.previous.calls):
-            return False  # its successor may never come
+            return False  # The successor may never come: starts are failing, or the predecessor must end first.
+        # Assume that future jobs can wait as long as the most urgent job so far.
         patience = min(process.least_time_left, self.config.rpc.queue_timeout or math.inf)
         return patience > slot.longest_start
 
     def _can_stop_early(self, process: WorkerProcess) -> bool:
+        """Return whether an idle spent process may stop before its successor has been started."""
         if process.calls or process.owns_keys or not self._is_spent(process):
             return False
-        others = [each for each in self._processes if each is not process]
-        has_successor = any(each.index == process.index for each in others)
-        is_last = not any(_state_of(each) == "ready" and not each.not_ready for each in others)
+        others = [other for other in self._processes if other is not process]
+        has_successor = any(other.index == process.index for other in others)
+        is_last = not any(_state_of(other) == "ready" and not other.not_ready for other in others)
         return not has_successor and not is_last and process.has_current_files()
 
     @enable_ki_protection
@@ -560,42 +662,46 @@ class PoolSupervisor:
             if self._wants_reload:
                 self._wants_reload = False
                 await self._replace_all()
-            elif (slot := self._slot_to_renew()) is not None and not await self._replace(slot):
-                with trio.move_on_after(_LONGEST_PAUSE):
-                    await self._until(lambda: self._wants_reload)
+            elif (slot := self._slot_to_renew()) is not None:
+                has_worked = await self._replace(slot)
+                if not has_worked:
+                    # Pause before the next attempt, unless a reload brings new code.
+                    with trio.move_on_after(_LONGEST_PAUSE):
+                        await self._until(lambda: self._wants_reload)
 
     async def _replace_all(self) -> None:
+        """Carry out a reload: replace the process of each slot, and stop at the first successor that cannot start."""
         arguments = self.settings._arguments  # noqa: SLF001 - as above
         for slot in self._slots:
             has_worked = await self._replace(slot)
             if self._wants_reload:
-                return
+                return  # A newer reload begins again with the first slot.
             if not has_worked:
-                self.settings._arguments = self._working_arguments  # noqa: SLF001 - or no crashed process could restart
+                # With the new arguments, a process that crashes later could not restart either.
+                self.settings._arguments = self._working_arguments  # noqa: SLF001 - as above
                 log.error("the reload of %s has stopped; the remaining processes keep running", self.settings.app)
                 self._end_reload(f"{_why_not_started(slot.last_failed)}; the old processes keep running")
                 return
         self._working_arguments = arguments
         digests = " and ".join(f"{digest:08x}" for digest in self.code())
-        log.warning(
-            "the worker processes of %s were reloaded%s", self.settings.app, digests and f", with the code {digests}"
-        )
-        is_mixed = _have_different_files(self.code().values())
-        self._end_reload(
-            f"the files of {self.settings.app} have changed during the reload; repeat it" if is_mixed else ""
-        )
+        detail = f", with the code {digests}" if digests else ""
+        log.warning("the worker processes of %s were reloaded%s", self.settings.app, detail)
+        if _have_different_files(self.code().values()):
+            self._end_reload(f"the files of {self.settings.app} have changed during the reload; repeat it")
+        else:
+            self._end_reload("")
 
     def _end_reload(self, problem: str) -> None:
         self._reload_problem = problem
         self._changes.unpark_all()
 
     async def _replace(self, slot: _Slot) -> bool:
-        """Start a new process in a slot, and return whether that has worked."""
+        """Make the task of a slot start a new process, and return whether that process has become ready."""
         slot.is_stale = True
-        begun = slot.starts
+        earlier_starts = slot.starts
         old = slot.current
         self._changes.unpark_all()
-        await self._until(lambda: slot.finished_starts > begun)
+        await self._until(lambda: slot.finished_starts > earlier_starts)
         if slot.current is old:
             return False
         with trio.move_on_after(self.config.drain_timeout):  # so that its memory is free
@@ -605,56 +711,81 @@ class PoolSupervisor:
     # --- calls
 
     def usage(self, route: Route) -> Usage:
-        """Return the state of the processes, for the slots of a method."""
-        takers, method = self._takers.of(route), route.method
-        count, (places, in_service) = len(takers.processes), self._jobs.places(takers)
-        aside = places - (method.concurrency or 0) * count
-        of_service = in_service - (method.service_concurrency or 0) * count
+        """Return the load and the capacity of the pool for a method. ``Usage`` explains the fields."""
+        takers = self._takers.of(route)
+        method = route.method
+        count = len(takers.processes)
+        places, places_of_service = self._jobs.places(takers)
+        # The node expects `concurrency` jobs in each process, and needs to know by how much the pool differs from that.
+        extra = places - (method.concurrency or 0) * count
+        extra_of_service = places_of_service - (method.service_concurrency or 0) * count
         vacant = takers.vacant - self._waiting.total() if self._takers.is_exclusive else None
-        return count, takers.threads, aside, of_service, vacant
+        return count, takers.threads, extra, extra_of_service, vacant
 
     async def choose(self, route: Route, call: IncomingCall) -> WorkerProcess:
         """Return the process for a call. A checkpoint only if it has to wait for one.
 
         Raises:
-            Unavailable: none became ready in time.
+            Unavailable: no process became ready in time.
         """
         if process := self.choose_now(route, call):
             return process
         self._waiting[route.service] += 1
         try:
-            if (retry := self._jobs.retry_of(route, call)) and (process := await self._wait_for_untried(call, retry)):
-                return self._count_call(process)
+            retry = self._jobs.retry_of(route, call)
+            if retry is not None:
+                process = await self._wait_for_untried(call, retry)
+                if process is not None:
+                    return self._count_call(process)
             process = await self._wait_for_process(route)
         finally:
             self._waiting[route.service] -= 1
+        # The wait has ignored the call's key and its earlier failures, so prefer the usual choice if there is one now.
         return self.choose_now(route, call) or self._count_call(process)
 
     def choose_now(self, route: Route, call: IncomingCall) -> WorkerProcess | None:
-        """Return the process for a call; None if none is ready."""
-        owner = call.affinity and self._owner(route.service, *call.affinity)
-        process = owner or self._jobs.least_busy(route, self._jobs.retry_of(route, call))
+        """Return the process for a call; None if no process can take the call now."""
+        process = None
+        if call.affinity:
+            process = self._owner(route.service, *call.affinity)
+        if process is None:
+            process = self._jobs.least_busy(route, self._jobs.retry_of(route, call))
         return None if process is None else self._count_call(process)
 
     def _owner(self, service: str, key_slot: int, spill_over: int) -> WorkerProcess | None:
-        """Return the process for a call with a key; None if each is down, not ready, or has long been stalled."""
-        stays = spill_over == NEVER
-        order = process_order(key_slot, len(self._slots)) if stays else self._placement.order(service, key_slot)
-        able = [
-            process
-            for index in order
-            if (process := self._slots[index].current) is not None
-            and process.state is State.READY
-            and service not in process.not_ready
-            and (process.stalled_since is None or trio.current_time() - process.stalled_since < KEYS_STAY)
-        ]
+        """Return the process for a call with a key; None if all processes are down, not ready, or long stalled.
+
+        Args:
+            service: the name of the service.
+            key_slot: the hash slot of the key.
+            spill_over: the threshold of calls above which a process is crowded, or ``NEVER``.
+        """
+        if spill_over == NEVER:
+            order = process_order(key_slot, len(self._slots))  # Such a key never moves.
+        else:
+            order = self._placement.order(service, key_slot)
+        candidates = []
+        for index in order:
+            process = self._slots[index].current
+            if process is None or process.state is not State.READY or service in process.not_ready:
+                continue
+            if process.stalled_since is None or trio.current_time() - process.stalled_since < KEYS_STAY:
+                candidates.append(process)
         if service in self._placement.shortages:
-            is_spare = self._placement.is_spare
+            # Room for loaded values is scarce, so the call may only spill over to spare processes.
             now = trio.current_time()
-            able[1:] = [each for each in able[1:] if is_spare(service, each.index, self._room_since.get(each, {}), now)]
-        return able[first_uncrowded([len(process.calls) for process in able], spill_over)] if able else None
+            candidates[1:] = [
+                process
+                for process in candidates[1:]
+                if self._placement.is_spare(service, process.index, self._room_since.get(process, {}), now)
+            ]
+        if not candidates:
+            return None
+        loads = [len(process.calls) for process in candidates]
+        return candidates[first_uncrowded(loads, spill_over)]
 
     def _move_key(self, source: WorkerProcess, method: str, key_slot: int, interval: float) -> None:
+        """Handle ``Message.THRASHING``: move the key to a process with room, or note that there is none."""
         service = method.rpartition(".")[0]
         now = trio.current_time()
         room_since = {
@@ -671,6 +802,7 @@ class PoolSupervisor:
             log.info("a key of %s moves from %s, where it is often evicted, to process %d", method, source, target)
 
     def _count_call(self, process: WorkerProcess) -> WorkerProcess:
+        """Record that a process gets a call, and return the process."""
         self._calls += 1
         process.last_call = self._calls
         self._takers.on_change(process)
@@ -684,7 +816,10 @@ class PoolSupervisor:
             self._room.unpark_all()
 
     async def _wait_for_untried(self, call: IncomingCall, retry: Retry) -> WorkerProcess | None:
-        """Wait for a process in which a job has not failed, for at most half of its time."""
+        """Wait for a process in which a job has not failed yet; return None if there is none in time.
+
+        The job waits for at most half of its remaining time, so that it can still run in any other process.
+        """
         seconds = min(call.deadline - trio.current_time(), self.config.rpc.queue_timeout or math.inf)
         with trio.move_on_after(max(seconds / 2, 0)):
             async with self._jobs.turn_of(retry):
@@ -693,6 +828,7 @@ class PoolSupervisor:
         return self._jobs.least_busy(retry.route, retry)
 
     async def _wait_for_process(self, route: Route) -> WorkerProcess:
+        """Wait for any process with room for a call of a method, or raise ``Unavailable``."""
         timeout = self.config.rpc.queue_timeout
         while True:
             with trio.move_on_after(DEFAULT_QUEUE_TIMEOUT if timeout is None else timeout):
@@ -700,19 +836,24 @@ class PoolSupervisor:
                     await self._room.park()
             if (process := self._jobs.least_busy(route, None)) is not None:
                 return process
-            state = "free" if self._takers.of(route).processes else "running"
-            if timeout is not None or self._draining.is_set() or state != "free":
-                app = self._shown_app and f" of {self._shown_app}"
-                raise Unavailable(f"no worker process{app} is {state}", never_ran=True)
+            all_are_busy = bool(self._takers.of(route).processes)
+            # Without a `queue_timeout`, a call keeps waiting for busy processes, but not for a pool that is down.
+            if all_are_busy and timeout is None and not self._draining.is_set():
+                continue
+            state = "free" if all_are_busy else "running"
+            app = f" of {self._shown_app}" if self._shown_app else ""
+            raise Unavailable(f"no worker process{app} is {state}", never_ran=True)
 
     def _must_wait(self, route: Route, retry: Retry | None) -> bool:
         return self._jobs.least_busy(route, retry) is None and not self._draining.is_set()
 
+    # --- watching the processes
+
     @enable_ki_protection
     async def _watch(self) -> None:
-        """Check the processes regularly, as long as there are calls or one of them is stopping."""
+        """Check the processes regularly, as long as there are calls or a process is stopping."""
         while True:
-            calls = self._calls
+            calls_before = self._calls
             await trio.sleep(_CHECK_INTERVAL)
             now = trio.current_time()
             for process in self._processes:
@@ -727,11 +868,12 @@ class PoolSupervisor:
                 if now >= process.kill_at:
                     process.kill(f"was killed, because it did not stop within {self.config.drain_timeout:g} s")
             if self._waiting.total():
-                self._room.unpark_all()
-            elif calls == self._calls and not any(map(_needs_watching, self._processes)):
+                self._room.unpark_all()  # Room can also appear without an event, as when the pause of a process ends.
+            elif calls_before == self._calls and not any(map(_needs_watching, self._processes)):
                 await self._idle.park()
 
     def _check_stall(self, process: WorkerProcess, now: float) -> None:
+        """Update the stall of a process, and move its waiting calls elsewhere if that helps."""
         was_frozen = process.is_frozen
         frozen_after = KEYS_STAY if process.owns_keys else _LONG_STALL
         seconds = process.check_progress(now, frozen_after)
@@ -740,9 +882,10 @@ class PoolSupervisor:
         if process.stalled_since is None:
             return
         if not process.is_frozen and process.has_keyed_backlog:
-            return
-        others = [each for each in self._processes if each.state is State.READY and each.stalled_since is None]
-        if any(process.is_frozen or not other.has_backlog for other in others):
+            return  # Calls with keys wait out a short stall.
+        running = [other for other in self._processes if other.state is State.READY and other.stalled_since is None]
+        # A short stall is only worth leaving for a process without a backlog. Any process is better than a frozen one.
+        if any(process.is_frozen or not other.has_backlog for other in running):
             process.take_back()
         elif seconds >= frozen_after + _GIVE_BACK_AFTER and not process.has_given_back:
             self._give_back(process)
@@ -750,10 +893,12 @@ class PoolSupervisor:
             self._end_frozen(process)
 
     def _give_back(self, process: WorkerProcess) -> None:
+        """Return the waiting calls of a frozen process to their callers, if other nodes are ready for all of them."""
         if all(map(self._is_ready_elsewhere, process.waiting_calls())):
             process.give_back()
 
     def _end_frozen(self, process: WorkerProcess) -> None:
+        """Kill a process that has been frozen for ``kill_after``. If it is running calls, replace it gently instead."""
         reason = f"it has started no call for {self.settings.kill_after:g} s"
         if not process.has_started_calls:
             process.take_back()
@@ -764,11 +909,12 @@ class PoolSupervisor:
             process.kill(f"was killed, because {reason}")
 
     def _check_cancelled(self, process: WorkerProcess, now: float) -> None:
+        """Replace a process in which a cancelled handler does not end. Kill it once no caller waits for its calls."""
         seconds = min(self.settings.kill_after, self.settings._kill_cancelled_after)  # noqa: SLF001 - as above
         overdue = now - seconds
         if not process.has_overdue_handler(overdue):
             return
-        process.take_back()  # a call that has not started is no reason
+        process.take_back()  # The cancelled call may not even have started, which is no reason to replace the process.
         if not process.has_overdue_handler(overdue):
             return
         reason = f"a cancelled handler did not end within {seconds:g} s"
@@ -788,26 +934,32 @@ def _why_not_started(process: WorkerProcess | None) -> str:
         return f"the new {process} cannot start: {process.failure}"
     if "\n" not in process.failure:
         return f"the new {process} {process.failure}"
-    raised = [*_RAISED.findall(process.failure)[-1:], "an exception"][0]
+    classes = _RAISED.findall(process.failure)
+    raised = classes[-1] if classes else "an exception"
     return f"the new {process} has failed with {raised}, whose traceback is in the node's log"
 
 
 def _have_different_files(codes: Iterable[Code]) -> bool:
+    """Return whether any file has different versions in the given code."""
     versions = {version for code in codes for version in code.files.items()}
     return len(dict(versions)) < len(versions)
 
 
 def _needs_watching(process: WorkerProcess) -> bool:
+    """Return whether a process can change in a way that only a regular check notices."""
     is_stalled = process.stalled_since is not None or process.is_frozen
     return bool(process.calls) or is_stalled or process.state is State.STOPPING or process.kill_at < math.inf
 
 
 def _state_of(process: WorkerProcess) -> str:
-    return "stalled" if process.state is State.READY and process.stalled_since is not None else process.state.value
+    """Return the name of a process's state, in which a stall takes the place of "ready"."""
+    if process.state is State.READY and process.stalled_since is not None:
+        return "stalled"
+    return process.state.value
 
 
 def pause_before_restart(last_pause: float, ready_since: float | None) -> float:
-    """Return the seconds until a process is replaced. They double while processes end soon after their start."""
+    """Return the seconds until a process is restarted. They double as long as processes end soon after their start."""
     is_stable = ready_since is not None and trio.current_time() - ready_since >= _STABLE_AFTER
     if is_stable:
         return 0.0
@@ -816,7 +968,7 @@ def pause_before_restart(last_pause: float, ready_since: float | None) -> float:
 
 @contextlib.asynccontextmanager
 async def running_reaper() -> AsyncGenerator[Callable[[int], None], None]:
-    """Run ``reaper.py``, and yield a function that sends it a line."""
+    """Run ``reaper.py``, and yield a function that sends it the id of a process group, or a negated id."""
     reading, writing = os.pipe()
     command = [sys.executable, "-I", "-S", reaper.__file__, str(os.getpid())]
 

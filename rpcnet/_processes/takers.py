@@ -1,14 +1,21 @@
-"""The *takers* of a method, which are the worker processes that get its calls, and how much room they have.
+"""Counts how much room the worker processes of a pool have for each method, and sorts them by their load.
 
-Each call asks several times, so the answers are kept, and its cost does not depend on the number of processes.
+The *takers* of a method are the processes that currently get its calls. A *job* is a call of a method with
+``concurrency``, and needs one of the *slots* that each process has for that method.
+
+The node asks for these counts several times for each call. So the counts are cached and updated incrementally, and the
+cost of a call does not depend on the number of processes.
 
 The rules of this file:
 
-* Processes that are stalled or not ready only take calls if no other could.
-* A call that starts or ends changes the share of its own process, which is counted again at the next question.
-* Other changes are rare, as when a process starts, stalls or stops. After one, everything is recounted.
-* A slot belongs to a process. One that is worn out or frozen passes a slot to its successor when the job in it ends.
-  In the pool of an executor, it keeps the slot until it has exited: only that frees what a task has taken of a GPU.
+* Processes that are stalled, or whose service is marked as not ready, only take calls if no other process could.
+* Each total is a sum of one *share* for each process. When a call starts or ends, only the share of its own process is
+  recounted, and only when the counts are next read.
+* Other changes are rare, as when a process starts, stalls or stops. After such a change, everything is recounted.
+* If a process is replaced because it is worn out or frozen, its remaining jobs still occupy slots of its successor. So
+  each slot passes to the successor when the job in it ends.
+* In the pool of an executor, the successor gets no slot until the old process has exited, because only the exit frees
+  what a task has taken of a GPU.
 """
 
 from __future__ import annotations
@@ -22,7 +29,11 @@ from .process import Route, State, WorkerProcess
 
 _READY = State.READY  # in Python 3.11, looking up a member of an enum is slow
 _Rank = tuple[int, int, int, int]
-"""The jobs of a process, its calls, its last call, and its position among the takers."""
+"""The sort key of a process. The smallest rank gets the next call.
+
+It consists of the number of jobs (0 for a method without slots), the number of calls, ``last_call``, and the position
+in ``Takers.processes``.
+"""
 
 
 @attrs.define(eq=False)
@@ -30,14 +41,15 @@ class PoolTakers:
     """The takers of all methods of a pool."""
 
     processes: Sequence[WorkerProcess]
-    """The pool's changing list."""
+    """The supervisor's live list of the pool's processes, the oldest first."""
     is_spent: Callable[[WorkerProcess], bool]
     """Returns whether a process gets no further job."""
     is_exclusive: bool
     """Whether each call gets a process of its own."""
     waits_for_exit: bool
-    """Whether a process gets no job while an earlier one with its number exists."""
+    """Whether a process gets no job while an earlier process with the same index exists."""
     _by_number: dict[int, Takers] = attrs.Factory(dict)
+    """The cached takers, by the number of their method."""
 
     def of(self, route: Route) -> Takers:
         """Return the takers of a method, with current counts."""
@@ -48,14 +60,14 @@ class PoolTakers:
         return takers
 
     def on_change(self, process: WorkerProcess) -> None:
-        """Note that the load of a process has changed, or that it is stalled or is about to go on."""
+        """Note that the load of a process has changed, that a stall has begun, or that a stall is about to end."""
         if process.state is not _READY or process.stalled_since is not None:
             self.reset()
         for takers in self._by_number.values():
             takers.changed.add(process)
 
     def reset(self) -> None:
-        """Forget all counts, because other processes may take calls now."""
+        """Forget all counts, because the set of processes that take calls may have changed."""
         self._by_number.clear()
 
 
@@ -65,36 +77,55 @@ class Takers:
     def __init__(self, route: Route, pool: PoolTakers) -> None:
         self.route = route
         self._pool = pool
-        ready = [each for each in pool.processes if each.state is State.READY]
-        running = [each for each in ready if each.stalled_since is None] or ready
-        self.processes = [each for each in running if route.service not in each.not_ready] or running
-        self._positions = {each: position for position, each in enumerate(self.processes)}
+        # Each `or` falls back to the wider list if the filter leaves nothing.
+        ready = [process for process in pool.processes if process.state is State.READY]
+        running = [process for process in ready if process.stalled_since is None] or ready
+        self.processes = [process for process in running if route.service not in process.not_ready] or running
+        """The takers."""
+        self._positions = {process: position for position, process in enumerate(self.processes)}
         self._worn = {
-            each.index: each for each in pool.processes if each.needs_successor and each.state is State.STOPPING
+            process.index: process
+            for process in pool.processes
+            if process.needs_successor and process.state is State.STOPPING
         }
+        """The replaced processes whose jobs still occupy slots of their successors, by index."""
         self._oldest = {process.index: process for process in reversed(pool.processes)}
-        self.threads = self.vacant = self.places = self.places_of_service = 0
-        """The busy threads, the takers without a call, and the jobs that run or could start."""
+        """The oldest process with each index."""
+        self.threads = 0
+        """The calls in all takers that have a thread or wait for one."""
+        self.vacant = 0
+        """The number of takers without any call."""
+        self.places = 0
+        """The running jobs of the method in all processes, plus the free slots of the takers."""
+        self.places_of_service = 0
+        """The same for all methods of the service, if the service has a ``concurrency`` of its own."""
         self._shares = dict.fromkeys(pool.processes, (0, 0, 0, 0))
-        """What each process adds to these."""
+        """What each process adds to the four totals above."""
         self.changed = set(pool.processes)
         """The processes whose shares are out of date."""
         self.free: dict[WorkerProcess, int] = {}
-        """The takers that could start jobs of the method, and how many."""
+        """The number of free slots of each taker that has any."""
         self.ranks: dict[WorkerProcess, _Rank] = {}
-        """Those of the takers that have room for a call."""
+        """The rank of each taker that has room for a call."""
         self.order: list[_Rank] = []
-        """The same, the least busy first."""
+        """The values of :attr:`ranks` in sorted order, so the least busy taker is first."""
 
     def recount(self, process: WorkerProcess) -> None:
         """Bring the share and the rank of a process up to date."""
-        route, method, threads, vacant, free, free_in_service = self.route, self.route.method, 0, 0, 0, 0
+        route = self.route
+        method = route.method
+
+        # Remove the process from the candidates.
         if rank := self.ranks.pop(process, None):
             del self.order[bisect_left(self.order, rank)]
         self.free.pop(process, None)
-        if (position := self._positions.get(process)) is not None:
+
+        # If it is a taker, count its room, and insert it again if it has any.
+        threads = vacant = free = free_in_service = 0
+        position = self._positions.get(process)
+        if position is not None:
             threads = process.busy_threads(route)
-            vacant = not process.calls
+            vacant = 0 if process.calls else 1
             if method.concurrency is not None and not (process.needs_successor and self._pool.is_spent(process)):
                 free = self._left(process, route.number, method.concurrency)
                 if method.service_concurrency is not None:
@@ -102,20 +133,34 @@ class Takers:
                     free = min(free, free_in_service)
             if free:
                 self.free[process] = free
-            if (free or method.concurrency is None) and (vacant or not self._pool.is_exclusive):
-                self.ranks[process] = len(process.jobs) if free else 0, len(process.calls), process.last_call, position
+            has_slot = free or method.concurrency is None
+            if has_slot and (vacant or not self._pool.is_exclusive):
+                jobs = len(process.jobs) if free else 0
+                self.ranks[process] = (jobs, len(process.calls), process.last_call, position)
                 insort(self.order, self.ranks[process])
+
+        # Replace its old share of the totals with the new share.
         places = process.jobs_of[route.number] + free
         in_service = process.jobs_of[route.service] + free_in_service
-        before, self._shares[process] = self._shares[process], (threads, vacant, places, in_service)
-        self.threads += threads - before[0]
-        self.vacant += vacant - before[1]
-        self.places += places - before[2]
-        self.places_of_service += in_service - before[3]
+        old_threads, old_vacant, old_places, old_in_service = self._shares[process]
+        self._shares[process] = (threads, vacant, places, in_service)
+        self.threads += threads - old_threads
+        self.vacant += vacant - old_vacant
+        self.places += places - old_places
+        self.places_of_service += in_service - old_in_service
 
     def _left(self, process: WorkerProcess, key: int | str, slots: int) -> int:
-        """Return by how much a process is below the limit of a method or of a service."""
+        """Return how many slots of a method or of a service are free in a process.
+
+        Args:
+            process: a taker.
+            key: the number of the method, or the name of the service.
+            slots: the ``concurrency`` of that method or service.
+        """
         if self._pool.waits_for_exit and process is not self._oldest[process.index]:
             return 0
+        used = process.jobs_of[key]
         predecessor = self._worn.get(process.index)
-        return max(slots - process.jobs_of[key] - (0 if predecessor is None else predecessor.jobs_of[key]), 0)
+        if predecessor is not None:
+            used += predecessor.jobs_of[key]
+        return max(slots - used, 0)

@@ -1,7 +1,8 @@
-"""When a worker process asks to be replaced: after a number of calls, or above a size of memory.
+"""Decides when a worker process is *worn out*, and asks to be replaced: after ``max_calls``, or above ``max_memory``.
 
-A successor would load the same values. So a loaded value that does not fit into a new process is reported as an error,
-and the limit then applies to the rest of the memory. Its size is the growth of the process during its load.
+Replacing a process only helps if its successor stays below the memory limit. But the successor would load the same
+``@loaded`` values. So if a value does not fit even into a new process, it is *oversized*: an error is logged, and the
+limit then only applies to the rest of the memory. The size of a value is the growth of the process during its load.
 """
 
 from __future__ import annotations
@@ -23,9 +24,9 @@ class Wear:
     """Counts the calls of this process, and watches its memory.
 
     Args:
-        max_calls: None for no limit.
-        max_memory_bytes: of resident memory, without mapped files; None for no limit.
-        report: takes the reason, and whether it deserves a warning; called once.
+        max_calls: the limit of started calls; None for no limit.
+        max_memory_bytes: the limit of resident memory, without mapped files; None for no limit.
+        report: is called once, when the process is worn out. It takes the reason, and whether that deserves a warning.
     """
 
     def __init__(
@@ -34,12 +35,18 @@ class Wear:
         self._max_calls = max_calls
         self._max_memory_bytes = max_memory_bytes
         self._report = report
-        self._calls = self._bytes_at_start = 0
+        self._calls = 0
+        self._bytes_at_start = 0
+        """The memory in use before the first call, which a successor would use too."""
         self._loading: dict[Entry, int] = {}
-        """The memory in use when each load began."""
+        """For each value that is being loaded: the memory in use when its load began."""
         self._oversized: dict[Entry, int] = {}
+        """The size of each oversized value."""
         self._exempt_bytes = 0
-        """The most that oversized values have taken together; an allocator may keep that for the next ones."""
+        """The memory that does not count: the most that oversized values have ever taken together.
+
+        It never decreases, because an allocator may keep the memory of a closed value for the next values.
+        """
 
     def count_call(self) -> None:
         """Count a call that starts."""
@@ -48,7 +55,7 @@ class Wear:
             self._wear_out(f"it has started {self._calls} calls", is_warning=False)
 
     def check_start(self) -> None:
-        """Give up a limit for memory that is exceeded before the first call, as a successor would exceed it too."""
+        """Drop the memory limit if it is exceeded before the first call, because a successor would exceed it too."""
         if self._max_memory_bytes is None:
             return
         used = self._bytes_at_start = _resident_bytes()
@@ -62,25 +69,30 @@ class Wear:
             self._max_memory_bytes = None
 
     def note_load(self, entry: Entry) -> None:
-        """Measure the memory at the start and at the end of a load."""
+        """Measure the size of a value. This is called at the start of its load, and again at the end."""
         if self._max_memory_bytes is None:
             return
         used = _resident_bytes()
-        if not entry.is_open:
+        if not entry.is_open:  # the load begins
             self._loading[entry] = used
-        elif self._bytes_at_start + (size := used - self._loading.pop(entry, used)) > self._max_memory_bytes:
+            return
+        size = used - self._loading.pop(entry, used)
+        if self._bytes_at_start + size > self._max_memory_bytes:
             if not self._exempt_bytes:
                 log.error(
                     "a value of %s takes %d MiB, which no worker process can hold within the limit of %d MiB, so it "
                     "does not count; raise --max-memory (max_memory_bytes)",
-                    *(entry.cache.name, size // _MIB, self._max_memory_bytes // _MIB),
+                    entry.cache.name,
+                    size // _MIB,
+                    self._max_memory_bytes // _MIB,
                 )
             self._oversized = _without_closed(self._oversized) | {entry: size}
-            together = min(sum(self._oversized.values()), used - self._bytes_at_start)  # loads can overlap
+            # If loads overlap, their sizes include each other, so the sum can exceed the real growth.
+            together = min(sum(self._oversized.values()), used - self._bytes_at_start)
             self._exempt_bytes = max(self._exempt_bytes, together)
 
     def check_memory(self) -> None:
-        """Measure the memory, if it has a limit. What a load adds only counts when it has ended."""
+        """Check the memory limit. What a load adds only counts afterwards, because the value may be oversized."""
         if self._max_memory_bytes is None:
             return
         self._loading = _without_closed(self._loading)
@@ -90,7 +102,7 @@ class Wear:
             self._wear_out(reason, is_warning=True)
 
     def _wear_out(self, reason: str, *, is_warning: bool) -> None:
-        self._max_calls = self._max_memory_bytes = None
+        self._max_calls = self._max_memory_bytes = None  # so that nothing is reported again
         self._report(reason, is_warning)
 
 
@@ -99,7 +111,10 @@ def _without_closed(sizes: dict[Entry, int]) -> dict[Entry, int]:
 
 
 def _resident_bytes() -> int:
-    """Return the resident memory of this process apart from mapped files; without ``/proc``, its peak with them."""
+    """Return the resident memory of this process, without mapped files.
+
+    On a system without ``/proc``, return the peak of the resident memory instead, which includes mapped files.
+    """
     if sys.platform == "win32":
         raise NotImplementedError
     with suppress(OSError):
