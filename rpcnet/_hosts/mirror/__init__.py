@@ -9,6 +9,12 @@ The contract:
 
 The terms:
 
+* The *script* is the user's program, with an executor. A *host* is another machine that runs its tasks, in *chunks*.
+* A *name* is the absolute path of a file on the script's machine. A host keeps its copies in a *tree*, under the same
+  names below a prefix. A host that shares the script's disk has no tree, and works *in place*.
+* A *stamp* is a summary of a file's ``stat``, and a *digest* is a hash of its content (``stamps.py``).
+* The *base* of a name is the last version that a host has exchanged with the script.
+* A *round* lasts from the first task of an idle executor to its last result. A transfer during a round is *early*.
 * A *birth* is a name that a task has created since the last chunk ended on its host. No result needs it yet.
 * The *bell* is a directory that a worker process touches, or *rings*, at the end of each chunk. What has changed since
   then belongs to tasks that still run.

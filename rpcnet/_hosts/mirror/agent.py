@@ -1,4 +1,10 @@
-"""Answers the script's requests about files, in a thread of a host's keeper."""
+"""The host's side of ``mirror=``: answers the script's requests about files (``messages.py``), in a keeper's thread.
+
+Usually a host keeps its copies of the script's files in a *tree*, which is in a *slot* of its cache (``slots.py``). A
+host that shares the script's disk needs no copies, and works *in place*. Worker processes run tasks in *chunks*, and
+tell the agent about them with *marks* (``marks.py``). A *look* is a search for changed files, and it is *early* if
+tasks may still be running. A *birth* is a file that a running chunk has created, which may be a scratch file.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +66,7 @@ class Agent:
         project: the fields of the script's project.
         running: a new directory for the marks of the worker processes.
         send: passes a frame to the script.
-        workers: how many the host has, if the script has chosen that.
+        workers: the number of the host's worker processes, if the script has chosen it.
     """
 
     def __init__(
@@ -73,11 +79,19 @@ class Agent:
         self._mirrored: _Mirrored | None = None
         self._identity = ""
         self._working = threading.Lock()
+        """Held while the tree is in use, so that :meth:`close` does not clean it up meanwhile."""
         self.link = Link(send)
         self.prefix = ""
 
     def open_tree(self, owner: str, preferred: str, code: bytes, *, below: Path | None) -> list[str]:
-        """Take a slot in the cache or below a directory, put the code into its tree, and return notices."""
+        """Take a slot, put the code into its tree, and return warnings for the user.
+
+        Args:
+            owner: names the script's machine and this host. With the project, it decides which slots are eligible.
+            preferred: the slot that this host had before it was lost, if any.
+            code: the archive of the program's code.
+            below: the directory for the slots; None for the user's cache.
+        """
         project = self._project
         places = [cache_directory(), cache_directory() / "mirrors"] if below is None else [below / f"{RESERVED}mirrors"]
         for place in places:
@@ -99,6 +113,7 @@ class Agent:
             return notices + replica.take_notices()
 
     def _lay_out(self, code: bytes) -> None:
+        """Create the project's directories and links in the tree, and unpack the code, except for mirrored files."""
         project = self._project
         for name in (project.directory, *project.aliases.values(), *map(os.path.dirname, project.mirrored)):
             os.makedirs(self.prefix + name, exist_ok=True)
@@ -116,13 +131,17 @@ class Agent:
     def serve(self) -> None:
         """Answer until the link is closed."""
         with self._working, contextlib.suppress(LinkClosed):
-            # This overlaps with the start of the workers. After a crash, an old process may still be writing.
+            # Prepare the answer to the first `Look` while the workers start. That is only safe if the last keeper has
+            # ended in order, because after a crash an old process may still be writing.
             was_released = self._slot is not None and self._slot.was_released
             prepared = self._look(Look(is_early=False)) if was_released else None
             self.link.write_value(self._greeting())
             while True:
                 request = read_request(self.link)
-                self.link.write_value(prepared if prepared and isinstance(request, Look) else self._answer(request))
+                if prepared and isinstance(request, Look):
+                    self.link.write_value(prepared)
+                else:
+                    self.link.write_value(self._answer(request))
                 prepared = None
 
     def _greeting(self) -> Greeting:
@@ -151,7 +170,8 @@ class Agent:
                 case Store():
                     failed = replica.store(tree, self.link, request)
                     changes.expect(tree, request.entries)
-                    if not changes.feed.has_events:  # A new tree only finds that out with its first directory.
+                    # A new tree only learns with its first directory whether inotify works there.
+                    if not changes.feed.has_events:
                         self._marks.separate_chunks()
                     return Answer(failed)
                 case Append():
@@ -164,29 +184,32 @@ class Agent:
                     changes.settle(request.stamps)
                 case Commit():
                     replica.index.commit()
-                    # After the last one, all results are delivered. What is left then has to come back.
+                    # After the last commit, all results are delivered. Any file that is left then must still come back.
                     slot.mark_delivering(is_delivering=not (request.is_last or changes.has_inherited))
         return Answer()
 
     def _scratch_names(self, request: ListBirths) -> set[str]:
+        """In place: return the files that may be scratch files of running tasks, and must not go to other hosts."""
         if request.contested.deleted:
             self._marks.separate_chunks()
         contested = [*request.contested.present, *request.contested.deleted]
         births = self._marks.births()
-        # The script may have seen a birth, such as a checkpoint, and begun a batch that needs it. But a lone worker
-        # often has a fixed scratch name, which the other host may not have come to yet.
+        # A new batch of tasks may need a birth that the script has seen, such as a checkpoint. So only the births that
+        # another host also uses are held back. But a lone worker often has a fixed scratch name, which the other host
+        # may not have used yet, so all of its births are held back.
         if request.is_for_new_batch and self._workers != 1:
             births.intersection_update(contested)
         return births.union(self._marks.changed_by_running_chunks(contested))
 
     def _look(self, request: Look) -> Report:
+        """Report the changed files, together with what the tasks have done since the last report."""
         marks = self._marks
         if not request.is_early:
             marks.wait_for_kills()
         if self._mirrored is None:
             return Report(Activity(doubt=marks.take_doubt(is_early=request.is_early)))
         changes = self._mirrored.changes
-        # The order matters. A failure is taken before the look, which so finds all that the failed task has changed.
+        # The order matters. Failures are read before the look, so the look finds all that a failed task has changed.
         # Any other chunk that may have made one of these changes counts as running, until the next report.
         running = set(marks.running())
         had_ended = marks.take_ended()
@@ -230,6 +253,7 @@ class Agent:
         return notices
 
     def _tell_script(self, text: str) -> None:
+        """Send the script a last text over the closed link, without waiting long."""
         thread = threading.Thread(target=self.link.write_last_words, args=[text], daemon=True)  # it may block forever
         thread.start()
         thread.join(_CLOSE_TIMEOUT)

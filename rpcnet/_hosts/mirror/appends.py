@@ -1,7 +1,7 @@
 """Sends only the new end of a large file that has grown while tasks run, such as the script's table of results.
 
-The host appends to its copy, so its tasks see that grow as they would on one machine. Whatever goes wrong, the whole
-file follows.
+The script does this if the host's copy, its *base*, is exactly the beginning of the file. The host appends to its copy,
+so its tasks see the file grow as they would on one machine. If anything goes wrong, the whole file is sent instead.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class _End(NamedTuple):
 
 
 class Ends:
-    """The part of one sending that concerns grown files. The threads of all hosts use it."""
+    """Sends the ends of grown files during one transfer. The threads of all hosts share this object."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -39,7 +39,7 @@ class Ends:
         """The end that was last read, which the other hosts usually need too."""
 
     def send(self, remote: Remote, tree: Tree, name: str, stamp: Stamp) -> bool:
-        """Bring a file of a host up to date if it only lacks its end, and return whether that has happened."""
+        """Send the end of a file if that is all that the host lacks. Return False if the whole file must be sent."""
         base = remote.bases.get(name)
         if base is None or not _may_have_grown(base.stamp, stamp):
             return False
@@ -52,7 +52,7 @@ class Ends:
             remote.link.write(block)
         remote.link.write(b"")
         remote.link.flush()
-        if remote.read_answer():
+        if remote.read_answer():  # it lists the files that have failed
             return False
         remote.bases[name] = Base(end.request.digest, stamp)
         return True
@@ -66,23 +66,24 @@ class Ends:
 
 
 def _may_have_grown(old: Stamp, new: Stamp) -> bool:
+    """Return whether two stamps of a file suggest that it was appended to, within the limits of size."""
     if old.inode != new.inode:
         return False  # The script has replaced it, so no reader may see a part of the change.
     return old.size >= _MIN_FILE_BYTES and 0 < new.size - old.size <= _MAX_END_BYTES
 
 
 def _read_end(tree: Tree, name: str, stamp: Stamp, base: Base) -> _End:
-    """Return what a file has after its base. Raise ``OSError`` unless it begins with that."""
-    records = tree.read(name, stamp)
+    """Read the part of a file that follows its base. Raise ``OSError`` if the file does not begin with the base."""
+    records = tree.read(name, stamp)  # the mode, the blocks, an empty block, and the digest
     mode = int(next(records)) | stat.S_IRUSR
     beginning = xxh3_128()
-    left = base.stamp.size
+    base_bytes_left = base.stamp.size
     blocks = []
     while block := next(records):
-        beginning.update(block[:left])
-        if rest := block[left:]:
+        beginning.update(block[:base_bytes_left])
+        if rest := block[base_bytes_left:]:
             blocks.append(rest)
-        left = max(left - len(block), 0)
+        base_bytes_left = max(base_bytes_left - len(block), 0)
     digest = next(records).decode()
     if beginning.hexdigest() != base.digest:
         raise Refused(CHANGED)

@@ -1,10 +1,11 @@
-"""The directory ``.rpcnet-kept-*``, for versions that must not be lost but cannot have their names.
+"""The directory ``.rpcnet-kept-*`` on the script's machine, where the mirror puts versions of files *aside*.
 
-Beside their files, the next stage would take them for inputs. It has these directories:
+If two versions of a file compete for one name, the loser must not be lost. It cannot stay beside the winner either,
+because the program's next stage would take it for an input. So it goes into one of these subdirectories:
 
-* ``from-HOST``: versions of a host that have lost a conflict, or belong to lost tasks;
-* ``replaced`` and ``deleted``: versions of the script;
-* ``pending``: versions of the script whose fate is still open.
+* ``from-HOST``: versions of a host that have lost a conflict, or that belong to lost tasks;
+* ``replaced`` and ``deleted``: versions of the script that a task has replaced or deleted;
+* ``pending``: versions of the script for which it is not decided yet whether they are kept (``ledger.py``).
 
 The names of all its files end with ``~``, so that a pattern such as ``**/*.csv`` does not find them.
 """
@@ -36,7 +37,7 @@ class Aside:
         self._root = os.path.commonpath(project.roots)
         self._lock = threading.Lock()
         self._directories: dict[str, str] = {}
-        """By the directories that contain them."""
+        """The directories ``.rpcnet-kept-*`` of this executor, by their parent directory."""
         self._serials = itertools.count(1)
 
     def path_for(self, name: str, host: str, *, is_directory: bool) -> str:
@@ -45,7 +46,7 @@ class Aside:
         return self._free_path(self._directory_for(name, 0), quote(f"from-{host}", "@#"), kept_name)
 
     def pending_path(self, name: str, size: int) -> str:
-        """Return a free path for a version of the script."""
+        """Return a free path for a pending version of the script's file with this name and size."""
         directory = f"{self._directory_for(name, size)}/{_PENDING}"
         with contextlib.suppress(FileExistsError):
             os.mkdir(directory)
@@ -53,7 +54,7 @@ class Aside:
         return f"{directory}/{next(self._serials)}{flat[-_NAME_LENGTH:]}~"
 
     def keep(self, pending: str, name: str, label: str) -> str:
-        """Move a pending version to its own path below a label, and return where it is."""
+        """Move a pending version into a subdirectory such as ``replaced``, and return its path."""
         with self._lock, contextlib.suppress(OSError):  # On a full disk, it stays where it is.
             path = self._free_path(directory_of(pending), label, _backup_name(name))
             os.rename(pending, path)
@@ -64,7 +65,8 @@ class Aside:
         """Return the directories in which other executors have pending versions."""
         places = {self._project.directory, *self._project.mirrored, *self._project.followed}
         paths = [path for place in places for path in glob.glob(f"{glob.escape(place)}/{RESERVED}kept-*/{_PENDING}/*")]
-        return [f"{each}/{_PENDING}" for each in set(map(directory_of, paths)).difference(self._directories.values())]
+        of_others = set(map(directory_of, paths)).difference(self._directories.values())
+        return [f"{directory}/{_PENDING}" for directory in of_others]
 
     def tidy(self) -> None:
         """Remove the directories if they are empty."""
@@ -75,6 +77,7 @@ class Aside:
                     os.rmdir(directory)
 
     def _free_path(self, directory: str, label: str, name: str) -> str:
+        """Return the path of a name below a label, and create its parents. If it is taken, the label gets a number."""
         relative = os.path.relpath(name, self._root)
         path = f"{directory}/{label}/{relative}"
         while not _is_free(path, directory):
@@ -83,6 +86,7 @@ class Aside:
         return path
 
     def _directory_for(self, name: str, size: int) -> str:
+        """Return the directory ``.rpcnet-kept-*`` for a file, and create it if necessary."""
         place = self._place_for(name, size)
         with self._lock:
             if not os.path.isdir(self._directories.get(place, "")):  # The user may have deleted it.
@@ -91,12 +95,16 @@ class Aside:
             return self._directories[place]
 
     def _place_for(self, name: str, size: int) -> str:
-        """Return the working directory, unless it is read-only or a large file would have to be copied there."""
+        """Return the parent of the directory ``.rpcnet-kept-*`` for a file.
+
+        That is the working directory. If it is read-only, or if a large file would have to be copied there from another
+        disk, it is the mirrored directory that contains the file.
+        """
         project = self._project
         needs_long_copy = size > _MAX_COPIED_BYTES and os.stat(name).st_dev != os.stat(project.directory).st_dev
         if os.access(project.directory, os.W_OK) and not needs_long_copy:
             return project.directory
-        top = project.link_above(name) or next(each for each in project.mirrored if is_within(name, [each]))
+        top = project.link_above(name) or next(mirrored for mirrored in project.mirrored if is_within(name, [mirrored]))
         return os.path.dirname(name) if top == name else top
 
 
@@ -106,12 +114,13 @@ def directory_of(pending: str) -> str:
 
 
 def _backup_name(name: str) -> str:
+    """Append ``~`` to a name. If the name already has the maximum length, replace its last character."""
     has_room = len(os.fsencode(os.path.basename(name))) < _MAX_NAME_BYTES
     return f"{name}~" if has_room else f"{name[:-1]}~"
 
 
 def _is_free(path: str, directory: str) -> bool:
-    """Return whether a path is unused, and no file or link that was put aside earlier is on its way."""
+    """Return whether a path is unused, and none of its parents is a file or a link that was put aside earlier."""
     if os.path.lexists(path):
         return False
     while (path := os.path.dirname(path)) != directory:

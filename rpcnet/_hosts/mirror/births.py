@@ -1,17 +1,19 @@
 """The list in which the worker processes of a host name the files that their tasks are about to create.
 
-A *birth* since the last chunk ended belongs to no result. It may be a scratch file, whose name the tasks of other hosts
-use too, so it waits. Events show births, even those of subprocesses, but not in a new directory, on a host that scans,
-or in place, where the script also creates files. There, only this list does.
+Tasks run in chunks, and the files of a chunk must reach the script with its results. A file that was created after the
+latest chunk ended is a *birth*. No result needs it yet, and it may be a scratch file whose name the tasks of other
+hosts use too. So the mirror holds births back.
 
-Times cannot replace it: a network file system may date a file after the end of its task, whose result would then come
-without that file.
+inotify shows most births, even those of subprocesses. But it does not show them in a new directory, on a host without
+inotify, or on a host that works *in place*, in the script's own directory, where the script creates files too. In those
+cases only this list shows them. File times cannot replace the list: a network file system may date a file after the end
+of its task, whose result would then arrive without that file.
 
-In place, a birth waits even if the script creates the same name afterwards. A new batch gets it all the same, because
-it may be a checkpoint, unless the host has a single worker (``agent.py``).
+In place, a birth is held back even if the script creates the same name afterwards. But a new batch of tasks does get
+it, because it may be a checkpoint, unless the host has a single worker (``agent.py``).
 
 A second list of the same form has the *discards*: the births that their own tasks are about to delete or rename. If
-such a file has come back with a neighbour's result, the script need not keep it.
+such a file has reached the script with the result of another task, the script need not keep a copy when it is deleted.
 """
 
 from __future__ import annotations
@@ -27,10 +29,11 @@ _open = os.open
 
 
 def add_birth(births: str, path: str) -> bool:
-    """Add a path to a list if it is free, and return whether it is."""
+    """Add a path to the list of births unless the path exists. Return True if it does not exist."""
     if os.path.lexists(path):
         return False
-    # If a neighbour creates the path and ends after this second check, the birth goes to a deleted list.
+    # `add_path` checks again after it has opened the list. If another process creates the path and ends its chunk after
+    # that, it deletes the list, so the wrong entry is harmless.
     add_path(births, path, only_if_free=True)
     return True
 
@@ -43,6 +46,7 @@ def add_path(listing: str, path: str, *, only_if_free: bool = False) -> None:
             if only_if_free and os.path.lexists(path):
                 return
             if os.fstat(descriptor).st_size < _MAX_BYTES:
+                # The leading NUL separates this entry from an earlier entry that was cut short.
                 os.write(descriptor, b"\0%b\0\0" % os.fsencode(path))
         finally:
             os.close(descriptor)
@@ -59,9 +63,15 @@ def read_paths(listing: str) -> set[str]:
 
 
 def find_scratch(names: Collection[str], prefix: str, born: Callable[[Collection[str]], Iterable[str]]) -> set[str]:
-    """Return those of some new names that are births or gone.
+    """Return the new names that are births, or that no longer exist.
 
-    A scratch name is not in the list between two chunks. So that only counts if the name was there all the time.
+    A scratch file that each chunk creates again is missing from the list between two chunks. So its absence from the
+    list only counts if the file has not changed while the list was read. Otherwise it is checked again.
+
+    Args:
+        names: the names to check.
+        prefix: turns a name into a path on this machine.
+        born: reads the list, and returns which of the given names are births.
     """
     scratch: set[str] = set()
     for _ in range(_ATTEMPTS):
@@ -75,7 +85,7 @@ def find_scratch(names: Collection[str], prefix: str, born: Callable[[Collection
 
 
 def change_time(path: str) -> int | None:
-    """Return when a path has last changed; None if it is free."""
+    """Return when a path has last changed; None if it does not exist."""
     with contextlib.suppress(OSError):
         return os.lstat(path).st_ctime_ns
     return None

@@ -1,13 +1,20 @@
-"""What the tasks of a host have changed, until the script has taken it.
+"""Finds and remembers what the tasks of a host have changed, until the script has taken those changes.
+
+The host has a *record* of the last version of each file that it has exchanged with the script. A *look* compares the
+files with their records by their *stamps*, which are summaries of ``stat``. The script then gets a report, fetches the
+files, and *settles* the changes that it has taken. Each change has an *origin*, which says how likely it is to be
+incomplete because a task has failed (``decisions.py``). A look is *early* if tasks may still be running.
 
 The rules of this file:
 
-* While tasks run, a file waits if it is open for writing, or was created after the last chunk ended. So do special
-  files, which may be a running task's pipes. At the end of a round, everything is reported.
-* A new file is not read before the script asks for it. Without an earlier digest, only its exact stamp shows that it is
-  still the reported version. If it has changed, like a log, the next look reads it.
-* A failure casts doubt on every change that is not settled yet, because nobody knows which task has made it.
-* If no task has run since the last look, a missing file means that somebody has cleaned the cache, as between two runs.
+* An early look holds back a file that is open for writing, or that was created after the last chunk of tasks ended. It
+  also holds back special files, which may be a running task's pipes. Any other look reports everything.
+* A new file is not read before the script asks for it, so its digest is ``UNREAD``. Without a digest, only its exact
+  stamp shows that it is still the reported version. If it has changed by then, like a log, the next look reads it.
+* The failure of a task casts doubt on every change that is not settled yet, because nobody knows which task has made
+  which change.
+* If a file is missing although no task has run since the last look, somebody has cleaned the host's cache. That
+  counts like a change between two runs, so the script keeps its copy.
 * A change in the project's ``.git`` is reported as a deletion, so that the host gets the script's version again.
 """
 
@@ -42,9 +49,9 @@ class Changes:
     """The differences between a tree and its records.
 
     Args:
-        replica: has both.
-        marks: has the births of the running chunks.
-        leftovers: the origin of those that are there at the start.
+        replica: has the tree and its records.
+        marks: knows the files that running chunks have created.
+        leftovers: the origin of the changes that are already there at the start.
     """
 
     def __init__(self, replica: Replica, marks: Marks, leftovers: Origin) -> None:
@@ -52,27 +59,30 @@ class Changes:
         self._replica = replica
         self._records = replica.index.records
         self.feed = Feed(bell=replica.prefix)
-        self._umask = os.umask(0o077)
+        self._umask = os.umask(0o077)  # it can only be read by setting it
         os.umask(self._umask)
         self._doubt = leftovers
-        """That of changes which no look has found yet."""
+        """The worst failure that no report has applied to the pending changes yet."""
         self._pending: dict[str, Origin] = {}
-        """All changed names, including those that wait or have failed."""
+        """All changed names that are not settled, including the names that are held back or have failed."""
         self._fresh: set[str] = set()
-        """Those that the last look was the first to find."""
+        """The pending names that the last look was the first to find."""
         self._have_tasks_run = False
         self._expected: set[str] = set()
+        """The names that the script has just sent, which the next look examines even without an event."""
+        # What the last look has found: the changed versions, the deleted names, the errors, and the open files.
         self._versions: dict[str, Version] = {}
         self._deleted: set[str] = set()
         self._failed: dict[str, Failure] = {}
         self._open: list[str] = []
         self._moving: set[int] = set()
-        """The inodes of files that have lost their recorded names, and wait under others."""
+        """The inodes of renamed files whose old names are reported, but whose new names are still held back."""
         self._problem: dict[str, Failure] = {}
         """Why the last look has failed as a whole."""
 
     @property
     def has_inherited(self) -> bool:
+        """Whether changes of an earlier run may not have been taken yet."""
         return Origin.INHERITED in (self._doubt, *self._pending.values())
 
     def expect(self, tree: Tree, entries: Iterable[Entry]) -> None:
@@ -80,7 +90,8 @@ class Changes:
         for entry in entries:
             self._expected.add(entry.name)  # A task may have replaced its directory, which is not watched yet.
             if entry.stamp.is_directory:
-                self.feed.watch(tree, entry.name)  # or it could not tell which files the first tasks have created
+                # Watch it now, or the feed could not tell which files the first tasks have created in it.
+                self.feed.watch(tree, entry.name)
 
     def look(self, *, is_early: bool) -> None:
         """Find and describe the changes."""
@@ -114,56 +125,65 @@ class Changes:
         return newborn | _within(others, find_scratch(others, self._replica.prefix, born))
 
     def used_by_tasks(self, tree: Tree, names: Collection[str]) -> Used:
-        """Return those of some names that tasks have created here without delivering them, as for scratch files."""
+        """Return which of the names tasks have created here without delivering them, as with scratch files."""
         present = {name for name in names if name not in self._records and os.path.lexists(tree.path_of(name))}
         gone = {name for name in self.feed.deletions() if name not in self._records}
         return Used(list(present), list(_within(names, gone)))
 
     def _note_moves(self, stamps: Mapping[str, Stamp | None], waiting: Iterable[str]) -> None:
+        """Update :attr:`_moving`, given the names that are held back."""
         for name in (*self._deleted, *self._versions):
             if (record := self._records.get(name)) is not None:
                 self._moving.add(record.stamp.inode)
         self._moving &= {stamp.inode for name in waiting if (stamp := stamps[name]) is not None and stamp.is_file}
 
     def unfinished_moves(self) -> list[str]:
-        """Return a label for each renamed file that waits. As for a running chunk, the script holds the old version."""
+        """Return a label for each renamed file that is held back.
+
+        The labels are reported like running chunks, so that the script keeps the version with the old name meanwhile.
+        """
         return [f"move of {inode}" for inode in self._moving]
 
     def _find(self, tree: Tree, *, scans: bool) -> dict[str, Stamp | None]:
         """Return the stamps that differ from their records; None for what is deleted."""
         sight = self.feed.look(tree, self._digests, also=[*self._pending, *self._expected], scans=scans)
-        found: dict[str, Stamp | None] = {}
+        changed: dict[str, Stamp | None] = {}
         for name, stamp in self._differing(sight.stamps).items():
             if not tree.project.is_repository(name):
-                found[name] = stamp
+                changed[name] = stamp
                 continue
-            # An earlier run may have left commits, or a lock that would block git. Any `git status` writes the index.
+            # In `.git`, an earlier run may have left commits, or a lock that would block git, so move those away. The
+            # index is not worth keeping, because any `git status` writes it.
             if self._doubt >= Origin.INHERITED and stamp.is_file and not name.endswith("/index"):
                 with contextlib.suppress(OSError):
                     self._replica.keep(name)
             if name in self._records:
-                found[name] = None
+                changed[name] = None
         for name in sorted(sight.missing(self._records)):
             # A scan can miss a file that is being replaced, and it skips a directory that has become an environment.
             if tree.stamp(name) is None:
-                found[name] = None
-        return found
+                changed[name] = None
+        return changed
 
     def _differing(self, stamps: Mapping[str, Stamp]) -> dict[str, Stamp]:
+        """Return the stamps that differ from their records, or that have no record."""
         get = self._records.get
         return {name: stamp for name, stamp in stamps.items() if (record := get(name)) is None or record.stamp != stamp}
 
     def _digests(self, name: str, stamp: Stamp) -> set[str]:
+        """Return the digests that a name is known to have had with a stamp."""
         known = self._records.get(name), self._versions.get(name)
-        return {each.digest for each in known if each is not None and each.stamp == stamp}
+        return {version.digest for version in known if version is not None and version.stamp == stamp}
 
     def _origin_of(self, name: str, stamp: Stamp | None) -> Origin:
+        """Return the origin of a change before new failures are applied."""
         is_rewritten = name in self._versions and self._versions[name].stamp != stamp
         if is_rewritten or (name in self._deleted and stamp is not None):
             return Origin.FINISHED  # The doubt was about an earlier version.
         return self._pending.get(name, Origin.FINISHED)
 
     def _describe(self, tree: Tree, stamps: Mapping[str, Stamp | None], *, is_early: bool) -> None:
+        """Sort the changed names into versions, deletions, errors and open files, and compute the needed digests."""
         before = self._versions
         self._versions = {}
         self._deleted = set()
@@ -174,7 +194,7 @@ class Changes:
             if stamp is None:
                 self._deleted.add(name)
             elif name in before and before[name].stamp == stamp and before[name].digest != UNREAD:
-                self._versions[name] = before[name]
+                self._versions[name] = before[name]  # It is unchanged since the last look.
             elif (ready := self._ready(tree, name, stamp, is_early=is_early)) is not None:
                 due[name] = ready
         let_a_tick_pass(due.values())
@@ -188,7 +208,7 @@ class Changes:
                 self._failed[name] = failure_of(error)
 
     def _ready(self, tree: Tree, name: str, stamp: Stamp, *, is_early: bool) -> Stamp | None:
-        """Return the stamp with which a name travels now; None if it does not."""
+        """Return the stamp with which a name is reported now; None if it is held back or has failed."""
         if stamp is OTHER:
             if not is_early:
                 self._refuse(name)
@@ -219,6 +239,7 @@ class Changes:
         return Version(digest, stamp, Origin.FINISHED, is_written, mode, mode != usual_mode)
 
     def _refuse(self, name: str) -> None:
+        """Report an error for a name that can never travel, and move it out of the tree."""
         text = "it is a link that leaves the mirror, or a special file"
         with contextlib.suppress(OSError):  # or every later run would fail too
             text += f", and was moved to {self._replica.move_away(name)!r}"
@@ -229,17 +250,25 @@ class Changes:
         self._have_tasks_run = True
 
     def report(self, activity: Activity, discards: set[str]) -> Report:
-        """Return what the last look has found, given what the tasks had done before it."""
+        """Return what the last look has found.
+
+        Args:
+            activity: what the tasks had done before that look.
+            discards: the names that their own tasks have created and deleted.
+        """
         self._doubt = max(self._doubt, activity.doubt)
         if self._problem:
             return Report(activity, failed=self._problem)
-        origins = self._pending = {name: max(origin, self._doubt) for name, origin in self._pending.items()}
+        # Determine the origin of each change.
+        self._pending = {name: max(origin, self._doubt) for name, origin in self._pending.items()}
+        origins = self._pending
         for name in _within(origins, origins.keys() & activity.repeated):
             origins[name] = Origin.REPEATED
         if not self._have_tasks_run:
             origins.update(dict.fromkeys(self._deleted & self._fresh, Origin.INHERITED))
         self._have_tasks_run = False
         self._doubt = Origin.FINISHED
+
         versions = self._versions.copy()
         for name, version in versions.items():
             if origins[name] is not version.origin:
@@ -250,6 +279,7 @@ class Changes:
         return Report(activity, versions, deleted, self._failed, self._open, scratch, is_partial)
 
     def hash(self, tree: Tree, names: Iterable[str]) -> dict[str, str]:
+        """Return the digests of reported files. A file that has changed since the report is left out."""
         digests = {}
         for name in names:
             version = self._versions[name]
@@ -259,6 +289,7 @@ class Changes:
         return digests
 
     def send(self, tree: Tree, link: Link, names: Iterable[str]) -> None:
+        """Send the contents of reported files to the script."""
         for name in names:
             version = self._versions[name]
             end = send_file(link, tree, name, version.stamp, may_grow=version.digest != UNREAD)
@@ -266,7 +297,7 @@ class Changes:
                 self._versions[name] = version._replace(digest=end)
 
     def settle(self, script_stamps: Mapping[str, Stamp | None]) -> None:
-        """Note that the script has taken some of the reported changes. None stands for a missing file."""
+        """Record that the script has taken reported changes, given its stamps of them. None stands for a deletion."""
         if deleted := self._deleted.intersection(script_stamps):
             self.feed.forget_deletions(deleted)  # The script has had these, so they are no scratch files.
         for name, script_stamp in script_stamps.items():
@@ -288,7 +319,7 @@ class Changes:
 
 
 def _within(names: Collection[str], tops: set[str]) -> set[str]:
-    """Return the names that are among some others, or below one."""
+    """Return the names that are in ``tops``, or below a directory in ``tops``."""
     if not tops:
         return set()
     return {name for name in names if name in tops or not tops.isdisjoint(parents_of(name))}

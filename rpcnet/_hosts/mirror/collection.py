@@ -1,16 +1,22 @@
-"""Brings the changes of some hosts back once: asks for them, lets ``decisions.py`` choose, fetches, and reports.
+"""Brings the changed files of some hosts back to the script, in one pass that is called a *collection*.
+
+A collection asks each host for its changes, lets ``decisions.py`` choose an action for each change, fetches the files,
+and *settles* the changes, which tells the host that they were taken. A *name* is the path of a file on the script's
+machine, and its *base* is the last version that a host has exchanged with the script. A version that loses a conflict
+is *kept aside* (``aside.py``). The *ledger* holds the script's old versions until the new ones are safe
+(``ledger.py``).
 
 The rules of this file:
 
-* A host learns that a change was taken only after the script has that version, under its name or aside. Until then it
-  reports the change again, so any step may fail.
-* The files of a host get their names when all have arrived, and in the order in which they were written. Otherwise a
-  marker such as ``_SUCCESS`` could stand for data that a lost host has never sent.
-* Deletions come last. If a host is lost before the output of a task is back, the retry needs the input. Only what is in
-  the way is removed first, as when a file takes the name of a directory.
-* Each version that is replaced or removed goes to the ledger, except a task's own scratch file once all other
-  changes of its host are back.
-* A host is not trusted with names: each must be one that may come back, and each link must stay in the mirror.
+* A change is only settled after the script has that version, under its name or aside. Until then the host reports the
+  change again, so any step may fail.
+* The files of a host first arrive as nameless *drafts*. They get their names when all have arrived, and in the order in
+  which they were written. Otherwise a marker such as ``_SUCCESS`` could stand for data that a lost host has never sent.
+* Deletions come last, because if a host is lost before the output of a task is back, the retry needs the input. Only
+  what is in the way is removed first, as when a file takes the name of a directory.
+* Each version that is replaced or removed goes to the ledger. The exception is a scratch file that one task has both
+  created and deleted, if all other changes of its host are back.
+* A host is not trusted. Each name that it reports must be mirrored, and each link must stay within the mirror.
 """
 
 from __future__ import annotations
@@ -47,6 +53,7 @@ _NOT_MIRRORED = Failure(Cause.OTHER, "it is not below a path of mirror=")
 _FILE_DIGEST = re.compile("[0-9a-f]{32}")
 _HERE = "the script's machine"
 _ARRIVING = (Action.FETCH, Action.DISPLACE, Action.KEEP)
+"""The actions for which the content of a file must be fetched."""
 _NO_SHARING = (
     "Each machine has its own copy of a mirrored file, so a shared database, journal or log cannot work with mirror=. "
     "Give each task its own file, which the script does not create while tasks run, return the data, or use a server"
@@ -54,7 +61,7 @@ _NO_SHARING = (
 
 
 class _Kept(NamedTuple):
-    """A version that has lost."""
+    """A version that has lost a conflict, and was put aside at ``path``."""
 
     name: str
     machine: str
@@ -70,7 +77,7 @@ class _Visit:
         self.remote = remote
         self.report = report
         self.versions = dict(report.versions)
-        """Those of the report, with the digests that have become known since."""
+        """The versions of the report, with the digests that have become known since."""
         self.running = frozenset(report.activity.running)
         self.scratch = frozenset(report.scratch)
         self.failed = dict(report.failed)
@@ -78,7 +85,9 @@ class _Visit:
         self.drafts: dict[str, Draft] = {}
         """The files that have arrived, and wait for their names."""
         self.disputed: set[str] = set()
+        """The names with a conflict that is left until no task runs."""
         self.held_scratch: list[Held] = []
+        """The deleted scratch files that this pass has given to the ledger."""
         self.is_in_environment = functools.cache(self._is_in_environment)
 
     @property
@@ -87,13 +96,18 @@ class _Visit:
         return bool(self.report.is_partial or self.failed or self.disputed)
 
     def order_of_writing(self, name: str) -> tuple[bool, int, int, str]:
-        """Return a key that sorts directories first and links last. Within one tick, a marker is the smaller file."""
+        """Return a key that sorts directories first, then files by their change time, and links last.
+
+        Of two files with the same time, the smaller comes last, because it is more likely to be a marker.
+        """
         stamp = self.versions[name].stamp
         return stamp.is_link, stamp.changed, -stamp.size, name
 
     def _is_in_environment(self, directory: str) -> bool:
+        """Return whether a directory is in a virtual environment on the script's machine, where no host may write."""
         tree = Tree(self._project)
-        # One that the host has a base for was made by a task, and had begun to travel before it got its mark.
+        # An environment that the host has a base for does not count. A task has made it, and it had begun to travel
+        # before it was recognizable as an environment.
         unknown = (name for name in (directory, *parents_of(directory)) if name not in self.remote.bases)
         return any(self._project.mirrors(name, is_directory=True) and tree.is_environment(name) for name in unknown)
 
@@ -102,7 +116,7 @@ class Collection:
     """One pass over the changes of some hosts, whose locks the caller holds.
 
     Args:
-        project: that of the script.
+        project: the script's project.
         ledger: is kept up to date.
         look: the request for the hosts, which says whether tasks may be running.
         expects_leftovers: whether lost tasks have run again, so that their files are no conflicts.
@@ -115,26 +129,36 @@ class Collection:
         self._expects_leftovers = expects_leftovers
         self._visits: dict[str, _Visit] = {}
         self._changes: defaultdict[str, dict[str, Change]] = defaultdict(dict)
+        """By name, and then by host."""
         self._ours: dict[str, Ours] = {}
+        """What the script's machine has under each changed name."""
         self._inherited: list[str] = []
+        """The lines of the warning about files from an earlier run."""
         self.kept: list[_Kept] = []
         self.failed: dict[Remote, dict[str, Failure]] = {}
         """Why some files have not come back, for each host that was not lost meanwhile."""
 
     def run(self, remotes: Iterable[Remote]) -> list[str]:
-        """Log warnings, and return the text of an error if there are conflicts."""
+        """Carry out the collection, and log warnings. Return a list with an error text if there are conflicts."""
+        # Ask.
         for_each(remotes, self._ask)
         self._ledger.note_losses()
         for host in sorted(self._visits):
             self._take_report(self._visits[host])
+
+        # Remove only what is in the way, and decide about the rest.
         deletions = self._postpone_deletions()
         with Tree(self._project) as tree:
             self._remove(tree, self._changes)
             self._decide(tree)
+
+        # Fetch, and then delete.
         answering = [visit.remote for visit in self._visits.values()]
         with Progress("fetching files", is_wanted=not self._look.is_early) as progress:
             for_each(answering, functools.partial(self._fetch, progress))
         self._delete(deletions)
+
+        # Settle. The new stamps become bases, so any later write must change them.
         let_a_tick_pass(ours.stamp for ours in self._ours.values())
         for_each(answering, self._settle)
         if self._inherited:
@@ -149,6 +173,7 @@ class Collection:
         self._visits[remote.host] = _Visit(self._project, remote, report)
 
     def _take_report(self, visit: _Visit) -> None:
+        """Add the valid changes of a host to :attr:`_changes`, and let the others fail."""
         remote = visit.remote
         for name, version in visit.versions.items():
             if self._may_come_back(name, version, visit.is_in_environment):
@@ -164,6 +189,7 @@ class Collection:
                 visit.failed[name] = _NOT_MIRRORED
 
     def _may_come_back(self, name: str, version: Version, is_in_environment: Callable[[str], bool]) -> bool:
+        """Return whether a version that a host has reported is well-formed, and may be written under its name."""
         stamp = version.stamp
         if not self._project.mirrors(name, is_directory=stamp.is_directory) or self._project.is_repository(name):
             return False
@@ -178,12 +204,13 @@ class Collection:
                 return False  # Through it, other links would reach what is skipped, such as `.git`.
             is_inside = self._project.carries_link(name, real) or real in self._project.followed.values()
             return is_inside and not is_in_environment(real)
+        # It must be either a directory or a file, and its digest must agree with that.
         return stamp.is_directory == (version.digest == DIRECTORY) and stamp.is_directory != stamp.is_file
 
     # --- deciding
 
     def _postpone_deletions(self) -> dict[str, dict[str, Change]]:
-        """Take the deletions that are in nobody's way out of the changes."""
+        """Remove the deletions that are not in the way of a new version from :attr:`_changes`, and return them."""
         reports = [visit.report for visit in self._visits.values()]
         deleted = self._changes.keys() & {name for report in reports for name in report.deleted}
         if not deleted:
@@ -203,7 +230,7 @@ class Collection:
             self._remove(tree, deletions.keys() & self._changes.keys())
 
     def _remove(self, tree: Tree, changed: Iterable[str]) -> None:
-        """Remove what hosts have removed among some names, children before parents."""
+        """Remove the names that hosts have removed, as far as ``remover`` allows it, children before parents."""
         project = self._project
         names = [name for name in changed if any(change.removes_base for change in self._changes[name].values())]
         for name in sorted(names, reverse=True):
@@ -219,9 +246,12 @@ class Collection:
                     self._fail(name, error)
 
     def _remove_for(self, visit: _Visit, tree: Tree, name: str, ours: Ours) -> None:
+        """Remove one name on behalf of a host, and give the old version to the ledger if it may still be needed."""
         held = None
         is_scratch = ours.is_fetched and name in visit.scratch
-        is_dispensable = is_scratch and not visit.lacks_files  # Otherwise it may be a checkpoint whose successor waits.
+        # If other files of the host are still missing, the scratch file may be a checkpoint whose successor is among
+        # them.
+        is_dispensable = is_scratch and not visit.lacks_files
         if not (ours.stamp.is_directory or is_dispensable):
             held = self._hold(name, ours)._replace(is_deleted=not is_scratch)
         tree.remove(name, Old(ours.stamp, None if held is None else held.path))
@@ -233,20 +263,25 @@ class Collection:
         self._ledger.add(name, Fetched(None, origin, visit.remote), visit.running, held)
 
     def _hold(self, name: str, ours: Ours) -> Held:
+        """Choose the path at which the script's current version will be pending."""
         return Held(name, self._ledger.aside.pending_path(name, ours.stamp.size), ours.digest or "", ours.stamp)
 
     def _fail(self, name: str, error: OSError) -> None:
+        """Give up a name for all hosts that have changed it."""
         for host in self._changes.pop(name):
             self._visits[host].failed[name] = failure_of(error)
 
     def _decide(self, tree: Tree) -> None:
+        """Choose the action for each change."""
         refused_directories = set()
         stamps = self._stamps(tree)
+        # A digest is only needed if there is another version to compare it with.
         compared = [name for name, stamp in stamps.items() if stamp is not None or len(self._changes[name]) > 1]
         for_each([visit.remote for visit in self._visits.values()], functools.partial(self._ask_digests, compared))
         for name, stamp in stamps.items():
             changes = self._changes[name]
-            is_blocked = name.rpartition("/")[0] in refused_directories  # as if another host has made that a file
+            # The directory of a host may have lost its name, for example to a file of another host.
+            is_blocked = name.rpartition("/")[0] in refused_directories
             try:
                 ours = self._ours[name] = self._examine(tree, name, OTHER if is_blocked else stamp)
             except OSError as error:
@@ -262,7 +297,7 @@ class Collection:
                     self._visits[host].disputed.add(name)
 
     def _ask_digests(self, names: Iterable[str], remote: Remote) -> None:
-        """Complete the unread changes of a host among some names, and drop those that it cannot read any more."""
+        """Get the digests that a host has left ``UNREAD`` for some names. Drop the changes that it cannot read."""
         host = remote.host
         unread = [name for name in names if (change := self._changes[name].get(host)) and change.digest == UNREAD]
         if not unread:
@@ -283,7 +318,7 @@ class Collection:
         visit.versions[name] = visit.versions[name]._replace(digest=digest)
 
     def _stamps(self, tree: Tree) -> dict[str, Stamp | None]:
-        """Return the script's stamps of the changed names, parents first."""
+        """Return the script's stamps of the changed names, parents first. ``OTHER`` marks an unusable name."""
         stamps: dict[str, Stamp | None] = {}
         for name in sorted(self._changes):
             try:
@@ -304,23 +339,26 @@ class Collection:
         )
 
     def _examine(self, tree: Tree, name: str, stamp: Stamp | None) -> Ours:
+        """Describe what the script's machine has under a name, given its stamp, or None if the name is free."""
         fetched = self._ledger.fetched(name, stamp)
         is_fetched = fetched is not None
         origin = self._ledger.in_place if fetched is None else fetched.origin
         if stamp is None:
             return Ours(None, NEVER, origin, is_fetched)
         changes = self._changes[name].values()
-        known = [each.base.digest for each in changes if each.base is not None and each.base.stamp == stamp]
-        # Since an earlier run, a power cut may have left a file its stamp without its content.
-        is_left_over = any(each.origin is Origin.INHERITED and each.digest is not None for each in changes)
+        # If a base has the same stamp, its digest saves reading the file.
+        known = [change.base.digest for change in changes if change.base is not None and change.base.stamp == stamp]
+        # But since an earlier run, a power cut may have left a file its stamp without its content.
+        is_left_over = any(change.origin is Origin.INHERITED and change.digest is not None for change in changes)
         trusts_stamp = not (is_left_over or tree.is_in_memory(name))
         digest = known[0] if known and trusts_stamp else tree.digest(name, stamp)
-        is_open = stamp.is_file and any(each.digest != digest for each in changes) and tree.is_being_written(name)
+        is_open = stamp.is_file and any(change.digest != digest for change in changes) and tree.is_being_written(name)
         return Ours(digest, stamp, origin, is_fetched, is_open)
 
     # --- fetching
 
     def _fetch(self, progress: Progress, remote: Remote) -> None:
+        """Receive all files of a host, and then give them their names."""
         visit = self._visits[remote.host]
         versions = visit.versions
         taken = [name for name, action in visit.actions.items() if action in (*_ARRIVING, Action.TOUCH)]
@@ -364,12 +402,17 @@ class Collection:
             arrival.skip()
 
     def _top_of_new(self, name: str) -> str:
-        """Return the highest new directory above a name, or else the name. A directory can be a marker too."""
+        """Return the highest directory above a name that does not exist yet, or else the name itself.
+
+        The draft is created beside that directory, because a new directory can be a marker too, and must not appear
+        early.
+        """
         while (ours := self._ours.get(os.path.dirname(name))) is not None and ours.digest is None:
             name = os.path.dirname(name)
         return name
 
     def _place(self, visit: _Visit, tree: Tree, name: str) -> None:
+        """Carry out the action for a directory, a link, or a file that has arrived."""
         stamp = visit.versions[name].stamp
         if visit.actions[name] is Action.KEEP:
             self._keep(visit, tree, name, None)
@@ -383,9 +426,10 @@ class Collection:
             self._take(visit, tree, name)
 
     def _keep(self, visit: _Visit, tree: Tree, name: str, blocks: Iterable[memoryview] | None) -> None:
+        """Put the version of a host aside. ``blocks`` is the content of a file, or None for a directory or a link."""
         version = visit.versions[name]
         if version.stamp.is_directory and version.origin >= Origin.INHERITED:
-            return  # Its files make it if it has any.
+            return  # If the directory has any files, they create it.
         path = self._ledger.aside.path_for(name, visit.remote.host, is_directory=version.stamp.is_directory)
         if blocks is None:
             stamp = _write(tree, path, version, None, None)
@@ -395,6 +439,7 @@ class Collection:
         self.kept.append(_Kept(name, visit.remote.host, version.origin, path))
 
     def _take(self, visit: _Visit, tree: Tree, name: str) -> None:
+        """Make the version of a host the script's own, and record that in the ledger."""
         version = visit.versions[name]
         action = visit.actions[name]
         draft = visit.drafts.get(name)
@@ -424,6 +469,7 @@ class Collection:
             tree.scan(self._project.mirrored)
 
     def _settle(self, remote: Remote) -> None:
+        """Tell a host which changes were taken, and let the ledger release the old versions that are now unneeded."""
         visit = self._visits[remote.host]
         bases: dict[str, Base | None] = {}
         for name, action in visit.actions.items():
@@ -469,6 +515,7 @@ class Collection:
     # --- messages
 
     def _report(self) -> list[str]:
+        """Warn of the versions that were put aside for a harmless reason, and return an error for the conflicts."""
         shown = self._project.shown
         if self._inherited:
             log.warning("files of an earlier run have come back, and may be incomplete:%s", listed(self._inherited))
@@ -494,6 +541,7 @@ class Collection:
         return [f"{problem}\n{_NO_SHARING}"] if conflicts else []
 
     def _source_of(self, name: str) -> str:
+        """Return the machine from which the script's current version of a name has come."""
         fetched = self._ledger.fetched(name, self._ours[name].stamp)
         return _HERE if fetched is None else fetched.source.host
 
@@ -503,25 +551,27 @@ class Collection:
         if kept.origin is Origin.FINISHED or not (self._expects_leftovers or is_of_earlier_run):
             return False
         if _begins_with(kept.name, kept.path):
-            return True
+            return True  # The loser is only the beginning of the winner, so it was cut short.
         if _begins_with(kept.path, kept.name):
-            # If the file has come from the script, that has reset it, as it does with a log at each start.
-            # Otherwise the half has won, as when an earlier run has fetched it.
+            # The winner is shorter. If the file has come from the script, the script has reset it, as it does with a
+            # log at each start. Otherwise half a file has won, as when an earlier run has fetched it, which is a
+            # conflict.
             change = self._changes[kept.name].get(kept.machine)
             has_come_from_script = change is not None and change.base is not None
             return is_of_earlier_run and has_come_from_script
         if kept.origin is Origin.REPEATED or is_of_earlier_run:
             return True
-        # An OSError somewhere on a host must not hide that several machines append to one file.
-        return kept.origin > Origin.SUSPECT >= self._ours[kept.name].origin
+        # A mere OSError somewhere on a host (SUSPECT) must not hide that several machines append to one file.
+        return kept.origin > Origin.SUSPECT and self._ours[kept.name].origin <= Origin.SUSPECT
 
 
 def _attributes(version: Version) -> Attributes:
-    modified = min(version.stamp.modified, time.time_ns())  # make would take it for new until that time
+    modified = min(version.stamp.modified, time.time_ns())  # `make` would take a file from the future for new
     return Attributes(modified, version.mode & 0o777, version.has_new_mode)
 
 
 def _write(tree: Tree, name: str, version: Version, draft: Draft | None, old: Old | None) -> Stamp:
+    """Give a file's draft its name. Without a draft, create the link or the directory. Return the new stamp."""
     if draft is not None:
         return tree.publish(draft, name, old)
     if version.stamp.is_link:
@@ -530,6 +580,7 @@ def _write(tree: Tree, name: str, version: Version, draft: Draft | None, old: Ol
 
 
 def _touch(tree: Tree, name: str, version: Version, stamp: Stamp) -> Stamp:
+    """Give the script's file or directory the time and the mode of a version, and return the new stamp."""
     if stamp.is_directory:
         return _write(tree, name, version, None, None)
     attributes = _attributes(version)
@@ -539,6 +590,7 @@ def _touch(tree: Tree, name: str, version: Version, stamp: Stamp) -> Stamp:
 
 
 def _begins_with(whole: str, part: str) -> bool:
+    """Return whether the file at ``whole`` begins with the content of the file at ``part``."""
     with contextlib.suppress(OSError):
         if os.path.isfile(whole) and os.path.isfile(part):
             with open_keeping_locks(whole) as longer, open_keeping_locks(part) as shorter:

@@ -1,8 +1,9 @@
-"""A file that is being written, and does not have its name yet.
+"""A *draft* is a file that the mirror is writing, and that does not have its final name yet.
 
-Files arrive while programs list their directories, so a draft stays out of sight where it can. On a host, it is beside
-the tree. In the project, it has no name on Linux, except for the instant before it replaces another file. But
-a nameless draft needs a descriptor while it waits for the rest of its transfer, so only some can be nameless.
+Files arrive while programs list their directories, so a draft stays out of sight where it can. On a host, a draft is
+outside the tree of mirrored files. On the script's machine with Linux, a draft is nameless (``O_TMPFILE``), except for
+the instant before it replaces another file. But a nameless draft needs a descriptor while it waits for the rest of its
+transfer, so their number is limited. Any other draft has a temporary name.
 """
 
 from __future__ import annotations
@@ -24,11 +25,12 @@ from rpcnet._hosts.project import RESERVED
 from . import system
 
 PARTIAL = re.compile(rf"{re.escape(RESERVED)}([0-9a-f]{{8}})-(\d{{1,9}})-[0-9a-f]{{12}}\.part")
+"""Matches the temporary name of a draft. The groups are the machine and the process id of its writer."""
 _DESCRIPTORS = "/proc/self/fd"
 _CAN_BE_NAMELESS = os.path.isdir(_DESCRIPTORS)
 _FLUSHED_BYTES = 8 << 20
 _nameless_drafts = threading.Semaphore(128)
-"""An eighth of the usual limit of open files."""
+"""Limits the nameless drafts to an eighth of the usual limit of open files."""
 _serials = itertools.count(int.from_bytes(os.urandom(5)))
 
 
@@ -47,6 +49,7 @@ class Draft:
         self._is_on_host = is_on_host
         self._temporary = f"{directory}/{RESERVED}{machine()}-{os.getpid()}-{next(_serials):012x}.part"
         self._nameless: int | None = None
+        """A descriptor that keeps a nameless draft alive, and through which it can be linked."""
         self._has_temporary_name = False
 
     def __enter__(self) -> Self:
@@ -74,6 +77,7 @@ class Draft:
         return descriptor
 
     def _open_nameless(self, mode: int) -> int | None:
+        """Create a nameless file, and return a descriptor for writing; None if that is not possible."""
         if sys.platform == "linux" and _CAN_BE_NAMELESS and _nameless_drafts.acquire(blocking=False):
             with contextlib.suppress(OSError):  # Not every file system can. Any other error comes again with a name.
                 descriptor = os.open(os.path.dirname(self._temporary), os.O_WRONLY | os.O_TMPFILE, mode)
@@ -85,6 +89,7 @@ class Draft:
         return None
 
     def fill(self, descriptor: int, blocks: Iterable[memoryview]) -> None:
+        """Write the content. On the script's machine, begin to flush a large file, to shorten the later fsync."""
         written = flushed = 0
         for block in blocks:
             rest = block
@@ -100,13 +105,18 @@ class Draft:
         self._has_temporary_name = True
 
     def take_free_name(self, parent: int, last: str) -> None:
-        """Get a name atomically. Raise ``OSError`` if it is taken, or if the file system has no hard links."""
+        """Atomically get the name ``last`` in the directory with the descriptor ``parent``.
+
+        Raises:
+            OSError: the name is taken, or the file system has no hard links.
+        """
         if self._nameless is None:
             os.link(self._temporary, last, dst_dir_fd=parent, follow_symlinks=False)
         else:
             os.link(f"{_DESCRIPTORS}/{self._nameless}", last, dst_dir_fd=parent, follow_symlinks=True)
 
     def replace(self, parent: int, last: str) -> None:
+        """Like :meth:`take_free_name`, but replace an existing file. Only a draft with a name can be renamed."""
         if not self._has_temporary_name:
             self.take_free_name(parent, self._temporary)
             self._has_temporary_name = True
@@ -121,10 +131,11 @@ def machine() -> str:
 
 
 def remove_if_abandoned(last: str, parent: int) -> None:
-    """Remove the draft of a process that was killed. The other side still has the original."""
-    if (found := PARTIAL.fullmatch(last)) and found[1] == machine():
+    """Remove a directory entry if it is the draft of a process that was killed. The sender still has the original."""
+    match = PARTIAL.fullmatch(last)
+    if match and match[1] == machine():
         with contextlib.suppress(OSError):
             try:
-                os.kill(int(found[2]), 0)
+                os.kill(int(match[2]), 0)  # only checks that the process exists
             except ProcessLookupError:
                 os.unlink(last, dir_fd=parent)

@@ -1,4 +1,7 @@
-"""A thread that does one kind of transfer whenever that is asked for."""
+"""A background thread of the mirror that repeats one kind of transfer on request.
+
+Each request has a *moment*, a number that grows with time. One run covers all moments that were requested before it.
+"""
 
 from __future__ import annotations
 
@@ -14,9 +17,9 @@ class Errand:
     The thread lives as long as its executor, because Python 3.12 cannot start one for the last tasks of a program.
 
     Args:
-        name: that of the thread.
-        job: must not raise.
-        chore: runs after each job, and once a second.
+        name: the name of the thread.
+        job: takes the latest requested moment, and must not raise.
+        chore: runs after each job, and once a second. By default it does nothing.
     """
 
     def __init__(self, name: str, job: Callable[[int], object], chore: Callable[[], object] = bool) -> None:

@@ -1,4 +1,4 @@
-"""Why a file has not travelled, and how a message lists such files."""
+"""Describes why the mirror could not copy a file between the script and a host, and lists such files in messages."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from rpcnet._util.log_text import on_one_line
 
 _SHOWN_LINES = 10
 _RACES = (errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.ENOTEMPTY, errno.EEXIST, errno.ELOOP)
-"""Each of these means that a name has changed since its stamp was taken."""
+"""Each of these errors means that a path has changed since the mirror last looked at it."""
 
 
 class Cause(enum.IntEnum):
-    """What may help against a failure."""
+    """The kind of a failure, which says what may help against it."""
 
     CHANGED = enum.auto()
     """Another attempt may succeed."""

@@ -1,12 +1,19 @@
-"""Finds the names of a tree that may have changed: with inotify where that works, and otherwise with a scan.
+"""Finds the mirrored files that may have changed: with inotify where that works, and otherwise with a full scan.
+
+Both the script and each host have a feed. Each call of :meth:`Feed.look` returns the *stamps* (summaries of ``stat``)
+of the files that may have changed since the previous call. On a host, the feed also watches the *bell*, a directory
+that a worker process touches at the end of each chunk of tasks. A file that was created after the last touch is
+*newborn*.
 
 The rules of this file:
 
-* Linux queues an event before the system call returns. So one read after a task names all that the task has changed.
+* Linux queues an event before the system call returns. So reading the events once after a task finds all its changes.
 * An event only says where to look. The stamps say what has changed.
-* A directory is watched before it is listed, so nothing falls between the two. One that is new or has moved is scanned.
-* The listed paths themselves are looked at each time, because nothing watches the directories above them.
-* After an overflow of the queue, one look scans. All do on a network file system, and beyond the limit of watches.
+* A directory is watched before it is listed, so no change falls between the two. A directory that is new or has moved
+  is scanned.
+* The paths that ``mirror=`` lists are examined in every look, because nothing watches the directories above them.
+* After the queue of events has overflowed, the next look scans. On a network file system, or when the user has run out
+  of watches, every look scans.
 """
 
 from __future__ import annotations
@@ -51,14 +58,14 @@ class Sight(NamedTuple):
     """What one look has found."""
 
     stamps: dict[str, Stamp]
-    """Of the names that may have changed, and exist."""
+    """The stamps of the names that may have changed, and that exist."""
     names: Collection[str] | None = None
-    """Those that were looked at; None for all."""
+    """The names that were examined; None after a full scan."""
     moved: Collection[str] = ()
-    """Directories that have gone with their content, for which there are no events."""
+    """Directories that were moved away. There are no events for their content."""
 
     def missing(self, known: Mapping[str, object]) -> set[str]:
-        """Return the known names that this look has not found, although it would have."""
+        """Return the known names that this look has covered but not found, so they have been deleted."""
         if self.names is None:
             return known.keys() - self.stamps.keys()
         names = {name for name in self.names if name in known}
@@ -78,14 +85,14 @@ class Feed:
         self._inotify: Any = None
         self._bell: int | None = None
         self._directories: dict[int, str] = {}
-        """By the numbers of their watches."""
+        """The watched directories, by the numbers of their watches."""
         self._tops: dict[str, int | None] = {}
-        """The watches of the listed paths."""
+        """The watch of each path that ``mirror=`` lists; None if the path is not a watched directory."""
         self._newborn: set[str] = set()
         self._deletions: dict[str, None] = {}
         """On a host: the latest names that were deleted or renamed, the oldest first."""
         self._late_events: list[Any] = []
-        """Those that were read during or after the last look. They belong to the next one."""
+        """The events that were read during or after the last look. They belong to the next look."""
         self._needs_scan = True
         if sys.platform == "linux" and INotify is not None:
             try:
@@ -110,7 +117,13 @@ class Feed:
         return bool(self._newborn) and not self._newborn.isdisjoint((name, *parents_of(name)))
 
     def look(self, tree: Tree, digests: Digests, *, also: Iterable[str] = (), scans: bool = False) -> Sight:
-        """Return all that may have changed since the last look, and some further names.
+        """Return the stamps of all that may have changed since the last look.
+
+        Args:
+            tree: the files.
+            digests: returns the known digests of a file, which reveal changes on a tmpfs; see ``Tree.renew``.
+            also: further names to examine.
+            scans: whether to scan everything, even if there are events.
 
         Raises:
             OSError: a directory cannot be read, or there are too many files. The next look misses nothing.
@@ -136,7 +149,8 @@ class Feed:
                 name = f"{self._directories[watch]}/{last}"
                 self._deletions.pop(name, None)
                 self._deletions[name] = None
-        for name in list(itertools.islice(self._deletions, max(len(self._deletions) - _MAX_DELETIONS, 0))):
+        excess = max(len(self._deletions) - _MAX_DELETIONS, 0)
+        for name in list(itertools.islice(self._deletions, excess)):
             del self._deletions[name]
 
     def deletions(self) -> Collection[str]:
@@ -148,13 +162,14 @@ class Feed:
         return self._deletions
 
     def forget_deletions(self, names: Iterable[str]) -> None:
-        self.deletions()
+        self.deletions()  # Read the queued events first, or they would add these names again.
         for name in names:
             self._deletions.pop(name, None)
 
     def _scan(self, tree: Tree) -> Sight:
+        """Examine all files, and renew all watches."""
         self._newborn.clear()
-        list(self._replaced_tops(tree))
+        list(self._replaced_tops(tree))  # only to update `_tops`
         before = self._directories
         self._directories = {}
         tree.remove_drafts_of_listed_files()
@@ -166,6 +181,7 @@ class Feed:
         return Sight(stamps)
 
     def _follow(self, tree: Tree, events: Iterable[Any], also: Iterable[str]) -> Sight:
+        """Examine the names that have events, and scan the directories that have appeared."""
         project = tree.project
         names = {*project.mirrored, *also}
         arrived: set[str] = set()
@@ -198,7 +214,7 @@ class Feed:
                 self._newborn.add(f"{self._directories[watch]}/{last}")
 
     def _named(self, events: Iterable[Any]) -> Iterator[tuple[str, int]]:
-        """Yield the name and the mask of each event about an entry of a watched directory."""
+        """Yield the name and the mask of each event about an entry of a watched directory, and track newborn names."""
         for watch, mask, _, last in events:
             if watch == self._bell:
                 self._newborn.clear()
@@ -211,7 +227,10 @@ class Feed:
                 yield name, mask
 
     def _replaced_tops(self, tree: Tree) -> Iterator[str]:
-        """Yield the listed paths at which a directory has come or gone. Unlike an inode, a watch is not reused."""
+        """Yield the paths of ``mirror=`` at which a directory has come or gone.
+
+        This compares the numbers of watches, because unlike inodes they are not reused.
+        """
         for name in tree.project.mirrored:
             watch = self.watch(tree, name)
             if watch != self._tops.get(name) or self._inotify is None:
@@ -225,6 +244,7 @@ class Feed:
         return None
 
     def _watch(self, directory: str, descriptor: int) -> int | None:
+        """Watch an open directory. If that is not possible, give up inotify for the whole tree, and return None."""
         if self._inotify is not None and system.is_local(os.fstat(descriptor).st_dev):
             with contextlib.suppress(OSError):  # The user has too many watches.
                 watch: int = self._inotify.add_watch(f"/proc/self/fd/{descriptor}", _WATCHED)

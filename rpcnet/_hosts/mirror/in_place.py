@@ -1,11 +1,13 @@
-"""Holds back the files of the tasks that run in the script's own directory.
+"""Keeps the files of tasks that run *in place*, in the script's own directory, from going to other hosts too early.
 
-No event says which process has written a file, so each change there looks like one of the script, and goes out. That is
-the safe mistake, because a task may need it. These are the exceptions:
+A host works in place if it shares the script's disk. No event says which process has written a file. So each change by
+such a host looks like a change by the script, and is sent to the hosts that have copies. That is the safe mistake,
+because a task there may need the file. This file finds the exceptions, which are held back:
 
 * a file that another process is still writing;
-* a scratch file, which would collide with that of a task on the receiving host;
-* an output that a worker process has reported, until another batch may need it.
+* a scratch file, which would collide with the scratch file of a task on the receiving host. It is recognized as a
+  *birth*: a file that a running chunk of tasks has created (``births.py``);
+* an output that a worker process has reported, until a later batch of tasks may need it.
 """
 
 from __future__ import annotations
@@ -26,26 +28,28 @@ from .tree import MAX_FILES
 
 
 def unfinished_files(project: Project, receiver: Remote) -> set[str]:
-    """Return what other processes are still writing. A large output would travel again for each task."""
-    own = system.files_open_for_writing("self")
+    """Return the files that other processes are still writing. A large output would be sent again for each task."""
+    open_in_script = system.files_open_for_writing("self")
     unfinished = set()
     for path, is_read_too in system.files_open_for_writing().items():
         name = project.without_alias(path)
-        # A worker may keep a database or a memory map open only to read it. The host would use its old version.
+        # A worker may keep a database or a memory map open for writing only to read it. If such a file were held back,
+        # the receiving host would use its old version.
         may_be_input = is_read_too and name in receiver.bases
-        if path not in own and not may_be_input:
+        if path not in open_in_script and not may_be_input:
             unfinished.add(name)
     return unfinished
 
 
 class HostsInPlace(NamedTuple):
-    """The hosts that one sending asks for the scratch files of their running tasks."""
+    """The hosts that work in place. One transfer asks them for the scratch files of their running tasks."""
 
     hosts: Sequence[Remote]
     is_for_new_batch: bool
+    """Whether the transfer is for a batch of tasks that has begun since the previous transfer."""
 
     def scratch_files(self, names: Collection[str], receiver: Remote) -> set[str]:
-        """Return those of some changed names that must not go to a host, whose lock the caller holds."""
+        """Return which of the changed names must not go to the receiving host. The caller holds that host's lock."""
 
         def born(candidates: Collection[str]) -> set[str]:
             return self.births(receiver.names_in_use(candidates)).intersection(candidates)
@@ -58,6 +62,7 @@ class HostsInPlace(NamedTuple):
         return scratch - {parent for name in new - scratch for parent in parents_of(name)}
 
     def births(self, contested: Used) -> set[str]:
+        """Ask all hosts for their births, given the names that the tasks of the receiving host use too."""
         request = ListBirths(contested, self.is_for_new_batch)
         births: set[str] = set()
         for_each(self.hosts, lambda host: births.update(host.births(request)))
@@ -70,16 +75,20 @@ class _Output(NamedTuple):
 
 
 class OutputsInPlace:
-    """The reported outputs of one round that no other batch has needed yet. Any thread may use it."""
+    """The outputs that tasks have written in place in this round, and that no later batch has needed yet.
+
+    Each output has the *moment* of its report, a number that grows with time. Any thread may use this object.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._outputs: dict[str, _Output] = {}
         """In the order of their moments."""
         self._held: set[str] = set()
-        """Those that were about to go out. A host is not trusted with names, so a report alone sends nothing."""
+        """The outputs that were about to be sent. Only these are sent later, because a host's report is not trusted."""
 
     def add(self, stamps: Mapping[str, str], moment: int) -> None:
+        """Record reported outputs. A file that was reported before keeps its earlier moment."""
         with self._lock:
             for name, stamp in stamps.items():
                 if (earlier := self._outputs.get(name)) is not None:
@@ -88,7 +97,7 @@ class OutputsInPlace:
                     self._outputs[name] = _Output(stamp, moment)
 
     def hold(self, name: str, stamp: Stamp | None) -> bool:
-        """Hold back a file if it is still as its task has left it, and return whether it is."""
+        """Hold back a file if it is an output that is still as its task has left it. Return whether it is held back."""
         with self._lock:
             output = self._outputs.get(name)
             if output is None or output.stamp != stamp:
@@ -97,7 +106,7 @@ class OutputsInPlace:
             return True
 
     def release(self, until: float) -> set[str]:
-        """Forget those that were reported before a moment, and return the held ones among them."""
+        """Forget the outputs that were reported before a moment. Return the held ones, which must be sent now."""
         with self._lock:
             names = list(itertools.takewhile(lambda name: self._outputs[name].moment < until, self._outputs))
             for name in names:

@@ -1,13 +1,19 @@
-"""A host's record of the versions that it has exchanged with the script.
+"""A host's records of the file versions that it has exchanged with the script, kept on disk between runs.
+
+An *input* is a file that the script has sent, and an *output* is a file that a task has written. A file that differs
+from its record has been changed by a task. The records are in the file ``index``, and recent additions are in a
+journal, the file ``arriving``.
 
 The rules of this file:
 
-* The disk may be behind the memory, since the process can die at any time. A file without its record counts as an
-  output, which is the safe mistake.
-* But an input that the script then deletes would return. So each one is noted in the journal before it gets its name.
-* The record of an output is only stored with the host's stamp once the script has flushed that file. Otherwise a power
-  cut could leave the script an empty file, which would count as a change, and replace the host's.
-* The journal, ``arriving``, is merged into ``index`` when it has become half as long, and at the end of a run.
+* The records on disk may be out of date, since the process can die at any time. A file without a record counts as an
+  output and goes to the script, which is the safe mistake.
+* But then an input without a record would come back after the script has deleted it. So each input is noted in the
+  journal before it gets its name.
+* The record of an output is only stored with the host's stamp once the script has *committed*, that is, flushed the
+  file. Otherwise a power cut could leave the script an empty file, which would count as a change, and would replace
+  the host's good copy.
+* The journal is merged into the index when it has become half as long as the index, and at the end of a run.
 """
 
 from __future__ import annotations
@@ -25,24 +31,26 @@ _SHORT_JOURNAL = 1000
 
 
 class Record(NamedTuple):
-    """The base of a file, with the stamps that it has had on both sides."""
+    """The last exchanged version of a file, with the stamps (summaries of ``stat``) that it has had on both sides."""
 
     digest: str
     script_stamp: Stamp
     stamp: Stamp
     mode: int
-    """On the host. The index has it after the stamp, where 0.7.0 takes it for a harmless change."""
+    """The permissions on the host. They are stored after the stamp, so rpcnet 0.7.0 only sees a harmless change."""
 
 
 class Index:
-    """The records of a slot. A full disk must not keep outputs from leaving it, so only :meth:`announce` raises."""
+    """The records of one tree. A full disk must not keep outputs from leaving it, so only :meth:`announce` raises."""
 
     def __init__(self, directory: Path, tree: Tree) -> None:
         self._directory = directory
         self.records: dict[str, Record] = {}
         self._uncommitted: set[str] = set()
+        """The outputs that the script has taken, but has not flushed yet."""
         self._journal: int | None = None
         self._unsaved = 0
+        """The number of changes that the file ``index`` lacks."""
         with contextlib.suppress(FileNotFoundError, ValueError, TypeError):
             self._load(tree)
         self._recover(tree)
@@ -50,13 +58,14 @@ class Index:
     def _load(self, tree: Tree) -> None:
         for name, (digest, script_stamp, stored) in json.loads((self._directory / "index").read_bytes()).items():
             stamp, _, mode = stored.partition("/")
-            if not mode:  # 0.7.0 has written it, and did not bring modes back.
+            if not mode:  # rpcnet 0.7.0 has written this index, and did not bring modes back.
                 self._unsaved += 1
                 with contextlib.suppress(OSError):
                     mode = tree.mode(name)
             self.records[name] = Record(digest, Stamp(script_stamp), Stamp(stamp), int(mode or 0))
 
     def _recover(self, tree: Tree) -> None:
+        """Apply the journal of a process that has died. An entry only counts if the file really has that content."""
         with contextlib.suppress(FileNotFoundError), (self._directory / "arriving").open("rb") as lines:
             for line in lines:
                 self._unsaved += 1
@@ -97,8 +106,9 @@ class Index:
                 self.announce(name, self.records[name].script_stamp, self.records[name].digest)
 
     def save_if_long(self) -> bool:
-        """Merge the journal if that costs little for each of its lines, and return whether it does."""
-        if is_long := self._unsaved > max(len(self.records) // 2, _SHORT_JOURNAL):
+        """Merge the journal if it is long enough to be worth rewriting the index. Return whether it was."""
+        is_long = self._unsaved > max(len(self.records) // 2, _SHORT_JOURNAL)
+        if is_long:
             self.save()
         return is_long
 

@@ -1,15 +1,20 @@
-"""What has come back from the hosts, and the versions that it has replaced or deleted.
+"""Records which files have come back from the hosts, and holds the script's old versions until the new ones are safe.
 
-A change arrives while other tasks run, and nobody knows which task has made it. If that one fails, the change may be
-half a file, or the deletion of an input whose output never comes. So each change is *on trial* until the chunks that
-were running on its host have ended, and their files are back. Meanwhile its old version is pending in ``aside.py``::
+Hosts run tasks in *chunks*. A change comes back while other chunks still run, and nobody knows which task has made it.
+If that task fails, the change may be half a file, or the deletion of an input whose output never comes. So each change
+is *on trial* until the chunks that were running on its host have ended, and their files are back. Meanwhile the old
+version is *pending*: it waits in a directory of ``aside.py``::
 
     on trial -- all those chunks end well --> released -- the new files are flushed --> the old version is deleted
         |                                                                   (kept, if its name was deleted)
         +-- one fails, or the host is lost --> the old version is kept, and the new one loses to that of a retry
 
-A deleted file is kept even if it was an output, because nothing tells the work of a task from that of somebody who
-cleans the host's cache. A task's own scratch file has no trial. It is only pending while its successor may be missing.
+A deleted file is kept even if it was an output, because a deletion by a task looks the same as a deletion by somebody
+who cleans the host's cache. A scratch file that one task has both created and deleted has no trial. It is only pending
+while other files of its host are missing, because it may be a checkpoint whose successor has not arrived.
+
+A *round* lasts from the first task of an idle executor to its last result. A host that shares the script's disk works
+*in place*. An ``Origin`` says how likely a version is to be incomplete.
 """
 
 from __future__ import annotations
@@ -38,7 +43,7 @@ from .tree import NO_LINK
 
 log = logging.getLogger("rpcnet.client")
 _SINGLY_FLUSHED = 32
-"""More files are flushed sooner with their whole file system."""
+"""With more files than this, flushing their whole file system is quicker than flushing each file."""
 
 
 class Fetched(NamedTuple):
@@ -51,14 +56,14 @@ class Fetched(NamedTuple):
 
 
 class Held(NamedTuple):
-    """A pending version of the script."""
+    """A pending version of the script's file ``name``, which is stored at ``path``."""
 
     name: str
     path: str
     digest: str
     stamp: Stamp
     is_deleted: bool = False
-    """Otherwise it was replaced, or was a scratch file."""
+    """Whether a task has deleted the name. False if the version was replaced, or was a scratch file."""
 
 
 _Trial: TypeAlias = dict[str, list[Held]]
@@ -82,21 +87,26 @@ class Ledger:
         self._flushing = threading.Lock()
         self._fetched: dict[str, Fetched] = {}
         self._arriving: set[str] = set()
+        """The new files that are getting their names right now; see :meth:`arriving`."""
         self._unforwarded: dict[str, int] = {}
         """The fetched names that the other hosts have not needed yet, each with its earliest moment, in order."""
         self._arrived: dict[tuple[str, int], str] = {}
         """The paths that have arrived in this round, by what a rename preserves: digest and modification time."""
         self._trials: dict[Remote, dict[frozenset[str], _Trial]] = {}
-        """By the chunks that they wait for, the oldest first."""
+        """By host, and then by the set of chunks that a trial waits for, the oldest trial first."""
         self._scratch: dict[Remote, list[Held]] = {}
+        """The pending scratch files, by host."""
         self._released: list[Held] = []
+        """The old versions whose trials have ended well, and that only wait for :meth:`flush`."""
         self._unflushed: set[str] = set()
         self._interrupted: set[str] = set()
         """The files that were on trial when a task was lost."""
         self._saved: list[str] = []
-        """The lines of the warning about old versions."""
+        """The lines of the warning about old versions that are kept."""
+        # For the warning about deleted files: the directories that keep them, and their number and size.
         self._deleted_in: set[str] = set()
-        self._deleted_files = self._deleted_bytes = 0
+        self._deleted_files = 0
+        self._deleted_bytes = 0
 
     # --- what has come back
 
@@ -107,7 +117,7 @@ class Ledger:
 
     @contextlib.contextmanager
     def arriving(self, name: str) -> Iterator[None]:
-        """Cover the time until :meth:`add`, in which an output would look like a new file of the script."""
+        """Mark a new output during a block. Until :meth:`add`, it would look like a new file of the script."""
         self._arriving.add(name)
         try:
             yield
@@ -118,7 +128,14 @@ class Ledger:
         return name in self._arriving and name not in self._fetched
 
     def add(self, name: str, fetched: Fetched, running: frozenset[str], held: Held | None) -> None:
-        """Note a change that the script has just taken, while some chunks were running on its host."""
+        """Put a change on trial that the script has just taken.
+
+        Args:
+            name: the changed name.
+            fetched: the change.
+            running: the chunks that were running on its host.
+            held: the script's old version, if there was one.
+        """
         with self._lock:
             self._fetched[name] = fetched
             self._unforwarded.setdefault(name, self.now())
@@ -127,7 +144,7 @@ class Ledger:
                 self._unflushed.add(held.path)  # It may be a copy from another disk.
             self._interrupted.discard(name)
             if held is not None and fetched.origin is not Origin.FINISHED:
-                self._save(held)
+                self._save(held)  # The new version is already in doubt, so the old one is kept without a trial.
                 held = None
             self._extend(trial, name, [] if held is None else [held])
 
@@ -171,15 +188,19 @@ class Ledger:
                 self._fail_trials(remote, Origin.INTERRUPTED)
 
     def confirm(self, remote: Remote, running: frozenset[str]) -> None:
-        """Note that the files of all chunks of a host are back, except for those of some that run."""
+        """End the trials of a host that wait for none of the running chunks. The files of all other chunks are back."""
         with self._lock:
             remaining: dict[frozenset[str], _Trial] = {}
             for chunks, trial in self._trials.pop(remote, {}).items():
-                if not (awaited := chunks & running):
+                awaited = chunks & running
+                if not awaited:
                     self._released += itertools.chain(*trial.values())
-                elif (older := remaining.setdefault(awaited, trial)) is not trial:
+                elif awaited not in remaining:
+                    remaining[awaited] = trial
+                else:
+                    # An older trial now waits for the same chunks, so merge this trial into it.
                     for name, versions in trial.items():
-                        self._extend(older, name, versions)
+                        self._extend(remaining[awaited], name, versions)
             self._trials[remote] = remaining
 
     def hold_scratch(self, remote: Remote, held: Held) -> None:
@@ -189,12 +210,14 @@ class Ledger:
             self._scratch.setdefault(remote, []).append(held)
 
     def release_scratch(self, remote: Remote, *, except_for: list[Held]) -> None:
+        """Release the pending scratch files of a host, except for the given ones."""
         with self._lock:
             self._released += set(self._scratch.pop(remote, [])).difference(except_for)
             if except_for:
                 self._scratch[remote] = except_for.copy()
 
     def _extend(self, trial: _Trial, name: str, later: list[Held]) -> None:
+        """Add later old versions of a name to a trial."""
         versions = trial.setdefault(name, [])
         versions += later
         # Beside one long task, a checkpoint may be replaced thousands of times. Its first and last versions suffice.
@@ -202,6 +225,7 @@ class Ledger:
         del versions[1:-1]
 
     def _fail_trials(self, remote: Remote, origin: Origin) -> None:
+        """End all trials of a host after a failure: keep the old versions, and mark the new versions as doubtful."""
         for held in self._scratch.pop(remote, []):
             self._save(held)
         for trial in self._trials.pop(remote, {}).values():
@@ -211,6 +235,7 @@ class Ledger:
                     self._save(held)
 
     def _doubt(self, name: str, remote: Remote, origin: Origin) -> None:
+        """Lower the trust in the script's version of a name, if that version has come from the given host."""
         fetched = self._fetched.get(name)
         if fetched is not None and fetched.source is remote:
             self._fetched[name] = fetched._replace(origin=max(fetched.origin, origin))
@@ -218,6 +243,7 @@ class Ledger:
                 self._interrupted.add(name)
 
     def _save(self, held: Held) -> None:
+        """Keep a pending version for good, and add it to the warning."""
         path = self.aside.keep(held.path, held.name, "replaced")
         self._unflushed.add(path)
         self._saved.append(f"that of {self._project.shown(held.name)} is {self._project.shown(path)}")
@@ -251,6 +277,7 @@ class Ledger:
                 self._give_up(held)
 
     def _give_up(self, held: Held) -> None:
+        """Delete a released version. If a task has deleted its name, and not merely renamed it, keep it instead."""
         twin = self._arrived.get((held.digest, held.stamp.modified), held.name)
         is_renamed = twin != held.name and os.path.lexists(twin)
         if held.is_deleted and not is_renamed:
@@ -284,9 +311,9 @@ class Ledger:
             log.warning(text, listed(saved))
 
     def begin_round(self, stamps: dict[str, Stamp]) -> None:
-        """Forget what the script no longer has, given all its stamps."""
+        """Forget the fetched files that the script no longer has, given the stamps of all its files."""
         with self._lock:
-            self._fetched = {name: each for name, each in self._fetched.items() if name in stamps}
+            self._fetched = {name: fetched for name, fetched in self._fetched.items() if name in stamps}
             self.merged.clear()
 
     def close(self) -> None:
@@ -308,6 +335,7 @@ class Ledger:
 
 
 def _flush(paths: set[str]) -> None:
+    """Write files and their directories to the disk: one by one if they are few, or else with their file systems."""
     directories = set(map(os.path.dirname, paths))
     if len(paths) <= _SINGLY_FLUSHED and all(map(_flush_one, [*paths, *directories])):
         return

@@ -1,7 +1,11 @@
-"""A stream of records between a thread of the script and one of a keeper, inside the frames of their tunnel.
+"""The mirror's connection between a thread of the script and a thread of a host's keeper.
 
-The reader of a tunnel must never wait, because it also carries calls and heartbeats. So a writer may only be
-``_WINDOW`` frames ahead of the other thread, which acknowledges each frame with an empty one.
+The threads exchange *records*, which are byte strings. Several records, each after its length, are packed into one
+*frame* of the tunnel between the script and the host.
+
+The reader of the tunnel must never wait, because the tunnel also carries calls and heartbeats. So there is flow
+control: a writer may only be ``_WINDOW`` frames ahead of the reading thread, which acknowledges each frame with an
+empty frame.
 """
 
 from __future__ import annotations
@@ -19,7 +23,7 @@ _WINDOW = 16
 """With records of full size, this is twice the window of OpenSSH."""
 _LENGTH = struct.Struct("!I")
 _LAST_WORDS = b"\xff" * _LENGTH.size
-"""No record has this length."""
+"""Begins the frame of :meth:`Link.write_last_words`. No record has this length."""
 
 
 class LinkClosed(Exception):
@@ -27,21 +31,26 @@ class LinkClosed(Exception):
 
 
 class Link:
-    """One end. Any thread may deliver and close; one at a time reads and writes."""
+    """One end of a link. Any thread may deliver and close, but only one thread at a time may read or write."""
 
     def __init__(self, send: Callable[[bytes], object]) -> None:
         self._send = send
         self._changed = threading.Condition()
         self._frames: deque[bytes] = deque()
+        """The frames that have arrived, and have not been read."""
         self._credit = _WINDOW
+        """How many more frames may be sent before an acknowledgement."""
         self._frame = memoryview(b"")
+        """The frame that is being read."""
         self._at = 0
+        """The offset of its next record."""
         self._unsent: list[bytes] = []
         self._unsent_bytes = 0
         self._last_words = b""
         self.is_closed = False
 
     def deliver(self, frame: bytes) -> None:
+        """Take a frame from the tunnel, without waiting."""
         with self._changed:
             if not frame:
                 self._credit += 1
@@ -51,7 +60,7 @@ class Link:
             elif len(self._frames) < _WINDOW:
                 self._frames.append(frame)
             else:
-                self.is_closed = True
+                self.is_closed = True  # The other side has ignored the window.
             self._changed.notify()
 
     def close(self) -> None:
@@ -60,12 +69,14 @@ class Link:
             self._changed.notify()
 
     def write(self, record: bytes) -> None:
+        """Buffer a record, and send the buffer if it is full."""
         self._unsent += _LENGTH.pack(len(record)), record
         self._unsent_bytes += _LENGTH.size + len(record)
         if self._unsent_bytes >= _FRAME_BYTES:
             self.flush()
 
     def flush(self) -> None:
+        """Send the buffered records as one frame. This blocks until there is credit."""
         if self._unsent:
             with self._changed:
                 self._wait_for(lambda: self._credit)
@@ -75,6 +86,7 @@ class Link:
             self._unsent_bytes = 0
 
     def read(self) -> memoryview:
+        """Return the next record. This blocks until it has arrived."""
         if self._at == len(self._frame):
             with self._changed:
                 self._wait_for(lambda: self._frames)
@@ -86,7 +98,7 @@ class Link:
         return self._frame[start : self._at]
 
     def write_value(self, value: object) -> None:
-        """Send JSON of any length."""
+        """Send a value as JSON of any length, followed by an empty record."""
         data = json.dumps(value).encode()
         for at in range(0, len(data), RECORD_BYTES):
             self.write(data[at : at + RECORD_BYTES])

@@ -1,12 +1,18 @@
-"""How the worker processes of a host tell its agent about their tasks: with files, which outlast a crash.
+"""How the worker processes of a host tell the mirror's agent about their tasks: with files, which outlast a crash.
 
-* While a process runs a chunk, the directory of marks has the empty file ``PID-SERIAL``. If the process is gone and its
-  mark is not, a task was lost.
-* All processes share one list of births. The end of any chunk deletes it, because its result may need those files.
-* At its end, a chunk renames its mark, which works on a full disk too. The new name says whether writing has failed.
-* At the end of a chunk, the process touches the prefix of the tree, the *bell*. What has changed later belongs to tasks
-  that still run. The bell has the clock of the tree's file system, and its event is in order with those of the files.
-  A host that works in place has its bell beside the marks.
+The agent must know which changes belong to running tasks, and whether a task has failed in the middle of writing.
+Worker processes run tasks in *chunks*, and use a :class:`Marker`. The agent reads their files with :class:`Marks`.
+
+* While a process runs a chunk, the directory of marks has the empty file ``PID-SERIAL``, the chunk's *mark*. If the
+  process is gone and its mark is not, a task was lost.
+* All processes share one list of *births*: the files that running chunks have created (``births.py``). The end of any
+  chunk deletes the list, because the chunk's result may need those files.
+* At its end, a chunk renames its mark, which works on a full disk too. The new name says whether a write may have
+  failed.
+* At the end of a chunk, the process also touches the root directory of the host's copies. This is called *ringing the
+  bell*. Whatever has changed later belongs to tasks that still run. The bell has the same clock as the files, and its
+  inotify event is in order with theirs. A host that works *in place*, in the script's own directory, has its bell
+  beside the marks instead.
 """
 
 from __future__ import annotations
@@ -25,14 +31,14 @@ from .decisions import Origin
 from .stamps import TICK
 
 # The suffixes of files beside the directory of marks.
-_ENDED = ".ended"
-_RAISED = ".raised"
-_BEGUN = ".begun"
-_BELL = ".bell"
+_ENDED = ".ended"  # the mark of the latest chunk that has ended well
+_RAISED = ".raised"  # the mark of the latest chunk in which a write may have failed
+_BEGUN = ".begun"  # a directory with the notes of `Marker.note_repetition`
+_BELL = ".bell"  # the bell of a host that works in place
 _BIRTHS = ".births"
-_DISCARDS = ".discards"
-_TAKEN = ".taken"
-_SEPARATED = ".separated"
+_DISCARDS = ".discards"  # the list of files that their own tasks have created and removed
+_TAKEN = ".taken"  # that list, after the agent has taken it
+_SEPARATED = ".separated"  # exists if processes must pause between chunks
 
 _NEARLY_FULL_BYTES = 64 << 20
 _MAX_CAUSES = 20
@@ -41,7 +47,10 @@ _KILL_TIMEOUT = 10.0
 
 
 class Marker:
-    """The side of a worker process. No error reaches a task; without its mark, half a file counts as a conflict."""
+    """The side of a worker process.
+
+    Its errors never reach a task. If a mark cannot be written, a half-written file merely counts as a conflict.
+    """
 
     def __init__(self, directory: str, bell: str) -> None:
         self._directory = directory
@@ -53,6 +62,7 @@ class Marker:
         self.is_running = False
 
     def begin(self) -> None:
+        """Mark the start of a chunk."""
         self._mark = f"{self._directory}/{os.getpid()}-{next(self._serials)}"
         with contextlib.suppress(OSError):
             os.close(os.open(self._mark, os.O_CREAT | os.O_WRONLY, 0o600))
@@ -63,15 +73,15 @@ class Marker:
             time.sleep(max(self._rung_at + TICK - time.monotonic(), 0))
 
     def is_input(self, path: str) -> bool:
-        """Return whether a path is older than the chunk. Raise ``OSError`` if it is free."""
+        """Return whether a path is older than the chunk. Raise ``OSError`` if it does not exist."""
         return os.lstat(path).st_ctime_ns < self._began_at - TICK * 1e9
 
     def note_birth(self, path: str) -> bool:
-        """Announce a call that creates a path unless it exists, and return whether it is free."""
+        """Announce that a task is about to create a path. Return False if the path already exists."""
         return add_birth(self._directory + _BIRTHS, path)
 
     def note_discard(self, path: str) -> None:
-        """Announce a call that deletes or renames what the same task has created."""
+        """Announce that a task is about to delete or rename a path that it has created itself."""
         add_path(self._directory + _DISCARDS, path)
 
     def may_have_cut_files(self, error: BaseException | None) -> bool:
@@ -89,6 +99,7 @@ class Marker:
     def note_repetition(self, begun: Iterable[str], removed: Iterable[str] = ()) -> None:
         """Name the files that a failed task has begun or removed, so that they do not affect its second run."""
         with contextlib.suppress(OSError):
+            # By path: the modification time of a begun file, or None for a removed file.
             notes = dict.fromkeys(removed) | {path: _modified(path) for path in begun if os.path.exists(path)}
             draft = f"{self._directory}{_BEGUN}-{os.getpid()}"
             with open(draft, "w", encoding="ascii") as file:
@@ -96,6 +107,7 @@ class Marker:
             os.rename(draft, f"{self._directory}{_BEGUN}/{os.path.basename(self._mark)}")
 
     def end(self, *, has_raised: bool = False) -> None:
+        """Mark the end of a chunk. ``has_raised`` says whether a write may have failed in it."""
         self.is_running = False
         with contextlib.suppress(OSError):
             os.unlink(self._directory + _BIRTHS)
@@ -128,14 +140,15 @@ class Marks:
         os.mkdir(directory + _BEGUN)
         os.mkdir(directory + _BELL)
         self._dead: set[str] = set()
+        """The marks of dead processes that :meth:`births` has already seen."""
 
     def separate_chunks(self) -> None:
-        """Make each worker process let a tick pass between its chunks."""
+        """Make each worker process wait between its chunks until the clock of the file system has advanced."""
         with contextlib.suppress(OSError):
             os.mkdir(self._directory + _SEPARATED)
 
     def running(self) -> list[str]:
-        """Return the chunks that have not ended, and the failures that :meth:`take_doubt` has not seen."""
+        """Return the marks of the chunks that have not ended, and of a failure that :meth:`take_doubt` has not seen."""
         chunks = os.listdir(self._directory)
         return [*chunks, _RAISED] if os.path.exists(self._directory + _RAISED) else chunks
 
@@ -144,6 +157,7 @@ class Marks:
         return os.path.exists(self._directory + _ENDED)
 
     def take_ended(self) -> bool:
+        """Like :meth:`has_ended`, but reset the answer."""
         return _remove(self._directory + _ENDED)
 
     def discards(self) -> set[str]:
@@ -166,23 +180,28 @@ class Marks:
         return read_paths(self._directory + _BIRTHS)
 
     def _end_lost_chunk(self) -> None:
+        """Do for a crashed chunk what :meth:`Marker.end` would have done."""
         _remove(self._directory + _BIRTHS)
         ring(self._directory + _BELL)
 
     def changed_by_running_chunks(self, paths: Iterable[str]) -> list[str]:
-        """In place: return those of some paths that have changed since the last chunk ended, if another one runs."""
+        """In place: return which of the paths have changed since the last chunk ended; nothing if no chunk runs."""
         if not any(map(_is_alive, os.listdir(self._directory))):
             return []
         rung_at = last_ring(self._directory + _BELL)
         return [path for path in paths if (change_time(path) or 0) > rung_at]
 
     def wait_for_kills(self) -> None:
+        """Wait a limited time until no chunk runs. After the last result, only cancelled chunks can be left."""
         until = time.monotonic() + _KILL_TIMEOUT
         while any(map(_is_alive, self.running())) and time.monotonic() < until:
             time.sleep(0.02)
 
     def take_doubt(self, *, is_early: bool) -> Origin:
-        """Return the worst failure since the last call. Unless it is early, a chunk that still runs counts as lost."""
+        """Return the worst failure since the last call.
+
+        ``is_early`` says whether tasks may still be running. If not, a chunk that still runs counts as lost.
+        """
         doubt = Origin.FINISHED
         if _remove(self._directory + _RAISED):
             doubt = Origin.SUSPECT
@@ -195,9 +214,10 @@ class Marks:
         return doubt
 
     def take_repeated(self) -> list[str]:
-        """Return the paths that are still as a task has left them which gets a second run."""
+        """Return the paths from :meth:`Marker.note_repetition` that are still as the failed task has left them."""
         notes: dict[str, int | None] = {}
-        for last in os.listdir(directory := self._directory + _BEGUN):
+        directory = self._directory + _BEGUN
+        for last in os.listdir(directory):
             with open(f"{directory}/{last}", encoding="ascii") as file:
                 notes |= json.load(file)
             os.unlink(file.name)
@@ -219,6 +239,7 @@ def _remove(path: str) -> bool:
 
 
 def _is_alive(mark: str) -> bool:
+    """Return whether the process of a mark still exists."""
     with contextlib.suppress(OSError, ValueError):
         os.kill(int(mark.partition("-")[0]), 0)
         return True

@@ -1,7 +1,12 @@
-"""What the script and the agent of a host say to each other. Both have the same version of rpcnet.
+"""The protocol of ``mirror=`` between the script and the agent on a host. Both have the same version of rpcnet.
 
 The agent begins with a :class:`Greeting`, and then answers one request at a time. A message travels as JSON, and is
-checked against its annotations. rpcnet's own codec would add its import to the start of each host.
+checked against its annotations. rpcnet's own codec is not used, because importing it would delay the start of each
+host.
+
+A *name* is the path of a file on the script's machine. A host keeps its copies in a *tree*, below a *prefix*, unless it
+shares the script's disk and works *in place*. A *stamp* summarizes a file's ``stat``, a *digest* is a hash of its
+content, and its *base* is the last version that both sides have exchanged. Hosts run tasks in *chunks*.
 """
 
 from __future__ import annotations
@@ -45,6 +50,7 @@ class Version(NamedTuple):
     stamp: Stamp
     origin: Origin
     is_written: bool
+    """Whether the modification time has changed."""
     mode: int
     has_new_mode: bool
     """Whether a task has chosen the mode."""
@@ -58,18 +64,18 @@ class Activity(NamedTuple):
     doubt: Origin = Origin.FINISHED
     """The worst failure."""
     repeated: Sequence[str] = ()
-    """The files that tasks have begun which get a second run."""
+    """The files that failed tasks have begun to write, if those tasks get a second run."""
 
 
 class Report(NamedTuple):
-    """The changes of a host. It reports each again until the script settles it."""
+    """The changes of a host. The host reports each change again until the script settles it."""
 
     activity: Activity
     versions: Mapping[str, Version] = {}
     deleted: Mapping[str, Origin] = {}
     failed: Mapping[str, Failure] = {}
     open_files: Sequence[str] = ()
-    """Those that wait, because a process has them open for writing."""
+    """The changed files that are held back, because a process has them open for writing."""
     scratch: Sequence[str] = ()
     """The deleted names that one task has both created and deleted."""
     is_partial: bool = False
@@ -111,7 +117,7 @@ class Hash(NamedTuple):
 
 
 class Hashes(NamedTuple):
-    """The digests of those files that are still as they were reported."""
+    """The digests of the files that are still as they were reported."""
 
     digests: Mapping[str, str]
 
@@ -126,7 +132,7 @@ class Settle(NamedTuple):
     """Says that the script has taken reported changes, so that the host may replace them."""
 
     stamps: Mapping[str, Stamp | None]
-    """Those of the script; None for a file that the host has deleted."""
+    """The script's stamp of each name; None for a file that the host has deleted."""
 
 
 class Commit(NamedTuple):
@@ -140,6 +146,7 @@ class Remove(NamedTuple):
 
     names: Sequence[str]
     is_early: bool
+    """Whether tasks may be running."""
 
 
 class Entry(NamedTuple):
@@ -148,7 +155,7 @@ class Entry(NamedTuple):
     name: str
     stamp: Stamp
     mode: int | None
-    """None if a file follows, which has its own. Otherwise a file's content is still that of its base."""
+    """None if the file's content follows, with its mode. If a file has a mode here, its content equals its base."""
 
 
 class Store(NamedTuple):
@@ -156,6 +163,7 @@ class Store(NamedTuple):
 
     entries: Sequence[Entry]
     is_early: bool
+    """Whether tasks may be running."""
 
 
 class Append(NamedTuple):
@@ -165,11 +173,13 @@ class Append(NamedTuple):
     stamp: Stamp
     mode: int
     digest: str
+    """The digest of the whole file."""
     end_digest: str
+    """The digest of the new end alone."""
 
 
 class Answer(NamedTuple):
-    """Ends any other request."""
+    """The response to any request that has no response type of its own."""
 
     failed: Mapping[str, Failure] = {}
 
@@ -210,7 +220,7 @@ def _decoder(annotation: Any) -> Callable[[Any], Any]:
     if container is Sequence:
         decode = _decoder(arguments[0])
         return lambda items: list(map(decode, items))
-    if container is UnionType:
+    if container is UnionType:  # only `X | None` occurs
         decode = _decoder(arguments[0])
         return lambda value: None if value is None else decode(value)
     if issubclass(annotation, tuple):

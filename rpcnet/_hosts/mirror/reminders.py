@@ -1,7 +1,8 @@
-"""Notes on the script's machine about trees that may hold outputs, for a next run that does not get those trees.
+"""Reminds the user of outputs that an interrupted run may have left on a host.
 
-A note is written before a host gets tasks, and removed when all its files are back. Its script holds a lock on it, so
-a note without one is that of a run which has ended early.
+The next run with the same host fetches such files. But if the next run does not use that host, the files would be
+forgotten. So before a host gets tasks, the script writes a note into its own cache, and removes the note when all files
+are back. The script holds a lock on the note, so an unlocked note belongs to a run that has ended early.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ class Reminders:
         self._directory = cache_directory() / "unfetched"
         self._key = hashlib.sha256(os.fsencode(directory)).hexdigest()[:12]
         self._held: dict[Path, IO[bytes]] = {}
+        """The open and locked notes of this run."""
 
     def _path(self, remote: Remote) -> Path:
         return self._directory / f"{self._key}-{remote.identity}"
@@ -48,6 +50,7 @@ class Reminders:
             file.close()
 
     def warn(self) -> None:
+        """Log a warning for each note of an earlier run."""
         for path in set(self._directory.glob(f"{self._key}-*")) - self._held.keys():
             with contextlib.suppress(OSError), path.open("rb+") as file:
                 if try_lock(file) and (place := on_one_line(file.read().decode(errors="replace"))):
@@ -56,4 +59,5 @@ class Reminders:
 
     def close(self) -> None:
         while self._held:
-            self._held.popitem()[1].close()
+            _, file = self._held.popitem()
+            file.close()

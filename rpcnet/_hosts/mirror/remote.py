@@ -1,4 +1,8 @@
-"""The script's view of one host's tree, and the requests that it makes there."""
+"""The script's view of the mirrored files on one host, and the requests that the script makes there.
+
+``messages.py`` describes the requests. The *base* of a file is the last version that the host has exchanged with the
+script. A *moment* is a number that orders the submissions, results and transfers of an executor.
+"""
 
 from __future__ import annotations
 
@@ -54,19 +58,22 @@ class Remote:
         greeting = read_message(link, Greeting)
         self.identity = bytes.fromhex(greeting.identity).hex()  # it becomes the name of a file
         self.prefix = greeting.prefix
-        """Empty if the host works in place."""
+        """The directory below which the host keeps its copies; empty if it works in the script's own directory."""
         self.place = f"{self.prefix + project.directory!r} on {host}"
         """Where its tasks run, for messages."""
         self.bases = dict(greeting.bases)
         self.unchecked: set[str] = set()
         """The names that the next sending compares with their bases, even without an event."""
         self.disputed: set[str] = set()
-        """The names whose versions there wait for the end of the round."""
+        """The names with a conflict that is left until no task runs."""
         self.confirmed_disputes: set[str] = set()
-        """Those that no failure on another host explains."""
+        """The disputed names that remained disputed after the other hosts were asked for failures."""
         self.open_files: Sequence[str] = ()
+        """The files that the host has last held back, because they are open for writing."""
         self.receipt = Receipt()
+        """Up to which moment the host's files have come back."""
         self.uncommitted_since: float | None = None
+        """When the script took the oldest change that it has not reported as flushed; None if there is none."""
         self.is_left_out = False
         """Whether it gets no further tasks, because it has no room for the files."""
 
@@ -88,6 +95,7 @@ class Remote:
         return read_message(self.link, Hashes).digests
 
     def ask(self, request: Request) -> dict[str, Failure]:
+        """Make a request, and return why some of its files have failed, by name."""
         write_request(self.link, request)
         return self.read_answer()
 
@@ -109,8 +117,9 @@ class Remote:
             self.uncommitted_since = time.monotonic()
 
     def remove(self, names: Iterable[str], *, is_early: bool) -> dict[str, Failure]:
-        """Remove the host's copies of some names, and return the reasons for those that stay."""
-        if not (ordered := sorted(names, reverse=True)):
+        """Remove the host's copies of some names. Return why some of them could not be removed."""
+        ordered = sorted(names, reverse=True)  # children before parents
+        if not ordered:
             return {}
         failed = self.ask(Remove(ordered, is_early))
         for name in ordered:
@@ -125,7 +134,7 @@ def for_each(remotes: Iterable[Remote], function: Callable[[Remote], object]) ->
     errors = []
 
     def work() -> None:
-        with contextlib.suppress(IndexError):
+        with contextlib.suppress(IndexError):  # no host is left
             while True:
                 remote = waiting.popleft()
                 try:

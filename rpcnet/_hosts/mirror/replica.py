@@ -1,10 +1,15 @@
-"""A host's copy of the mirrored files: stores what the script sends, and clears the tree before and after a run.
+"""A host's copy of the mirrored files: stores what the script sends, and cleans up before and after a run.
+
+The copies are in the directory ``tree``. The *record* of a file describes the last version that the host has exchanged
+with the script (``index.py``). If a request cannot be carried out without losing a task's work, it fails with ``HELD``.
 
 The rules of this file:
 
-* A file is only changed or removed while it equals its record. Anything else that must go is moved to ``kept``.
-* Nor is it while a task that still runs has written it. Other hosts may use the same name for their scratch files.
-* The project's ``.git`` is the exception: the script's version always wins.
+* A file is only changed or removed while it equals its record, because otherwise it has work that the script lacks. Any
+  other file that must go is moved to the directory ``kept``.
+* A file is not changed or removed if a task that still runs has written it, because other hosts may use the same name
+  for their scratch files.
+* The project's ``.git`` is the exception: there the script's version always wins.
 """
 
 from __future__ import annotations
@@ -36,16 +41,18 @@ _OPEN = Failure(Cause.LOCKED, "a process there still has its old version open fo
 
 
 class Replica:
-    """The directory of a slot."""
+    """The tree, its records and the kept files, all within one directory of the host's cache."""
 
     def __init__(self, directory: Path, project: Project) -> None:
         self._directory = directory
         self._project = project
         self.prefix = str(directory / "tree")
         self.outputs: set[str] = set()
-        """The names whose records are those of versions that tasks have written here in this round."""
+        """The names whose recorded versions were written by tasks on this host in the current round."""
         self._moved: list[str] = []
+        """The paths in ``kept`` that the user has not been told about."""
         self._kept = ""
+        """The current subdirectory of ``kept``."""
         Path(self.prefix).mkdir(exist_ok=True)
         for draft in filter(PARTIAL.fullmatch, os.listdir(directory)):
             (directory / draft).unlink()
@@ -58,7 +65,7 @@ class Replica:
     # --- from the script
 
     def remove(self, tree: Tree, request: Remove) -> dict[str, Failure]:
-        """Remove what the script no longer has, and return the reasons for those that stay."""
+        """Remove what the script no longer has. Return why some names could not be removed."""
         failed = {}
         for name in request.names:
             try:
@@ -73,12 +80,12 @@ class Replica:
         return failed
 
     def _disown(self, name: str) -> None:
-        """Note that the script has changed a name, and with that the times of its directory."""
+        """Note that the script has changed a name, so the new times of the name and its directory are not a task's."""
         self.outputs.discard(name)
         self.outputs.discard(name.rpartition("/")[0])
 
     def _empty(self, tree: Tree, directory: str) -> None:
-        """Move away what a directory has that never comes back."""
+        """Move the entries that are not mirrored out of a directory. Raise if it has any mirrored entry."""
         left = [f"{directory}/{last}" for last in os.listdir(self.prefix + directory) if last != "__pycache__"]
         for name in left:
             is_skipped = self._project.skips(name, is_directory=os.path.isdir(self.prefix + name))
@@ -88,7 +95,7 @@ class Replica:
             self.keep(name)
 
     def store(self, tree: Tree, link: Link, request: Store) -> dict[str, Failure]:
-        """Store the script's files, and return the reasons for those that have failed."""
+        """Store the script's files. Return why some of them have failed."""
         failed = {}
         stamps = []
         for entry in request.entries:
@@ -118,7 +125,7 @@ class Replica:
         return Record(DIRECTORY, entry.stamp, stamp, stamp.directory_mode)
 
     def _store_file(self, tree: Tree, entry: Entry, arrival: Arrival | None, *, is_early: bool) -> Record:
-        """Store a link, a file, or only its time and its permissions."""
+        """Store a link or a file. If a file has no ``arrival``, only its time and its permissions have changed."""
         name, script_stamp, mode = entry
         present = self._replaceable(tree, name, is_early=is_early)
         if present is not None and present.is_directory:
@@ -126,7 +133,7 @@ class Replica:
         if script_stamp.is_file and mode is not None:
             record = self.index.records[name]
             if present is None or (present != record.stamp and self._project.is_repository(name)):
-                raise Refused(HELD)  # The script takes it for a content that the host still has.
+                raise Refused(HELD)  # The script wrongly assumes that the host still has the content.
             stamp = tree.touch(name, present, Attributes(script_stamp.modified, mode))
             return Record(record.digest, script_stamp, stamp, mode | stat.S_IRUSR)
         if present is not None and present.is_file and tree.stamp_if_closed(name) is None:
@@ -134,6 +141,7 @@ class Replica:
         old = None if present is None else Old(present)
         announce = functools.partial(self.index.announce, name, script_stamp)
         if arrival is None:
+            # It is a link, whose stamp also serves as its digest.
             announce(script_stamp)
             return Record(script_stamp, script_stamp, tree.write_link(name, script_stamp.target, old), 0)
         arrival.check()  # before its directories are made
@@ -164,7 +172,7 @@ class Replica:
         return {}
 
     def _replaceable(self, tree: Tree, name: str, *, is_early: bool = False) -> Stamp | None:
-        """Return the stamp of a name, or raise ``OSError`` if it must stay."""
+        """Return the stamp of a name that may be replaced; None if it is free. Raise ``OSError`` if it must stay."""
         stamp = tree.stamp(name)
         if stamp is None or self._project.is_repository(name):
             return stamp
@@ -177,6 +185,7 @@ class Replica:
         raise Refused(HELD)
 
     def _is_of_running_task(self, name: str, stamp: Stamp, record: Record) -> bool:
+        """Return whether a task has written a name after the last chunk of tasks ended."""
         if not stamp.is_file:  # Its stamp has no times.
             return name in self.outputs and os.lstat(self.prefix + name).st_ctime_ns > last_ring(self.prefix)
         is_written_here = name in self.outputs or stamp.modified != record.stamp.modified
@@ -188,7 +197,7 @@ class Replica:
         """Remove the copies of what only an earlier run has mirrored."""
         mirrors = self._project.mirrors
         records = self.index.records
-        names = [name for name, each in records.items() if not mirrors(name, is_directory=each.digest == DIRECTORY)]
+        names = [name for name, record in records.items() if not mirrors(name, is_directory=record.digest == DIRECTORY)]
         with self.tree() as tree:
             for name in sorted(names, reverse=True):
                 with contextlib.suppress(OSError):
@@ -233,6 +242,9 @@ class Replica:
         return self._kept + name
 
     def take_notices(self, hint: str = "add their paths to mirror= to get such files back") -> list[str]:
+        """Return one warning if files were moved to ``kept`` since the last call, and otherwise an empty list."""
         moved = self._moved
         self._moved = []
-        return [f"{len(moved)} of the tasks' files stay on this host, such as {each!r}; {hint}" for each in moved[:1]]
+        if not moved:
+            return []
+        return [f"{len(moved)} of the tasks' files stay on this host, such as {moved[0]!r}; {hint}"]

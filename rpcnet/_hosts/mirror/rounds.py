@@ -1,17 +1,27 @@
-"""When the files of an executor travel.
+"""Decides when the mirrored files of an executor travel between the script and its hosts.
 
 A *round* lasts from the first task of an idle executor to its last result::
 
     begin_round            send_changes: before tasks that were submitted later         end_round
     scans, and sends all   fetch_early: before each result, from its host               scans, and judges the rest
 
+A *moment* is a number from one counter, which orders submissions, results and transfers. A *receipt* says that a
+transfer has covered all that happened before a moment. For example, a task that is submitted at moment 7 may start
+once ``Mirror.sent`` has a later moment. A result likewise waits for the receipt of its host.
+
+A host that shares the script's disk works *in place*: it has no ``prefix``, and gets no copies. To *commit* is to flush
+the fetched files, and to tell the hosts so. The *turn* is the lock ``Mirror._turn``.
+
 The rules of this file:
 
 * The beginning and the end of a round block their caller. Between them, the caller only asks for transfers, and later
-  reads their receipts. One thread sends, and each host has one that fetches, so a slow host delays no other's results.
-* One transfer serves all that was asked for before it began.
-* A host that joins during a round hands over what it has left, and gets the script's files, before it gets a task.
-* Locks are taken in this order: the turn, then those of hosts. Only the holder of the turn takes several of these.
+  reads their receipts. One thread sends, and each host has a thread that fetches, so a slow host does not delay the
+  results of other hosts.
+* One transfer serves all requests that were made before it began.
+* A host that joins during a round first hands over the files that it has left, and gets the script's files. Only then
+  does it get a task.
+* To avoid deadlocks, a thread takes the turn before the locks of hosts, and only the holder of the turn takes the locks
+  of several hosts.
 """
 
 from __future__ import annotations
@@ -43,14 +53,14 @@ _ATTEMPTS = 3
 _COMMIT_AFTER = 5.0
 """Seconds, as for the journal of ext4. No result waits for a flush, because its host keeps the files until then."""
 _IN_USE = (Cause.CHANGED, Cause.HELD, Cause.LOCKED)
-"""A task that needs such a file would race with its writer on one machine too."""
+"""These failures are tolerated during a round: a task that needs such a file would race on one machine too."""
 
 
 class Mirror:
     """The script's side. Its methods return problems as texts, which the executor raises.
 
     Args:
-        project: that of the script.
+        project: the script's project.
         retries: whether lost tasks run again.
     """
 
@@ -63,6 +73,7 @@ class Mirror:
         """The tasks that were submitted before its moment may start, or must fail with its problem."""
         self.is_in_round = False
         self.on_receipt: Callable[[], object] = bool
+        """Is called, from any thread, when a receipt may have changed. By default it does nothing."""
         self.stop_sending = threading.Event()
         """Interrupts the beginning of a round."""
         self._retries = retries
@@ -76,17 +87,21 @@ class Mirror:
         self._sending = Errand("rpcnet mirror", self._send_on_request)
         self._fetching: dict[Remote, Errand] = {}
         self._outputs_until = 0
+        """The submitted tasks need the outputs that were fetched before this moment."""
         self._batches = 0
-        """How many have begun. A ``submit`` counts as one."""
+        """How many batches of tasks have begun. A ``submit`` counts as one batch."""
+        # That number at the latest sending, and at the beginning of the round.
         self._batches_at_sending = 0
         self._batches_at_round = 0
         self._crashed_at: dict[str, int] = {}
+        """The moment of the latest crash of a worker process, by host."""
         self._joining: set[Link] = set()
         self._taking_part: set[Remote] = set()
         """The hosts of this round, including lost ones."""
         self._unasked: set[Remote] = set()
         """The hosts that may have changes although no round is going on."""
         self._settled: list[Remote] = []
+        """The hosts whose files were all back when the mirror was closed."""
         self._postponed: list[str] = []
         """The conflicts of this round, for its end to return."""
         self._has_warned_of_use = False
@@ -95,6 +110,7 @@ class Mirror:
         return [remote for remote in self.remotes.values() if not remote.link.is_closed]
 
     def _receivers(self) -> list[Remote]:
+        """Return the hosts that get copies of the script's files."""
         return [remote for remote in self._connected() if remote.prefix and not remote.is_left_out]
 
     def _in_place(self) -> list[Remote]:
@@ -103,7 +119,7 @@ class Mirror:
     # --- hosts come and go
 
     def slot_of(self, host: str) -> str:
-        """Return the name of the slot that a host has last had."""
+        """Return the name of the cache directory in which a host has last had its copies; empty if there is none."""
         remote = self.remotes.get(host)
         return remote.prefix.split("/")[-2] if remote is not None and remote.prefix else ""
 
@@ -124,6 +140,7 @@ class Mirror:
             self._joining.discard(link)
 
     def _catch_up(self, remote: Remote, stop: threading.Event) -> list[str]:
+        """During a round, fetch what a joining host has left, and send it the script's files. Return the problems."""
         if not (self.is_in_round and remote.prefix) or stop.is_set():
             return []
         self._collect([remote], Look(is_early=False), expects_leftovers=True)  # The end of the round tries again.
@@ -140,6 +157,7 @@ class Mirror:
         return [] if stop.is_set() else problems + self._not_sent(failures, (Cause.CHANGED, Cause.LOCKED))
 
     def _add(self, remote: Remote) -> None:
+        """Add a host in place of its earlier connection, and start the thread that fetches from it."""
         if (former := self.remotes.get(remote.host)) in self._fetching:
             self._fetching.pop(former).stop()
         if remote.prefix and not self._closing.is_set():
@@ -155,12 +173,13 @@ class Mirror:
             self._enlist(remote)
 
     def _enlist(self, remote: Remote) -> None:
+        """Let a host take part in the current round."""
         self._taking_part.add(remote)
         if remote.prefix:
             self._reminders.add(remote)
 
     def _leave_out_full(self, failures: Failures) -> None:
-        """Take the hosts without room out of some failures, unless no other would be left."""
+        """Stop using the hosts whose disks are full, and drop their failures, unless no other host would be left."""
         full = _hosts_with(failures, Cause.NO_ROOM)
         if any(remote not in full and not remote.is_left_out for remote in self._connected()):
             for remote in full:
@@ -171,13 +190,17 @@ class Mirror:
 
     def _free(self, remote: Remote) -> None:
         """Remove the copies of the script's files from a host on which no task runs."""
-        if remote.bases and not self._commit([remote]):
+        if not remote.bases:
+            return
+        problems = self._commit([remote])
+        if not problems:  # Until a flush has worked, the host may have the only safe copy of a file.
             remote.remove(remote.bases, is_early=False)
 
     # --- while no task runs
 
     @contextlib.contextmanager
     def _all_hosts(self) -> Iterator[list[Remote]]:
+        """Hold the turn and the locks of all hosts, and yield the connected hosts."""
         with self._turn, contextlib.ExitStack() as locks:
             for remote in self.remotes.values():  # The thread of a lost one may still be writing.
                 locks.enter_context(remote.lock)
@@ -245,6 +268,7 @@ class Mirror:
             return problems
 
     def _fetch_all(self, remotes: list[Remote], *, expects_leftovers: bool) -> list[str]:
+        """Fetch all changes while no task runs. Return the problems, including the conflicts of the round."""
         self._unasked.clear()
         moment = self.ledger.now()
         problems = []
@@ -308,7 +332,12 @@ class Mirror:
     # --- while tasks run: out
 
     def note_submission(self, outputs_until: int, *, begins_batch: bool) -> int:
-        """Return the moment of tasks that need the script's files, and the outputs fetched before a moment."""
+        """Record a submission of tasks, and return its moment.
+
+        Args:
+            outputs_until: the tasks need the outputs that were fetched before this moment.
+            begins_batch: whether they are the first tasks of a batch.
+        """
         self._outputs_until = max(self._outputs_until, outputs_until)
         if begins_batch:
             self._batches += 1
@@ -319,7 +348,7 @@ class Mirror:
         self._sender.outputs_in_place.add(stamps, self.ledger.now())
 
     def request_sending(self, moment: int) -> None:
-        """Have :attr:`sent` pass a moment soon."""
+        """Ask the sending thread for a transfer, after which :attr:`sent` is later than the given moment."""
         self._sending.request(moment)
 
     def _send_on_request(self, moment: int) -> None:
@@ -352,7 +381,9 @@ class Mirror:
         try:
             failures = _attempts(send)
             if holding := _hosts_with(failures, Cause.HELD):
-                for_each(holding, self.fetch_early)  # What a failed task has left makes way then.
+                # These hosts have changes of their own in the way, such as what a failed task has left. Fetch them
+                # first.
+                for_each(holding, self.fetch_early)
                 failures = _attempts(send)
         except OSError as error:
             self.sent = Receipt(moment, _unlisted(error))
@@ -364,7 +395,7 @@ class Mirror:
     # --- while tasks run: back
 
     def request_fetch(self, remote: Remote, moment: int) -> None:
-        """Have the receipt of a host pass a moment soon, unless the host is lost."""
+        """Ask for a fetch, after which the receipt of a host is later than the moment, unless the host is lost."""
         if (errand := self._fetching.get(remote)) is not None:
             errand.request(moment)
 
@@ -385,19 +416,23 @@ class Mirror:
         """Take the closed files of a host that nobody disputes, and renew its receipt."""
         moment = self.ledger.now()
         failed = self._collect_early(remote)
-        if (disputed := remote.disputed) - remote.confirmed_disputes:
-            # The farm repeats a lost task by itself, so the retry's files may come before the news of that loss.
+        disputed = remote.disputed
+        if disputed - remote.confirmed_disputes:
+            # A new conflict may be with a task that was lost on another host. The executor repeats such a task by
+            # itself, so the retry's files may come before the news of that loss. Ask the other hosts, and decide again.
             for_each([other for other in self._connected() if other is not remote], self._collect_early)
             failed = self._collect_early(remote)
         remote.confirmed_disputes = disputed & remote.disputed
         if failed is not None:
-            if changing := self._lines(failed, set(Cause) - {Cause.CHANGED}):  # as a progress file does
+            changing = self._lines(failed, tolerated=set(Cause) - {Cause.CHANGED})  # for example a progress file
+            if changing:
                 log.info("files that running tasks keep changing will come back later:%s", listed(changing))
             receipt = Receipt(moment, "\n".join(self._not_fetched(remote, failed, [Cause.CHANGED])))
             with remote.lock:
                 remote.receipt = max(remote.receipt, receipt)
 
     def _collect_early(self, remote: Remote) -> dict[str, Failure] | None:
+        """Fetch from one host during a round. Return the failed files; None if the host or the round is gone."""
         look = Look(is_early=True, follows_crash=self._crashed_at.get(remote.host, 0) > remote.receipt.moment)
         with remote.lock:
             if not self.is_in_round:
@@ -409,7 +444,7 @@ class Mirror:
         if since is not None and time.monotonic() >= since + _COMMIT_AFTER:
             with remote.lock:
                 if not (self._closing.is_set() or remote.link.is_closed):
-                    self._commit([remote])  # If that fails, the last one reports it.
+                    self._commit([remote])  # If this fails, the final commit reports the problem.
 
     # --- at any time, with the locks of the hosts
 
@@ -429,6 +464,8 @@ class Mirror:
         return _attempts(collect)
 
     def _commit(self, remotes: Iterable[Remote], *, is_last: bool = False) -> list[str]:
+        """Flush the fetched files, and tell the hosts that these files are safe. Return the problems."""
+
         def commit(remote: Remote) -> None:
             remote.ask(Commit(is_last))
             remote.uncommitted_since = None
@@ -443,6 +480,7 @@ class Mirror:
     # --- messages
 
     def _warn_of_use(self, failures: Failures) -> None:
+        """Warn once of files that could not be sent because they are locked or keep changing."""
         causes = [Cause.LOCKED]
         if not self._in_place():  # Tasks that work in place change files all the time.
             causes.append(Cause.CHANGED)
@@ -463,13 +501,13 @@ class Mirror:
         return [f"files have not come back from {remote.place}:{listed(lines)}"] if lines else []
 
     def _lines(self, failed: Mapping[str, Failure], tolerated: Container[Cause]) -> list[str]:
-        return [
-            f"{self.project.shown(name)}: {each.text}" for name, each in failed.items() if each.cause not in tolerated
-        ]
+        """Return a line of text for each failed file whose cause is not tolerated."""
+        shown = self.project.shown
+        return [f"{shown(name)}: {failure.text}" for name, failure in failed.items() if failure.cause not in tolerated]
 
 
 def _attempts(transfer: Callable[[], Failures]) -> Failures:
-    """Repeat a transfer during which files have changed."""
+    """Run a transfer, and repeat it a few times as long as files change while they are copied."""
     for _ in range(_ATTEMPTS):
         failures = transfer()
         if not _hosts_with(failures, Cause.CHANGED):
@@ -478,7 +516,7 @@ def _attempts(transfer: Callable[[], Failures]) -> Failures:
 
 
 def _hosts_with(failures: Failures, cause: Cause) -> list[Remote]:
-    return [remote for remote, failed in failures.items() if any(each.cause is cause for each in failed.values())]
+    return [remote for remote, failed in failures.items() if any(failure.cause is cause for failure in failed.values())]
 
 
 def _unlisted(error: OSError) -> str:

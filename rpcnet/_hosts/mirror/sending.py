@@ -1,13 +1,18 @@
-"""Gives the hosts the script's changes.
+"""Sends the script's changed files to the hosts.
+
+A host needs a file if the file's *stamp*, a summary of its ``stat``, differs from the stamp in the host's *base*: the
+last version that the host has exchanged with the script. An *output* is a file that a task has written, and that has
+come back from its host. A *moment* is a number that orders submissions, results and transfers.
 
 The rules of this file:
 
-* One look at the script's files serves all hosts. A host neither replaces nor removes a file that differs from its
-  base, so sending destroys nothing.
-* While tasks run, outputs arrive in other threads. A look then only names candidates, and each is examined again
-  under the lock of its host. A host that needs nothing is not waited for.
-* An output goes on to the other hosts only when a task may need it.
-* The tasks of a host that works in place change the script's files too. ``in_place.py`` holds back some of those.
+* The script's files are searched for changes once for all hosts.
+* A host refuses to replace or remove a file that differs from its base, so sending destroys nothing.
+* While tasks run, outputs arrive in other threads. So the search only finds candidates, and each candidate is examined
+  again under the lock of its host. The lock of a host that needs nothing is not waited for.
+* An output is only forwarded to the other hosts when a task may need it.
+* The tasks of a host that works *in place*, in the script's own directory, change the script's files too.
+  ``in_place.py`` holds back some of those changes.
 """
 
 from __future__ import annotations
@@ -36,7 +41,7 @@ from .tree import Tree
 
 Failures: TypeAlias = dict[Remote, dict[str, Failure]]
 _Differences: TypeAlias = dict[str, Stamp | None]
-"""The script's stamps of the names in which a host differs; None for those that it must remove."""
+"""The script's stamp of each name in which a host differs; None for a name that the host must remove."""
 _FEW_NAMES = 100
 _OTHERS = (
     "special files, and links that leave the mirror, do not travel; "
@@ -45,7 +50,7 @@ _OTHERS = (
 
 
 class Sender:
-    """The script's changes. Its methods raise ``OSError`` if the script's files cannot be listed."""
+    """Finds and sends the script's changes. Its methods raise ``OSError`` if the script's files cannot be listed."""
 
     def __init__(self, project: Project, ledger: Ledger) -> None:
         self._project = project
@@ -83,7 +88,7 @@ class Sender:
         return failures
 
     def catch_up(self, remote: Remote, stop: threading.Event, in_place: HostsInPlace) -> Failures:
-        """Do the same for a host that joins while the others work. This may run beside the other methods."""
+        """Send all files to a host that joins while the other hosts work. This may run beside the other methods."""
         with Tree(self._project) as tree:
             stamps = tree.scan(self._project.mirrored)
             tree.renew(stamps, functools.partial(_digests, [remote]))
@@ -105,10 +110,12 @@ class Sender:
         """While tasks run: send what the script has changed, and the outputs that were fetched before a moment."""
         outputs = self._ledger.take_unforwarded(outputs_until)
         outputs += self.outputs_in_place.release(outputs_until)
-        names: dict[Remote, set[str]] = {}
+        names: dict[Remote, set[str]] = {}  # the candidates of each host
         for remote in remotes:
-            # Another thread may add names meanwhile. Only those from before the look are in watched directories.
-            names[remote] = {remote.unchecked.pop() for _ in range(len(remote.unchecked))}.union(outputs)
+            # Take the unchecked names before the look, because only those are certain to be in watched directories. Pop
+            # them one by one, because another thread may add names meanwhile.
+            unchecked = {remote.unchecked.pop() for _ in range(len(remote.unchecked))}
+            names[remote] = unchecked.union(outputs)
         failures: Failures = {}
 
         def update(remote: Remote) -> None:
@@ -120,7 +127,8 @@ class Sender:
                     differences = _without(differences, in_place.scratch_files(differences, remote))
                 failures[remote] = transfer.update(remote, differences)
 
-        sight = self._look(remotes, scans=False)  # If this fails, the next one scans, and finds those names again.
+        # If this look fails, the next look scans everything, and so finds the popped names again.
+        sight = self._look(remotes, scans=False)
         for remote in remotes:
             bases = remote.bases.copy() if sight.names is None else remote.bases
             names[remote].update(_differences(sight, bases))
@@ -133,8 +141,8 @@ class Sender:
     def _needed(self, remote: Remote, names: Iterable[str]) -> _Differences:
         """Return the differences among some names that a host needs now."""
         with Tree(self._project) as tree:
-            found = _examined(tree, remote, names)
-            needed = {name: stamp for name, stamp in found.items() if not self._can_wait(remote, name, stamp)}
+            differences = _examined(tree, remote, names)
+            needed = {name: stamp for name, stamp in differences.items() if not self._can_wait(remote, name, stamp)}
             # Even if they are outputs, a file needs its directories, and a directory only goes after its files.
             parents = {parent for name, stamp in needed.items() if stamp is not None for parent in parents_of(name)}
             mirrored_parents = [name for name in parents if self._project.mirrors(name, is_directory=True)]
@@ -142,14 +150,16 @@ class Sender:
             return needed | _examined(tree, remote, [*mirrored_parents, *self._ledger.unforwarded_below(leaving)])
 
     def _can_wait(self, remote: Remote, name: str, stamp: Stamp | None) -> bool:
+        """Return whether a difference need not be sent now. If it must be checked again later, note that."""
         if name in remote.disputed:
             remote.unchecked.add(name)
             return True  # The host would refuse it.
         if self._ledger.is_arriving(name):
             remote.unchecked.add(name)
-            return True  # It has its name, but no result has it yet.
+            return True  # An output has just got its name, but its result has not been delivered yet.
         if self.outputs_in_place.hold(name, stamp):
             return True
+        # An unchanged output waits until a task may need it.
         return self._ledger.is_unforwarded(name) and self._ledger.fetched(name, stamp) is not None
 
 
@@ -164,7 +174,7 @@ class _Transfer:
         self._ends = Ends()
 
     def update(self, remote: Remote, differences: _Differences) -> dict[str, Failure]:
-        """Make some names of a host equal to the script's, and return the reasons for those that are not."""
+        """Make some names of a host equal to the script's. Return why some of them have failed."""
         failed = remote.remove(_removed(differences, remote.bases), is_early=self._is_early)
         if stamps := {name: stamp for name, stamp in sorted(differences.items()) if stamp is not None}:
             let_a_tick_pass(stamps.values())
@@ -184,12 +194,13 @@ class _Transfer:
         return others
 
     def _store(self, remote: Remote, tree: Tree, stamps: Mapping[str, Stamp]) -> dict[str, Failure]:
+        """Send files, directories and links, and update the host's bases. Return why some of them have failed."""
         entries = [self._entry(tree, name, stamp, remote.bases.get(name)) for name, stamp in stamps.items()]
         self._progress.expect(sum(entry.stamp.size for entry in entries if entry.mode is None))
         write_request(remote.link, Store(entries, self._is_early))
         bases = {}
         for name, stamp, mode in entries:
-            if mode is None:
+            if mode is None:  # the content must follow
                 digest = send_file(remote.link, tree, name, stamp, self._count)
             elif stamp.is_file:
                 digest = remote.bases[name].digest
@@ -202,6 +213,7 @@ class _Transfer:
         return failed
 
     def _entry(self, tree: Tree, name: str, stamp: Stamp, base: Base | None) -> Entry:
+        """Describe a name for a host. If the host already has a file's content, only its time and mode are sent."""
         if not stamp.is_file:
             return Entry(name, stamp, stamp.directory_mode)
         if base is not None and base.stamp.size == stamp.size and not self._stop.is_set():
@@ -217,8 +229,11 @@ class _Transfer:
 
 
 def _skip_births(names: Mapping[Remote, set[str]], in_place: HostsInPlace) -> None:
-    """Leave known births to the next sending unexamined. A long task may have thousands, which would delay each one."""
-    if all(len(each) < _FEW_NAMES for each in names.values()):
+    """Postpone the files that running tasks have just created in place, without examining them.
+
+    A long task may have created thousands, and examining them would delay every sending.
+    """
+    if all(len(candidates) < _FEW_NAMES for candidates in names.values()):
         return
     births = in_place.births(Used())
     for remote, candidates in names.items():
@@ -232,24 +247,25 @@ def _without(differences: _Differences, names: set[str]) -> _Differences:
 
 
 def _differences(sight: Sight, bases: Mapping[str, Base]) -> _Differences:
-    found: _Differences = dict.fromkeys(sight.missing(bases))
+    """Return the names in which a host differs from what a look has found."""
+    differences: _Differences = dict.fromkeys(sight.missing(bases))
     for name, stamp in sight.stamps.items():
         if (base := bases.get(name)) is None or base.stamp != stamp:
-            found[name] = stamp
-    return found
+            differences[name] = stamp
+    return differences
 
 
 def _examined(tree: Tree, remote: Remote, names: Iterable[str]) -> _Differences:
-    """Return those of some names in which a host differs from the script at this moment."""
-    found: _Differences = {}
+    """Examine some names again, and return the names in which a host differs from the script right now."""
+    differences: _Differences = {}
     for name in sorted(names):
         stamp = tree.stamp(name)
         if stamp is None or stamp is OTHER or tree.project.skips(name, is_directory=stamp.is_directory):
             stamp = None
         base = remote.bases.get(name)
         if stamp != (None if base is None else base.stamp):
-            found[name] = stamp
-    return found
+            differences[name] = stamp
+    return differences
 
 
 def _removed(differences: _Differences, bases: Mapping[str, Base]) -> dict[str, Base]:
@@ -262,4 +278,5 @@ def _removed(differences: _Differences, bases: Mapping[str, Base]) -> dict[str, 
 
 
 def _digests(remotes: Sequence[Remote], name: str, stamp: Stamp) -> set[str]:
-    return {base.digest for each in remotes if (base := each.bases.get(name)) and base.stamp == stamp}
+    """Return the digests that the bases of any host have for a name with this stamp."""
+    return {base.digest for remote in remotes if (base := remote.bases.get(name)) and base.stamp == stamp}

@@ -1,14 +1,19 @@
-"""The directories in a host's cache that hold mirrors between runs.
+"""The *slots* in a host's cache: directories that keep the mirrored files between runs, to save sending them again.
+
+A *keeper* is the program that serves one script on a host. Besides the files, a slot has a few small marker files.
 
 The rules of this file:
 
 * A slot belongs to one project and one entry of ``hosts``, and is used by one keeper at a time. A second script gets
   the slot with the next number.
-* Its keeper locks ``lock``, and has the name of its machine in ``owner``. Machines with one home may not share locks,
-  so only that machine takes over a slot whose keeper has died.
-* A slot has the file ``unfetched`` until a keeper has seen that all its outputs are back. Such slots are taken first.
-* While a script gets each result with its files, ``delivering`` has the time of ``used``. If the host is lost and
-  returns to that script, what is left belongs to tasks that have failed or run again. Any other run fetches it.
+* The keeper locks the file ``lock``, and puts the name of its machine into the link ``owner``. Machines with a shared
+  home directory may not share locks, so only that same machine takes over a slot whose keeper has died.
+* A slot has the file ``unfetched`` until a keeper has seen that all its outputs are back. Such slots are taken first,
+  so that those outputs are fetched.
+* A slot is *delivering* while a script gets each result together with its files. If the host is lost then, and returns
+  to the same script, any file that is left belongs to a task that has failed or has run again. Any other run must
+  fetch such files. So the file ``delivering`` only counts if it contains the modification time of the file ``used``,
+  which each keeper touches.
 """
 
 from __future__ import annotations
@@ -48,7 +53,8 @@ class Slot(NamedTuple):
 
     def mark_delivering(self, *, is_delivering: bool) -> None:
         path = self.directory / "delivering"
-        with contextlib.suppress(OSError):  # A host that returns then hands over all, which loses nothing.
+        # An error is harmless: a host that returns then hands over all its files, which loses nothing.
+        with contextlib.suppress(OSError):
             if not is_delivering:
                 path.unlink()
             elif not _is_delivering(self.directory):
@@ -58,10 +64,11 @@ class Slot(NamedTuple):
         (self.directory / "unfetched").unlink(missing_ok=True)
 
     def take_notices(self) -> list[str]:
-        """Return what :func:`empty_unused` has left for the slot's own project."""
+        """Return and delete the warnings that :func:`empty_unused` has left for the slot's own project."""
         notices = []
+        path = self.directory / "notices"
         with contextlib.suppress(OSError):
-            notices = (path := self.directory / "notices").read_text("utf-8", "replace").splitlines()
+            notices = path.read_text("utf-8", "replace").splitlines()
             path.unlink()
         return notices
 
@@ -71,9 +78,10 @@ class Slot(NamedTuple):
 
 
 def take_slot(cache: Path, key: str, preferred: str) -> Slot:
-    """Take the slot that the script has had before if it is free, or else another of a key."""
+    """Take a free slot of a key: the preferred slot, or else a slot with unfetched outputs, or else any other."""
     names = [f"{key}-{number}" for number in range(_MAX_SLOTS)]
-    for name in sorted(names, key=lambda each: (each != preferred, not (cache / each / "unfetched").exists())):
+    names.sort(key=lambda name: (name != preferred, not (cache / name / "unfetched").exists()))
+    for name in names:
         (cache / name).mkdir(mode=0o700, exist_ok=True)
         if (slot := _try_to_take(cache / name)) is not None:
             if name != preferred:
@@ -88,6 +96,7 @@ def take_slot(cache: Path, key: str, preferred: str) -> Slot:
 
 
 def _try_to_take(directory: Path) -> Slot | None:
+    """Take a slot; return None if another keeper has it, or may have it."""
     owner = directory / "owner"
     machine = socket.gethostname()
     with contextlib.ExitStack() as stack:
@@ -95,7 +104,8 @@ def _try_to_take(directory: Path) -> Slot | None:
         try:
             if not try_lock(lock):
                 return None
-        except OSError:  # without locks, nothing shows that an owner has died
+        except OSError:
+            # Without locks, nothing shows that an owner has died. So use a name that matches no earlier owner.
             machine += f" {os.urandom(8).hex()}"
         was_released = not owner.is_symlink()
         try:
@@ -127,10 +137,11 @@ def empty_unused(cache: Path) -> list[str]:
         with contextlib.suppress(OSError):
             if used.stat().st_mtime < time.time() - _UNUSED_SECONDS and (slot := _try_to_take(used.parent)) is not None:
                 try:
-                    replica = Replica(slot.directory, Project("/"))
+                    replica = Replica(slot.directory, Project("/"))  # This project mirrors nothing, so all files go.
                     replica.drop_unlisted()
                     replica.sweep()
-                    notices += (moved := replica.take_notices("no run has fetched them for 30 days"))
+                    moved = replica.take_notices("no run has fetched them for 30 days")
+                    notices += moved
                     (slot.directory / "notices").write_text("\n".join(moved), "utf-8")
                     if not moved:
                         slot.mark_fetched()

@@ -1,9 +1,10 @@
 """The two descriptions of a file: its stamp, which is cheap, and its digest, which two machines can compare.
 
-A *digest* is the XXH3-128 of a regular file in hexadecimal, ``DIRECTORY``, or the stamp of anything else.
+A *stamp* is a summary of ``stat``. A *digest* is the XXH3-128 of a regular file in hexadecimal, ``DIRECTORY`` for a
+directory, or the stamp of anything else.
 
-A write in the same tick of the clock as the one before leaves a stamp as it is. So a tick must pass between taking a
-stamp and reading the content for which it stands (git calls the problem "racy").
+The clock of a file system advances in *ticks*. A second write within the same tick leaves the stamp unchanged. So a
+tick must pass between taking a stamp and reading the content for which it stands (git calls the problem "racy").
 """
 
 from __future__ import annotations
@@ -94,7 +95,11 @@ class Stamp(str):
 OTHER = Stamp("other")
 """A special file, or a link that leaves the mirror. It is never replaced, and never travels."""
 NEVER = Stamp("")
-"""The script's stamp of a version that it has only put aside, or a host's of one that may not be flushed."""
+"""A stamp that matches no file, so that the file counts as changed.
+
+It is the script's stamp of a version that the script has only put aside. It is also a host's stamp of an output that
+the script may not have flushed.
+"""
 
 
 def let_a_tick_pass(stamps: Iterable[Stamp | None]) -> None:
@@ -105,6 +110,7 @@ def let_a_tick_pass(stamps: Iterable[Stamp | None]) -> None:
 
 
 def _tick(changed: int) -> float:
+    """Return the seconds of one tick, guessed from how round a file's change time is."""
     if changed % _SECOND:
         return TICK
     if changed % (2 * _SECOND):

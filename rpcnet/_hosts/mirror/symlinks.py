@@ -1,4 +1,4 @@
-"""Keeps the symbolic links of hosts from leading the script to a name that is not mirrored.
+"""Keeps the symbolic links that come back from hosts from leading the script to a file that is not mirrored.
 
 Checking each link alone is not enough. ``report -> s/secret`` leads nowhere, and ``s -> config`` to a mirrored
 directory, but together they reach the excluded ``config/secret``. They may come in any order, from different hosts and
@@ -30,11 +30,11 @@ class Symlinks:
         self._lock = threading.Lock()
         self._has_scanned = False
         self._passing: defaultdict[str, set[str]] = defaultdict(set)
-        """The links whose routes pass through a name."""
+        """For each name: the links whose routes pass through it. A route is the list of paths while a link resolves."""
 
     @contextlib.contextmanager
     def adding(self, tree: Tree, name: str, target: str, is_in_environment: Callable[[str], bool]) -> Iterator[None]:
-        """Let a block write a link, or raise ``OSError``."""
+        """Check a new link, and let the block write it. Raise ``OSError`` if any link would then leave the mirror."""
         project = self._project
         with self._lock:
             self._scan_once(tree)
@@ -54,7 +54,14 @@ class Symlinks:
             self._has_scanned = True
 
     def _trace(self, link: str, planned: Mapping[str, str]) -> list[str]:
-        """Note and return the route of a link: its path after each step. Deleting a link can make any one its end."""
+        """Record and return the route of a link: its path after each step of resolving it.
+
+        All these paths matter, because deleting another link can make any of them the end of the route.
+
+        Args:
+            link: the name of the link.
+            planned: the targets of links that are about to be written, by name.
+        """
         route: list[str] = []
         path = link
         while len(route) < _MAX_STEPS and (path := self._step(path, planned)):

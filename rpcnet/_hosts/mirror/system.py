@@ -1,4 +1,4 @@
-"""What the mirror asks of the operating system beside reading and writing. Only Linux answers all of it."""
+"""What the mirror needs from the operating system besides reading and writing. Only Linux provides all of it."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ _LOCAL = _IN_MEMORY | {"ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "b
 
 @functools.cache
 def _file_system(device: int) -> str | None:
+    """Return the type of a device's file system; None if that is unknown."""
     if sys.platform == "linux":
         with contextlib.suppress(OSError):
             mounts = Path("/proc/self/mountinfo").read_text(encoding="ascii", errors="replace")
@@ -38,29 +39,34 @@ def is_local(device: int) -> bool:
 
 
 def files_open_for_writing(process: str | None = None) -> dict[str, bool]:
-    """Return the paths that one process, such as ``"self"``, or any has open for writing, and if for reading too."""
-    found: dict[str, bool] = {}
+    """Return the paths that are open for writing, each with whether it is open for reading too.
+
+    Args:
+        process: a name in ``/proc``, such as ``"self"``; None for all processes.
+    """
+    paths: dict[str, bool] = {}
     if process is None:
         with contextlib.suppress(OSError):
             for pid in filter(str.isdigit, os.listdir("/proc")):
                 for path, is_read_too in files_open_for_writing(pid).items():
-                    found[path] = is_read_too or found.get(path, False)
-        return found
+                    paths[path] = is_read_too or paths.get(path, False)
+        return paths
     with contextlib.suppress(OSError), os.scandir(f"/proc/{process}/fd") as descriptors:
         for descriptor in descriptors:
             with contextlib.suppress(OSError):
                 path = os.readlink(descriptor)
+                # The permissions of the link in /proc show how the file was opened.
                 if path.startswith("/") and (mode := os.lstat(descriptor).st_mode) & stat.S_IWUSR:
-                    found[path] = bool(mode & stat.S_IRUSR) or found.get(path, False)
-    return found
+                    paths[path] = bool(mode & stat.S_IRUSR) or paths.get(path, False)
+    return paths
 
 
 def has_writer(descriptor: int) -> bool | None:
     """Return whether a file is open for writing, or None if the system cannot tell. Close the descriptor next.
 
     Linux refuses a read lease on such a file, which is far quicker than listing all open files. A process that opens
-    the file for writing waits until the descriptor is closed. So the script must not ask: one of its threads might do
-    that while it holds the GIL.
+    the file for writing waits until the descriptor is closed. So only a host may call this. In the script, one of the
+    user's threads might open the file while it holds the GIL, which would be a deadlock.
     """
     if sys.platform == "linux":
         import fcntl  # noqa: PLC0415 - Windows lacks it

@@ -1,7 +1,11 @@
-"""Streams files over a link, in an order on which both sides have agreed.
+"""Streams the contents of files between the script and a host, in an order on which both sides have agreed.
 
-A file is a record with its permissions, one for each block, an empty one, and one with its digest. If it cannot be
-read, the empty record comes early, and the last one has the failure. So a bad file does not hold up the others.
+Each file is a series of records on the link (``link.py``)::
+
+    permissions, block, block, ..., empty record, digest
+
+If the file cannot be read, the empty record comes early, even in place of the permissions, and the last record
+describes the failure instead of the digest. So a bad file does not hold up the others.
 """
 
 from __future__ import annotations
@@ -26,10 +30,10 @@ def is_digest(end: str) -> bool:
 
 
 def send_file(link: Link, tree: Tree, name: str, stamp: Stamp, count: Count = bool, *, may_grow: bool = True) -> str:
-    """Send a file, and return its digest. If that fails, the receiver reports it."""
+    """Send a file, and return its last record: the digest, or a failure that the receiver will report."""
     records = tree.read(name, stamp, may_grow=may_grow)
     try:
-        count(0)
+        count(0)  # lets the caller give up before anything is read
         link.write(next(records))
         while block := next(records):
             count(len(block))
@@ -44,7 +48,7 @@ def send_file(link: Link, tree: Tree, name: str, stamp: Stamp, count: Count = bo
 
 
 class Arrival:
-    """The next file of a link. :meth:`skip` must follow unless it was stored."""
+    """The next file that arrives on a link. Unless all its blocks are read, :meth:`skip` must be called."""
 
     def __init__(self, link: Link, count: Count = bool) -> None:
         self._link = link
@@ -52,7 +56,7 @@ class Arrival:
         first = link.read()
         self.mode = int(first or b"0") & 0o777
         self.digest = "" if first else self._read_end()
-        """Known after the last block."""
+        """The last record, which is the digest or a failure; empty until the last block has been read."""
 
     def check(self) -> None:
         """Raise ``OSError`` if the sender has given up the file."""
@@ -76,6 +80,7 @@ class Arrival:
             pass
 
     def _next(self) -> memoryview | None:
+        """Return the next block; None at the end of the file."""
         if not self.digest:
             if block := self._link.read():
                 self._count(len(block))

@@ -1,13 +1,18 @@
-"""Reads and writes the mirrored files of one machine.
+"""Reads and writes the mirrored files of one machine, safely against programs that change them at the same time.
+
+A *name* is the absolute path of a file on the script's machine. On a host, the file is at the same path below a
+*prefix*; on the script's machine, the prefix is empty. A *stamp* is a summary of a file's ``stat`` (``stamps.py``). If
+a file no longer has the stamp that the caller expects, a method raises ``Refused(CHANGED)``, which is an ``OSError``.
 
 The rules of this file:
 
-* Below the root of the project, only the symbolic links that ``mirror=`` lists are followed: each directory is opened
-  from its parent.
-* A file is written as a draft, unless it only grows. A name is only changed if it still has the expected stamp.
-* A file that grows while it is read, like a log, counts with the length in its stamp.
-* A write through a memory map only changes the stamp if its page was clean. So an open file is flushed before it is
-  read. A tmpfs has no clean pages, so the contents are compared there, and the files that have changed are touched.
+* Below the root of the project, only the symbolic links that ``mirror=`` lists are followed. To ensure that, each
+  directory is opened from its parent, without following links.
+* A file is written as a *draft*, which gets its name when it is complete, unless the file is only appended to. A name
+  is only changed if it still has the expected stamp.
+* If a file grows while it is read, like a log, only the length in its stamp is read.
+* A write through a memory map only changes the stamp if the page was clean. So an open file is flushed before it is
+  read. A tmpfs has no clean pages, so there the contents are compared, and the files that have changed are touched.
 """
 
 from __future__ import annotations
@@ -64,7 +69,7 @@ class Old(NamedTuple):
 
     stamp: Stamp
     copy: str | None = None
-    """A free path at which it must stay."""
+    """A free path at which the old version must be kept; None to discard it."""
 
 
 class Tree:
@@ -75,8 +80,10 @@ class Tree:
         self._prefix = prefix
         self._followed = {} if prefix else project.followed
         self._opened: tuple[str, int] | None = None
+        """The path and the descriptor of the directory that was last used. ``__exit__`` closes it."""
         self._locks = RecordLocks()
         self._in_memory: set[str] = set()
+        """The files on a tmpfs whose stamps have been taken."""
 
     def __enter__(self) -> Self:
         return self
@@ -93,7 +100,7 @@ class Tree:
         return self._prefix + name
 
     def _parent(self, name: str, *, creates: bool = False) -> tuple[int, str]:
-        """Return a descriptor of the directory of a name, and its last part."""
+        """Return a descriptor of the directory that contains a name, and the last part of the name."""
         parent, _, last = self.path_of(name).rpartition("/")
         if name in self.project.roots:
             parent = self.path_of(name)
@@ -104,6 +111,7 @@ class Tree:
         return self._opened[1], last
 
     def _open_directory(self, path: str, *, creates: bool) -> int:
+        """Open a directory part by part from its root, without following links. Optionally create the missing parts."""
         roots = [*self.project.roots, *map(os.path.dirname, self._followed.values())]
         root = self._prefix or next(each for each in roots if is_within(path, [each]))
         descriptor = os.open(root, _AS_DIRECTORY)
@@ -125,7 +133,7 @@ class Tree:
     # --- looking
 
     def stamp(self, name: str, *, if_blocked: Stamp | None = None) -> Stamp | None:
-        """Return the stamp of a name; None if it is free, and ``if_blocked`` if a file or a link is on its way."""
+        """Return the stamp of a name; None if it is free, and ``if_blocked`` if a parent is a file or a link."""
         try:
             parent, last = self._parent(name)
             return self._stamp_of(name, os.lstat(last, dir_fd=parent))
@@ -167,7 +175,8 @@ class Tree:
             on_directory: gets the name and a descriptor of each directory before that is listed.
 
         Raises:
-            OSError: there are too many, or a directory cannot be read. Its files must not count as deleted.
+            OSError: there are too many files, or a directory cannot be read. Skipping such a directory would make its
+                files count as deleted.
         """
         found = {name: stamp for name in tops if (stamp := self.stamp(name)) is not None}
         directories = [name for name, stamp in found.items() if stamp.is_directory]
@@ -209,6 +218,7 @@ class Tree:
                 except FileNotFoundError:
                     continue
                 is_directory = stamp.is_directory
+                # The fast path: without patterns, only `__pycache__` and rpcnet's own hidden files are skipped.
                 may_be_skipped = has_patterns or entry.name[0] in "._"
                 if may_be_skipped and self.project.skips(name, is_directory=is_directory):
                     remove_if_abandoned(entry.name, parent)
@@ -222,13 +232,15 @@ class Tree:
 
     def remove_drafts_of_listed_files(self) -> None:
         """Remove the abandoned drafts that no scan meets, because they are beside the mirrored paths."""
-        for beside in {os.path.dirname(name): name for name in self.project.mirrored}.values():
+        one_in_each_directory = {os.path.dirname(name): name for name in self.project.mirrored}
+        for name in one_in_each_directory.values():
             with contextlib.suppress(OSError):
-                for last in os.listdir(parent := self._parent(beside)[0]):
+                parent, _ = self._parent(name)
+                for last in os.listdir(parent):
                     remove_if_abandoned(last, parent)
 
     def renew(self, stamps: dict[str, Stamp], digests: Digests) -> None:
-        """Touch the files of a tmpfs whose contents have changed under their stamps, and update those."""
+        """Touch the files of a tmpfs whose contents have changed although their stamps have not. Update ``stamps``."""
         for name in sorted(self._in_memory):
             if (stamp := stamps.get(name)) is None or not (known := digests(name, stamp)):
                 continue
@@ -276,16 +288,17 @@ class Tree:
         return os.open(last, os.O_RDONLY | NO_LINK, dir_fd=parent)
 
     def _close(self, descriptor: int) -> None:
+        """Close a file. In the script, that must not release a lock that the user's program holds on the file."""
         if self._prefix:
             os.close(descriptor)
         else:
             self._locks.close(descriptor)
 
     def read(self, name: str, stamp: Stamp, *, may_grow: bool = True) -> Iterator[bytes]:
-        """Yield the mode of a file as text, its blocks, an empty one, and its digest.
+        """Yield the mode of a file as text, then its blocks, an empty block, and its digest.
 
         Raises:
-            OSError: it has changed since it had a stamp, other than by growing if it may.
+            OSError: the file no longer has the stamp. With ``may_grow``, a file that was only appended to is accepted.
         """
         if not self._prefix:
             parent, last = self._parent(name)
@@ -294,7 +307,8 @@ class Tree:
             self.clean_pages(name)
         descriptor = self._open(name)
         try:
-            if _has_grown(status := os.fstat(descriptor), stamp) and not may_grow:
+            status = os.fstat(descriptor)
+            if _has_grown(status, stamp) and not may_grow:
                 raise Refused(CHANGED)
             yield b"%d" % (status.st_mode & 0o777)
             digest = xxh3_128()
@@ -312,14 +326,17 @@ class Tree:
 
     def digest(self, name: str, stamp: Stamp, *, may_grow: bool = True) -> str:
         if stamp.is_file:
-            return deque(self.read(name, stamp, may_grow=may_grow), maxlen=1)[0].decode()
+            [digest] = deque(self.read(name, stamp, may_grow=may_grow), maxlen=1)  # keeps only the last item
+            return digest.decode()
         return DIRECTORY if stamp.is_directory else stamp
 
     def clean_pages(self, name: str) -> None:
         """Make the next write through a memory map change the stamp of a file."""
         is_read_too = self._open_for_writing.get(self.path_of(name), False)
         if not is_read_too:
-            return  # A map needs a descriptor for both. A log has none, and flushing it would delay each task.
+            # A writable map needs a descriptor for reading and writing. A log has none, and flushing it would delay
+            # tasks.
+            return
         with contextlib.suppress(OSError):  # not every file system can
             descriptor = self._open(name)
             try:
@@ -330,7 +347,7 @@ class Tree:
     # --- writing
 
     def make_directory(self, name: str, mode: int, *, is_mode_chosen: bool = True) -> Stamp:
-        """Create a directory unless it exists, and return its stamp. Its owner keeps all rights, to fill it."""
+        """Create a directory unless it exists, and return its stamp. Its owner always gets all rights, to fill it."""
         mode = mode & 0o777 | stat.S_IRWXU
         parent, last = self._parent(name, creates=True)
         with contextlib.suppress(FileExistsError):
@@ -356,7 +373,7 @@ class Tree:
         return Draft(directory, is_on_host=bool(self._prefix))
 
     def fill(self, draft: Draft, name: str, blocks: Iterable[memoryview], attributes: Attributes) -> None:
-        """Write the file that is meant for a name."""
+        """Write the content and the attributes into the draft that will get this name."""
         descriptor = draft.open(attributes.mode)
         try:
             if not self._prefix:
@@ -375,7 +392,8 @@ class Tree:
         parent, last = self._parent(name, creates=True)
         self._give_name(draft, name, old)
         draft.close()
-        # The new name has changed its stamp. If another program has too, the older stamp makes that a change.
+        # Naming the file has changed its change time, so take a new stamp. But if another program has already modified
+        # the file, return the draft's stamp, so that this modification is noticed as a change.
         with contextlib.suppress(FileNotFoundError):
             status = os.lstat(last, dir_fd=parent)
             if _without_change_time(status) == _without_change_time(draft.written):
@@ -383,12 +401,13 @@ class Tree:
         return Stamp.of(draft.written)
 
     def append(self, name: str, stamp: Stamp, end: bytes, modified: int) -> Stamp:
-        """On a host: add to the file with a stamp, and return its new stamp."""
+        """On a host: append to a file that must have the given stamp, and return its new stamp."""
         parent, last = self._parent(name)
         descriptor = os.open(last, os.O_WRONLY | os.O_APPEND | NO_LINK, dir_fd=parent)
         try:
             before = os.fstat(descriptor)
-            if Stamp.of(before) != stamp or before.st_nlink > 1:  # For the script, another link is another file.
+            # Appending would also change another hard link of the file, which is a separate file for the script.
+            if Stamp.of(before) != stamp or before.st_nlink > 1:
                 raise Refused(CHANGED)
             written = 0
             with contextlib.suppress(OSError):
@@ -408,13 +427,14 @@ class Tree:
         return after
 
     def write_link(self, name: str, target: str, old: Old | None) -> Stamp:
-        """Store a symbolic link in the same way. An absolute one leads into this tree."""
+        """Store a symbolic link, like :meth:`write`. An absolute target gets the prefix, so it leads into this tree."""
         with self.draft_beside(name) as draft:
             draft.make_link(self._prefix + target if target.startswith("/") else target)
             self._give_name(draft, name, old)
         return Stamp.of_link(target)
 
     def _give_name(self, draft: Draft, name: str, old: Old | None) -> None:
+        """Give a draft a name that must be free, or must have the version ``old``."""
         parent, last = self._parent(name)
         if old is None:
             with contextlib.suppress(OSError):
@@ -437,7 +457,7 @@ class Tree:
             os.unlink(last, dir_fd=parent)
 
     def _give_up(self, name: str, old: Old | None) -> None:
-        """Check that a name still has the expected version, and make the copy of that."""
+        """Check that a name still has the expected version, and keep that version at ``old.copy`` if it is given."""
         self._expect(name, None if old is None else old.stamp)
         if old is None or old.copy is None:
             return
@@ -458,7 +478,7 @@ class Tree:
             raise Refused(CHANGED)
 
     def touch(self, name: str, stamp: Stamp, attributes: Attributes) -> Stamp:
-        """Give the file with a stamp other attributes, and return its new stamp."""
+        """Change the time and the mode of a file that must have the given stamp, and return its new stamp."""
         descriptor = self._open(name)
         try:
             if Stamp.of(os.fstat(descriptor)) != stamp:
@@ -494,7 +514,7 @@ def _has_grown(status: os.stat_result, stamp: Stamp) -> bool:
 
 
 def _expect_beginning(descriptor: int, size: int, expected: bytes) -> None:
-    """Tell a log from a file that was rewritten while it was read, and has become longer."""
+    """Raise unless a file still begins with what was read, so that it was appended to and not rewritten meanwhile."""
     os.lseek(descriptor, 0, os.SEEK_SET)
     digest = xxh3_128()
     for block in _blocks(descriptor, size):
@@ -514,7 +534,7 @@ def _set_mode(descriptor: int, mode: int) -> None:
 
 
 def _inherit_permissions(descriptor: int, old: os.stat_result) -> None:
-    """Give a file the owner and the mode of the one that it replaces, as if a task had opened that."""
+    """Give a file the owner and the mode of the file that it replaces, as if a task had overwritten that file."""
     if sys.platform != "win32" and stat.S_ISREG(old.st_mode):
         with contextlib.suppress(OSError):
             os.fchmod(descriptor, old.st_mode & 0o707)  # If the group cannot be set, no other gets its rights.
