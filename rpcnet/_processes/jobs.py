@@ -296,6 +296,5 @@ def _checksum(route: Route, call: IncomingCall) -> int | None:
         return None
     if route.method.shape is not Shape.UNARY:
         return None  # The retry of a stream would wait for other streams, which may never end.
-        return None
     body = as_parts(call.body)  # a slice of the body itself would join all its parts
     return hash((route.number, len(body), zlib.crc32(body[:_SAMPLE_BYTES]), zlib.crc32(body[-_SAMPLE_BYTES:])))
