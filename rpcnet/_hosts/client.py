@@ -1,14 +1,18 @@
-"""A client whose workers are the hosts that it starts.
+"""The client of a script with ``hosts=``: starts a node on each host, calls those nodes, and restarts lost hosts.
+
+:func:`make_plan` checks the arguments, and collects what the hosts get. :class:`_Hosts` then has one task for each
+host, which runs one ``Session`` after another. ``roster.py`` shows the states of a host.
 
 The rules of this file:
 
-* Each host is a cluster of one node. The client follows all of them, and keeps their records in one registry.
-* The client opens when one host runs, and each with ``wait`` has started or failed. One whose first start fails is left
-  out for good. One that is lost later is started again, with exponential backoff, for as long as the client is open.
-* Jobs wait for a lost host for the longest ``start_timeout``, because it may be back in the queue of a batch system,
-  and at least as long as in a cluster.
-* Only a few connections of ssh are opened concurrently, because an sshd, such as that of a jump host, drops some once
-  ten have not logged in yet (``MaxStartups``).
+* Each host is a cluster of one node. The client follows all these clusters, and merges their records in one registry.
+* The client opens when at least one host runs, and every host with ``wait=True`` has either started or failed.
+* A host whose first start fails is left out for good. A host that is lost later is started again, with exponential
+  backoff, for as long as the client is open.
+* Jobs wait for a lost host, because it may be back in the queue of a batch system. They wait for the longest
+  ``start_timeout`` of all hosts, and at least as long as during an outage of a cluster.
+* Only a few ssh connections are opened concurrently, because an sshd, such as that of a jump host, drops some
+  connections once ten have not logged in yet (``MaxStartups``).
 """
 
 from __future__ import annotations
@@ -74,6 +78,7 @@ _SILENCE_TIMEOUT = 30.0
 """Longer than in a cluster, because TCP survives an outage of seconds, and a lost host loses its running jobs."""
 _CONCURRENT_LOGINS = 8
 _NAME_AWAITED_AFTER = 5.0
+"""Seconds after which a warning names the hosts that have not answered yet."""
 _FIRST_PAUSE = 1.0
 _LONGEST_PAUSE = 30.0
 
@@ -103,7 +108,6 @@ def make_plan(
     exported = export_security(security)
     if sys.platform == "win32" or exported is None:
         raise ConfigError("hosts: a script on Windows cannot start them; use WSL")
-    timeout = _SILENCE_TIMEOUT if config.silence_timeout == RpcConfig().silence_timeout else config.silence_timeout
     is_remote = not all(map(is_local, named.values()))
     installation = _installation(install, is_needed=is_remote)
     project = find_project((), exclude) if mirror is None else mirror.project
@@ -127,7 +131,7 @@ def make_plan(
             silence_timeout=ABANDONED_AFTER,
             connect_timeout=max(config.connect_timeout, _SILENCE_TIMEOUT),
         ),
-        silence_timeout=timeout,
+        silence_timeout=_silence_timeout(config),
         log_levels=log_levels(),
         code=code,
         project=project,
@@ -140,17 +144,27 @@ def make_plan(
     )
 
 
+def _silence_timeout(config: RpcConfig) -> float:
+    """Return after how many seconds of silence a host is lost. Hosts have a longer default than a cluster."""
+    is_default = config.silence_timeout == RpcConfig().silence_timeout
+    return _SILENCE_TIMEOUT if is_default else config.silence_timeout
+
+
 def _with_defaults(host: Host, workers: int | None, variables: Variables) -> Host:
+    """Apply the client's ``workers`` and ``env`` to a host. A list in ``env`` implies a number of workers."""
     merged = Variables(variables.values, host.env)
     count = host.workers or Variables(host.env).workers or workers or merged.workers
     return attrs.evolve(host, workers=count, env=merged.values)
 
 
 def _installation(install: object, *, is_needed: bool) -> Installation | None:
+    """Check the argument ``install=``, and return what the hosts must install; None if they install nothing."""
     added = () if isinstance(install, bool) else install
-    if not (isinstance(added, (list, tuple)) and all(isinstance(each, str) for each in added)):
+    if not (isinstance(added, (list, tuple)) and all(isinstance(entry, str) for entry in added)):
         raise ConfigError(f"install = {install!r}: must be True or False, or a list such as ['torch==2.9.0']")
-    return packages.installation(own_module_files(), added) if is_needed and install is not False else None
+    if install is False or not is_needed:
+        return None
+    return packages.installation(own_module_files(), added)
 
 
 class HostsAssembly(ClientAssembly):
@@ -163,7 +177,7 @@ class HostsAssembly(ClientAssembly):
         Raises:
             NodeCrashed: none has started.
         """
-        open_files.raise_limit(len(plan.hosts))  # a command needs fewer than a worker process
+        open_files.raise_limit(len(plan.hosts))  # a host needs fewer descriptors than a worker process
         environment = current_environment()
         self._rng = environment.rng()
         port = TunnelPort()
@@ -171,7 +185,8 @@ class HostsAssembly(ClientAssembly):
         endpoint = self._endpoint(port, environment, self._choose_name(), follows_cluster=True)
         bus = Bus(supervision.inbox_size)
         self._hub = SubscriptionHub(supervision.subscription_size)
-        self._registry, self._demand = NodeRegistry(bus, self._hub), UnseenDemand()
+        self._registry = NodeRegistry(bus, self._hub)
+        self._demand = UnseenDemand()
         self._hub.thread = endpoint.pump.thread
         self.ports = hosts = _Hosts(endpoints=[endpoint], plan=plan, port=port, bus=bus, hub=self._hub, rng=self._rng)
         async with serving(hosts, hosts.enter):
@@ -182,16 +197,20 @@ class HostsAssembly(ClientAssembly):
 
 @attrs.define(eq=False)
 class _Record:
+    """What the client knows about one host."""
+
     name: str
     state: HostState = HostState.STARTING
     session: Session | None = None
-    """Set while its command runs."""
+    """Set while the host's command runs."""
     expected_until: float = 0.0
+    """Until when jobs wait for the host after it was lost."""
     node: NodeEntry | None = None
-    """Its latest record; None if it has never started."""
+    """The latest record of its node; None if the host has never started."""
     problem: str = ""
-    """Why it does not run."""
+    """Why the host does not run, as the rest of a sentence that begins with its name."""
     directory: str | None = None
+    """The temporary directory of its last run, which the next run cleans up."""
     versions: dict[str, object] = attrs.field(factory=dict)
     missing_variables: list[str] = attrs.field(factory=list)
 
@@ -231,13 +250,14 @@ class _Hosts(ClientPorts):
         """
         with trio.move_on_after(_NAME_AWAITED_AFTER):
             await self._wait_for_hosts()
-        if unanswered := [
+        unanswered = [
             _indented(f"{host.name}\n{host.session.last_words()}").strip()
             for host in self._awaited()
             if host.session is not None and not host.session.has_greeted
-        ]:
+        ]
+        if unanswered:
             can_open = len(self._records) > 1 and any(self.plan.hosts[host.name].wait for host in self._awaited())
-            remedy = "; with Host(wait=False), the others begin without them" * can_open
+            remedy = "; with Host(wait=False), the others begin without them" if can_open else ""
             log.warning("waiting for hosts that have not answered yet%s: %s", remedy, "\n".join(unanswered))
         await self._wait_for_hosts()
         if all(host.node is None for host in self._records):
@@ -250,9 +270,12 @@ class _Hosts(ClientPorts):
             await self._changes.park()
 
     def _awaited(self) -> list[_Record]:
+        """Return the starting hosts that keep the client from opening."""
         starting = [host for host in self._records if host.state is HostState.STARTING]
         needed = [host for host in starting if self.plan.hosts[host.name].wait]
-        return needed if needed or any(host.node is not None for host in self._records) else starting
+        if needed or any(host.node is not None for host in self._records):
+            return needed
+        return starting  # No host has started yet, so any of these may be the first.
 
     def _report_starts(self, hosts: list[_Record]) -> None:
         """Warn of the hosts that have failed to start, or that differ from the script's machine."""
@@ -263,21 +286,28 @@ class _Hosts(ClientPorts):
             if host.state is HostState.LEFT_OUT:
                 log.warning("a host is left out: %s", host.described)
             elif host.state is not HostState.STARTING:
-                versions = {name: each for name, each in host.versions.items() if name not in plan.chosen_packages}
+                versions = {
+                    name: version for name, version in host.versions.items() if name not in plan.chosen_packages
+                }
                 if differences := packages.differences(versions, plan.imported):
                     differing.append(f"{host.name} has {', '.join(differences)}")
                 if host.missing_variables:
                     lacking.append(f"{host.name} lacks {', '.join(host.missing_variables)}")
         if differing:
-            remedy = "install=True gives the hosts the script's versions"
-            remedy = remedy if plan.installation is None else "choose the versions with install=[...]"
+            if plan.installation is None:
+                remedy = "install=True gives the hosts the script's versions"
+            else:
+                remedy = "choose the versions with install=[...]"
             log.warning("results may differ between machines, because %s; %s", "; ".join(differing), remedy)
         if lacking:
             text = "the program names environment variables that the script has, but %s; if jobs need them, pass env="
             log.warning(text, "; ".join(lacking))
 
     def expects_workers(self, target: Target) -> bool:
-        """Return whether a call may wait for some host. The owner of a roster waits for absent ones itself."""
+        """Return whether a call may wait for some host.
+
+        With a roster, only running hosts count, because the executor that owns the roster waits for the others itself.
+        """
         return any(
             target.where.matches(self._tags_of(host))
             for host in self._records
@@ -289,7 +319,9 @@ class _Hosts(ClientPorts):
         return dict(tags) if self.plan.roster is None else {**tags, NAME_TAG: host.name}
 
     def _move(self, host: _Record, state: HostState) -> None:
-        before, host.state = host.state, state
+        """Change the state of a host, and publish it."""
+        before = host.state
+        host.state = state
         if self.plan.roster is not None:
             self.plan.roster.update(host.name, Entry(state, None if host.node is None else host.node.boot_id))
         if state is not before:
@@ -304,18 +336,21 @@ class _Hosts(ClientPorts):
         self.hub.close()
 
     async def _keep_running(self, host: _Record) -> None:
+        """Run a host again whenever it is lost, with exponential backoff."""
         pause = _FIRST_PAUSE
         while True:
             began = trio.current_time()
             await self._run_once(host)
             self._check_patience(host)
             if host.node is None:
-                return
-            pause = _FIRST_PAUSE if trio.current_time() > began + 2 * _LONGEST_PAUSE else pause
+                return  # It has never started, so it is left out.
+            if trio.current_time() > began + 2 * _LONGEST_PAUSE:
+                pause = _FIRST_PAUSE  # It has run for a while.
             await trio.sleep(pause * self.rng.uniform(0.5, 1))
             pause = min(2 * pause, _LONGEST_PAUSE)
 
     async def _run_once(self, host: _Record) -> None:
+        """Start the command of a host, and serve it until the host is lost."""
         session = Session(self.plan, host.name, self.port, host.directory)
         try:
             with ExitStack() as login:
@@ -326,7 +361,7 @@ class _Hosts(ClientPorts):
                 host.session = session
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._follow, host, session)
-                    await session.run(login.close)
+                    await session.run(login.close)  # frees the place for another login as soon as the host greets
         except* HostLost as group:
             self._lose(host, str(_first(group)))
         finally:
@@ -347,12 +382,16 @@ class _Hosts(ClientPorts):
             try:
                 async with cluster.watch() as reports:
                     async for report in reports:
-                        await session.join_mirror()  # only now, because pings need the connection
-                        for node in (each for each in report.nodes if each.name == host.name):
-                            self._update(host, attrs.evolve(node, address=address), session)
+                        # Only now, because the transfer may be long, and the pings meanwhile need the connection.
+                        await session.join_mirror()
+                        for node in report.nodes:
+                            if node.name == host.name:
+                                self._update(host, attrs.evolve(node, address=address), session)
             except RpcNetError as error:
                 problem = f"has lost its node: {on_one_line(str(error))}"
-            await trio.sleep(1)  # the keeper usually knows more
+            await trio.sleep(
+                1
+            )  # Let the session end this task first, because the keeper usually knows a better reason.
             raise HostLost(problem)
 
     async def _ping(self, address: str, name: str) -> None:
@@ -363,13 +402,15 @@ class _Hosts(ClientPorts):
                 connection.link.ping()
 
     def _update(self, host: _Record, node: NodeEntry, session: Session) -> None:
+        """Take a new record of a host's node, which shows that the host runs."""
         if host.problem and host.node is not None:
             log.warning("%s has started again", host.name)
             # The clock of the host may have gone back, and with it the boot id.
             self._apply(ClusterReport(ReportKind.CHANGE, [], forgotten=[host.node.id]), host)
         host.node = node
         host.problem = ""
-        host.versions, host.missing_variables = session.versions, session.missing_variables
+        host.versions = session.versions
+        host.missing_variables = session.missing_variables
         host.node = attrs.evolve(node, tags=self._tags_of(host))
         self._apply(ClusterReport(ReportKind.CHANGE, [host.node]), host)
         self._move(host, HostState.RUNNING)
@@ -381,14 +422,16 @@ class _Hosts(ClientPorts):
             self._move(host, HostState.LOST)
 
     def _lose(self, host: _Record, problem: str) -> None:
-        before, host.problem = host.problem, problem
+        """Record that a host has failed, and end the calls that were running on it."""
+        before = host.problem
+        host.problem = problem
         if host.node is None:
             self._move(host, HostState.LEFT_OUT)
             return
         if problem != before:
             log.warning("a host is lost, and will be started again: %s", host.described)
         if host.state is HostState.RUNNING:
-            patience = max(waiting.OUTAGE_TIMEOUT, *(each.start_timeout for each in self.plan.hosts.values()))
+            patience = max(waiting.OUTAGE_TIMEOUT, *(settings.start_timeout for settings in self.plan.hosts.values()))
             host.expected_until = trio.current_time() + patience
             self.endpoint.expiries.add(host.expected_until, functools.partial(self._check_patience, host))
             self._move(host, HostState.RESTARTING)
@@ -397,6 +440,7 @@ class _Hosts(ClientPorts):
             self.endpoint.cut(host.name, failed.boot_id, f"{host.name} {problem.splitlines()[0].rstrip(':')}")
 
     def _apply(self, report: ClusterReport, host: _Record) -> None:
+        """Apply a report about a node to the client's registry, and publish the resulting events."""
         events = self._followed.take(report, host.name, trio.current_time())
         self.bus.post(self._followed.snapshot())
         for event in events:

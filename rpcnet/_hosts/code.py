@@ -1,14 +1,19 @@
-"""Finds the program's own files, of which each host gets a copy.
+"""Finds the program's own files, and packs them into an archive of which each host gets a copy.
+
+The program's own files are its modules, as opposed to the standard library and the installed packages, which together
+are called the *environment* here.
 
 The rules of this file:
 
-* A *root* is an entry of ``sys.path`` that does not belong to an environment. All modules below it are copied, since
-  the program may import them later. So are editable installs, and modules that were imported from anywhere else.
-* The search enters a directory if its name can be imported. It gives up at the second level without a module, so that a
-  tree of data costs little.
-* Hidden files and environments are left out, even if they were imported. So is rpcnet, which a host has or installs.
-* A hidden directory above the script or the working directory hides nothing, since the whole project is in it.
-  Nor does one above an editable install, since pip puts checkouts into ``.venv/src`` and no host would install it.
+* A *root* is an entry of ``sys.path`` that does not belong to the environment. All modules below a root are copied,
+  since the program may import them later. So are editable installs, and modules that were imported from anywhere else.
+* The search enters a directory if its name can be imported. It gives up after two levels in a row without a module, so
+  that a large tree of data costs little.
+* Hidden files and virtual environments are left out, even if they were imported. So is rpcnet, which a host has or
+  installs.
+* A hidden directory does not count as hidden if the script or the working directory is inside it, since then the whole
+  project is. The same holds for an editable install, since pip puts checkouts into ``.venv/src``, and no host would
+  install such a package.
 """
 
 from __future__ import annotations
@@ -51,10 +56,10 @@ class Code:
 
     archive: bytes = attrs.field(repr=False)
     first_roots: list[str]
-    """Those that come before the standard library."""
+    """The roots that come before the standard library in ``sys.path``."""
     later_roots: list[str]
     renamed: dict[str, str] = attrs.field(factory=dict)
-    """The packages that have another path in the archive, and their directories."""
+    """The packages that have another path in the archive: the path on disk of each, by its path in the archive."""
     modules_of_home: list[str] = attrs.field(factory=list)
     """The files that were only found because the whole home directory was searched."""
     has_data: bool = False
@@ -75,21 +80,29 @@ def collect_code(include: Iterable[str | os.PathLike[str]], project: Project | N
     for root in searched:
         files.add_modules(root, str(root))
     of_home = _modules_of_home(files.paths.values(), searched)
+
+    # Add the modules to which no root leads, each with a new root.
     for name, location in _modules_elsewhere(searched, editable):
-        has_its_name = location.name.partition(".")[0] == name
-        root = location.parent if has_its_name else Path(_LOOSE)
+        if location.name.partition(".")[0] == name:
+            root = location.parent
+            in_archive = location
+        else:  # It could not be imported from its own directory, which has another name.
+            root = Path(_LOOSE)
+            in_archive = root / f"{name}{location.suffix}"
+            renamed[str(root / name)] = str(location)
         if name in editable or _is_visible(location):
-            files.add_modules(location, str(location if has_its_name else root / f"{name}{location.suffix}"))
+            files.add_modules(location, str(in_archive))
         later.append(root)
-        renamed |= {} if has_its_name else {str(root / name): str(location)}
     for path in filter(_is_visible, own_module_files()):  # whatever the search has missed
         files.add(path, str(path))
+
     modules = set(files.paths)
     for path in _included(include):
         files.add(path, str(path))
     has_data = any(not name.endswith((*_SUFFIXES, ".pyc")) for name in files.paths.keys() - modules)
     metadata = dict(_metadata_files())
-    later += [Path(_METADATA)] if metadata else []
+    if metadata:
+        later.append(Path(_METADATA))
     try:
         archive = pack(files.paths | metadata)
     except OSError as error:
@@ -98,27 +111,35 @@ def collect_code(include: Iterable[str | os.PathLike[str]], project: Project | N
 
 
 def _metadata_files() -> Iterator[tuple[str, Path]]:
-    for each in distributions().values():
-        if each.name != "rpcnet" and each.is_copied:
+    """Yield the metadata files of the copied projects, each after its path in the archive."""
+    for project in distributions().values():
+        if project.name != "rpcnet" and project.is_copied:
             for name in ("METADATA", "PKG-INFO", "entry_points.txt", "top_level.txt", "requires.txt"):
-                if os.access(each.path / name, os.R_OK):
-                    yield f"{_METADATA[1:]}/{each.path.name}/{name}", each.path / name
+                if os.access(project.path / name, os.R_OK):
+                    yield f"{_METADATA[1:]}/{project.path.name}/{name}", project.path / name
 
 
 def _modules_of_home(found: Iterable[Path], roots: list[Path]) -> list[str]:
-    """Return the modules in those directories of the home from which the program has imported nothing."""
+    """Return the modules that were only found because the whole home directory is below a root.
+
+    These are probably the user's other projects: the modules in directories from which the program has imported
+    nothing.
+    """
     home = os.path.realpath(os.path.expanduser("~"))  # noqa: PTH111 - Path would raise for an unknown user
     wide = [root for root in roots if is_within(home, [os.path.realpath(root)])]
     if not wide:
         return []
-    used = {str(each) for each in (*roots, *(path.parent for path in own_module_files())) if each not in wide}
+    directories = [*roots, *(path.parent for path in own_module_files())]
+    used = {str(directory) for directory in directories if directory not in wide}
     return [str(path) for path in found if path.parent not in wide and not is_within(str(path), used)]
 
 
 def own_module_files() -> list[Path]:
     """Return the script, and the files of the program's own modules that have been imported."""
     script = running_script()
-    paths = [spec.origin for spec in _own_specs()] + [script and os.fsdecode(script.path)]
+    paths = [spec.origin for spec in _own_specs()]
+    if script:
+        paths.append(os.fsdecode(script.path))
     return [_absolute(path) for path in paths if path]
 
 
@@ -129,12 +150,14 @@ class _Files:
         self._excludes = project.excludes
         self.paths: dict[str, Path] = {}
         self._sizes = Counter[Path]()
+        """Bytes by directory, for the error message."""
         self._size = 0
 
     def add(self, path: Path, name: str) -> None:
         if name.lstrip("/") in self.paths or not path.is_file() or self._excludes(str(path)):
             return
-        self.paths[name.lstrip("/")], size = path, path.stat().st_size
+        size = path.stat().st_size
+        self.paths[name.lstrip("/")] = path
         self._sizes[path.parent] += size
         self._size += size
         if self._size > MAX_BYTES or len(self.paths) > MAX_FILES:
@@ -145,22 +168,29 @@ class _Files:
             )
 
     def add_modules(self, path: Path, name: str, above: tuple[Path, ...] = (), barren: int = 0) -> None:
-        """Add a file, or the modules below a directory, which has ``barren`` parents in a row without modules."""
+        """Add a file, or the modules below a directory.
+
+        Args:
+            path: the file or the directory.
+            name: its path in the archive.
+            above: the real paths of the directories that the search has entered, which reveal a loop of links.
+            barren: how many of its parents in a row have no module.
+        """
         if not os.path.isdir(path):  # noqa: PTH112 - Path raises if it has no permission
-            return self.add(path, name) if os.access(path, os.R_OK) else None
-        if (
-            (real := path.resolve()) in above
-            or real == _RPCNET.resolve()
-            or self._excludes(str(path), is_directory=True)
-        ):
-            return None
+            if os.access(path, os.R_OK):
+                self.add(path, name)
+            return
+        real = path.resolve()
+        if real in above or real == _RPCNET.resolve() or self._excludes(str(path), is_directory=True):
+            return
         entries = _entries(path)
-        modules = [each for each in entries if each.name.endswith(_SUFFIXES)]
+        modules = [entry for entry in entries if entry.name.endswith(_SUFFIXES)]
         barren = 0 if modules or not above else barren + 1
-        packages = [each for each in entries if each.name.isidentifier() and barren < 2 and _is_plain_directory(each)]
-        for each in modules + packages:
-            self.add_modules(Path(each), f"{name}/{each.name}", (*above, real), barren)
-        return None
+        packages = []
+        if barren < 2:
+            packages = [entry for entry in entries if entry.name.isidentifier() and _is_plain_directory(entry)]
+        for entry in modules + packages:
+            self.add_modules(Path(entry), f"{name}/{entry.name}", (*above, real), barren)
 
 
 def _absolute(path: str) -> Path:
@@ -169,24 +199,28 @@ def _absolute(path: str) -> Path:
 
 
 def _is_visible(path: Path) -> bool:
-    """Return whether no part of a path is hidden, other than those that lead to the program."""
-    hidden = [each for each in (path, *path.parents) if each.name.startswith(".")]
+    """Return whether a path has no hidden part, apart from directories that contain the program itself."""
+    hidden = [part for part in (path, *path.parents) if part.name.startswith(".")]
     if not hidden:
         return True
     script = running_script()
-    homes = [Path.cwd(), *([_absolute(os.fsdecode(script.path))] if script else [])]
-    homes += [home.resolve() for home in homes]
-    above = {each for home in homes for each in (home, *home.parents)}
-    return all(each in above or Path(os.path.realpath(each)) in above for each in hidden)
+    places = [Path.cwd()]
+    if script:
+        places.append(_absolute(os.fsdecode(script.path)))
+    places += [place.resolve() for place in places]
+    above_program = {directory for place in places for directory in (place, *place.parents)}
+    return all(part in above_program or Path(os.path.realpath(part)) in above_program for part in hidden)
 
 
 def _entries(directory: Path) -> list[os.DirEntry[str]]:
+    """Return the entries of a directory that are not hidden; none if it cannot be read."""
     with contextlib.suppress(OSError), os.scandir(directory) as entries:
-        return [each for each in entries if not each.name.startswith(".")]
+        return [entry for entry in entries if not entry.name.startswith(".")]
     return []
 
 
 def _is_plain_directory(entry: os.DirEntry[str]) -> bool:
+    """Return whether an entry is a directory that may contain the program's files, unlike a cache or an environment."""
     marks = (os.path.join(entry.path, mark) for mark in ENVIRONMENT_MARKS)  # noqa: PTH118 - as below
     with contextlib.suppress(OSError):
         return entry.is_dir() and entry.name not in _NOT_CODE and not any(map(os.path.exists, marks))
@@ -214,12 +248,15 @@ def _roots() -> tuple[list[Path], list[Path]]:
         is_checkout = index > 0 and entry == _RPCNET.parent  # of rpcnet, whose tests are no part of the program
         if entry == standard:
             roots = later
-        elif not (is_checkout or f"{entry}{os.sep}".startswith(environment) or entry in first + later):
-            roots += [entry] if os.access(entry, os.R_OK) else []
+            continue
+        is_environment = f"{entry}{os.sep}".startswith(environment)
+        if not (is_checkout or is_environment or entry in first + later) and os.access(entry, os.R_OK):
+            roots.append(entry)
     return first, later
 
 
 def _own_specs() -> Iterator[ModuleSpec]:
+    """Yield the specs of the imported modules that do not belong to the environment."""
     environment = _environment()
     for module in list(sys.modules.values()):
         with contextlib.suppress(AttributeError):  # any other access would make a lazy module load
@@ -235,23 +272,38 @@ def _modules_elsewhere(roots: list[Path], editable: list[str]) -> Iterator[tuple
     for name in dict.fromkeys(names):
         with contextlib.suppress(ImportError, ValueError):
             spec = importlib.util.find_spec(name)
-            found = [] if spec is None else spec.submodule_search_locations or [str(spec.origin)] * spec.has_location
-            for location in (_absolute(str(each)) for each in found):
+            if spec is None:
+                continue
+            paths = spec.submodule_search_locations  # a package has these, and a module has only its file
+            if not paths:
+                paths = [str(spec.origin)] if spec.has_location else []
+            for location in (_absolute(str(path)) for path in paths):
                 if location.parent not in roots and not f"{location}{os.sep}".startswith(environment):
                     yield name, location
 
 
 def _included(include: Iterable[str | os.PathLike[str]]) -> Iterator[Path]:
+    """Yield the files that the entries of ``include=`` name. An entry is a file, a directory or a pattern."""
     for entry in include:
-        given = os.path.expanduser(entry)  # noqa: PTH111 - Path would raise for an unknown user
-        found = [given] if os.path.lexists(given) else glob.glob(given, recursive=True)  # noqa: PTH207 - skips hidden
-        if not any(map(os.path.exists, found)):
-            raise ConfigError(f"include: {given!r} matches no file" + f" in {Path.cwd()}" * (given[:1] != os.sep))
-        for path in map(_absolute, found):
-            yield from _files_below(path, ()) if path.is_dir() else [path]
+        text = os.path.expanduser(entry)  # noqa: PTH111 - Path would raise for an unknown user
+        matches = [text] if os.path.lexists(text) else glob.glob(text, recursive=True)  # noqa: PTH207 - skips hidden
+        if not any(map(os.path.exists, matches)):
+            where = f" in {Path.cwd()}"
+            raise ConfigError(f"include: {text!r} matches no file{'' if text.startswith(os.sep) else where}")
+        for path in map(_absolute, matches):
+            if path.is_dir():
+                yield from _files_below(path, ())
+            else:
+                yield path
 
 
 def _files_below(directory: Path, above: tuple[Path, ...]) -> Iterator[Path]:
-    if (real := directory.resolve()) not in above:
-        for entry in _entries(directory):
-            yield from _files_below(Path(entry), (*above, real)) if _is_plain_directory(entry) else [Path(entry)]
+    """Yield the visible files below a directory. ``above`` has its real parents, to stop a loop of links."""
+    real = directory.resolve()
+    if real in above:
+        return
+    for entry in _entries(directory):
+        if _is_plain_directory(entry):
+            yield from _files_below(Path(entry), (*above, real))
+        else:
+            yield Path(entry)

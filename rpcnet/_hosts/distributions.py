@@ -1,10 +1,12 @@
-"""The distributions that the script has, and where each came from.
+"""The installed distributions of the script, and where each came from. That decides how a host gets the same package.
 
-Anyone can publish a package under the name of a private project (dependency confusion). So the rules of this file:
+Anyone can publish a package under the name of a private project (dependency confusion). So a host must only ask an
+index for a distribution that has certainly come from an index. The rules of this file:
 
 * A distribution counts as published only if an installer has recorded it without a URL (PEP 610), or if it belongs to
   the operating system or to conda. An ``.egg-info`` alone proves nothing, because any ``setup.py`` writes one.
-* A project can have several sets of metadata. If one of them shows that it is copied, it is.
+* A project is *copied* if hosts get its files as part of the program's code. A project can have several sets of
+  metadata, and counts as copied if any of them says so.
 * Only the names of directories are read at first, because reading the metadata of all distributions is slow.
 """
 
@@ -44,7 +46,8 @@ class Distribution:
     def __init__(self, path: Path, *, is_in_environment: bool) -> None:
         self.path = path
         self._is_in_environment = is_in_environment
-        self.name = canonical(re.split(r"-(?:py)?\d", (path.parent if path.name == "EGG-INFO" else path).stem)[0])
+        directory = path.parent if path.name == "EGG-INFO" else path
+        self.name = canonical(re.split(r"-(?:py)?\d", directory.stem)[0])  # the part before the version
 
     def _read(self, name: str) -> str:
         with contextlib.suppress(OSError):
@@ -52,8 +55,10 @@ class Distribution:
         return ""
 
     def _field(self, name: str) -> str:
+        """Return a field of the metadata; empty if it is missing. An old ``.egg-info`` is itself the metadata file."""
         text = self._read("METADATA") or self._read("PKG-INFO") or self._read("")
-        return found[1] if (found := re.search(rf"^{name}: (\S+)", text, re.MULTILINE)) else ""
+        match = re.search(rf"^{name}: (\S+)", text, re.MULTILINE)
+        return match[1] if match else ""
 
     @functools.cached_property
     def version(self) -> str:
@@ -137,10 +142,12 @@ class Distribution:
 def distributions() -> dict[str, Distribution]:
     """Return all distributions by their canonical names."""
     found: dict[str, Distribution] = {}
-    for each in _on_path():
-        first = found.setdefault(each.name, each)
-        if first is not each and not first.is_copied and (each.is_copied or not first.version):
-            found[each.name] = each
+    for distribution in _on_path():
+        # The first on `sys.path` wins, unless a later one shows that the project is copied, or the first has no
+        # version.
+        first = found.setdefault(distribution.name, distribution)
+        if first is not distribution and not first.is_copied and (distribution.is_copied or not first.version):
+            found[distribution.name] = distribution
     return found
 
 
@@ -154,4 +161,6 @@ def _on_path() -> Iterator[Distribution]:
 
 def holds_packages(entry: Path, index: int) -> bool:
     """Return whether an entry of ``sys.path`` has installed packages, rather than code that is copied."""
-    return bool({"site-packages", "dist-packages"} & set(entry.parts)) or (index > 0 and any(entry.glob("*.dist-info")))
+    if {"site-packages", "dist-packages"} & set(entry.parts):
+        return True
+    return index > 0 and any(entry.glob("*.dist-info"))  # The first entry is the script's own directory.

@@ -1,4 +1,4 @@
-"""A machine on which a script starts worker processes."""
+"""``Host``, the public settings of one entry of ``hosts=``: a machine on which a script starts worker processes."""
 
 from __future__ import annotations
 
@@ -34,8 +34,10 @@ def _is_text(value: object) -> bool:
 
 
 def _is_destination(name: str) -> bool:
-    """Return whether ssh can put the parts of a name into a ``ProxyCommand``, as neither an option nor shell code."""
-    return all(each.isalnum() or each in "@._-:/[]%+" for each in name) and not re.search(r"[@/\[]-", name)
+    """Return whether a name is safe for ssh, which puts its parts into a ``ProxyCommand`` that a shell runs."""
+    has_no_shell_code = all(char.isalnum() or char in "@._-:/[]%+" for char in name)
+    has_option = re.search(r"[@/\[]-", name)  # a part that begins with a dash
+    return has_no_shell_code and not has_option
 
 
 @attrs.frozen
@@ -86,13 +88,14 @@ class Host:
         Variables(self.env).check_workers(self.workers)
 
     def _broken_rules(self) -> Iterable[tuple[str, str]]:
+        """Yield the name of each invalid field, and what its value must be."""
         tags: object = self.tags
         if self.workers is not None and not (is_whole_number(self.workers) and 1 <= self.workers <= MAX_WORKERS):
             yield "workers", f"a whole number from 1 to {MAX_WORKERS}"
         for field in ("python", "directory"):
             if getattr(self, field) is not None and not _is_text(getattr(self, field)):
                 yield field, "a path"
-        if not (isinstance(tags, Mapping) and all(isinstance(each, str) for pair in tags.items() for each in pair)):
+        if not (isinstance(tags, Mapping) and all(isinstance(text, str) for pair in tags.items() for text in pair)):
             yield "tags", "a dict[str, str]"
         if self.wait not in (True, False):
             yield "wait", "True or False"

@@ -1,4 +1,11 @@
-"""Starts the keeper on a host, and explains why that has failed.
+"""Builds the command that starts the keeper on a host, and explains why a start has failed.
+
+The *keeper* (``keeper/``) is a small program that prepares a host, which may have nothing but Python. The start has
+three steps, and all input goes through the command's stdin::
+
+    command_of      runs ssh or the user's command, which starts a shell on the host
+    shell_input     makes that shell find Python, which prints the greeting
+    keeper_source   is the program that this Python then reads and runs
 
 The rules of this file:
 
@@ -6,8 +13,9 @@ The rules of this file:
   quoting, whether the command passes its arguments to a login shell, as ssh does, or not, as ``srun`` does.
 * The command has a session of its own. So it has no terminal on which it could prompt, and neither Ctrl-C nor Ctrl-Z
   reaches it.
-* ssh gets no option that concerns host keys or authentication, except that it must not ask.
-* ssh uses a master connection that exists, but never becomes one: the script's end would cut off the other sessions.
+* ssh gets no option that concerns host keys or authentication, except that it must not prompt.
+* ssh uses an existing master connection, but never becomes one, because the script's end would cut off the other
+  sessions.
 """
 
 from __future__ import annotations
@@ -41,9 +49,10 @@ for name, source in {sources!r}:
 module.Keeper().run()
 """
 _KEEPER_MODULES = ("frames", "copies", "environments", "node_socket", "sharing", "main")
-"""Each after those that it imports."""
+"""The modules of the keeper. Each comes after the modules that it imports."""
 _NO_PYTHON = "found no Python"
 _REMEDIES = {
+    # By a text in the command's output.
     "Could not resolve hostname": "check the name, or add it to ~/.ssh/config",
     "HOST IDENTIFICATION HAS CHANGED": "find out why its host key has changed, and then correct ~/.ssh/known_hosts",
     "Host key verification failed": "run `ssh {name}` once, and check and accept its host key",
@@ -102,10 +111,17 @@ def shell_input(host: Host, *, prefers_same_version: bool) -> bytes:
     """Return the line that makes a shell start Python, which greets and then reads :func:`keeper_source`."""
     same = ["python{}.{}".format(*sys.version_info)] if prefers_same_version else []
     names = [sys.executable, *same, "python3", "python"] if host.python is None else [host.python]
-    words = " ".join(f'"$HOME"{shlex.quote(name[1:])}' if name[:2] == "~/" else shlex.quote(name) for name in names)
+    words = " ".join(map(_shell_word, names))
     # Without a PATH, Python only knows its own executable if it is started by its full path.
     start = f'python=$(command -v "$python") && exec "$python" -c {shlex.quote(_GREET_AND_LOAD)}'
     return os.fsencode(f"for python in {words}; do {start}; done; echo {_NO_PYTHON} as {words} >&2; exit 127\n")
+
+
+def _shell_word(path: str) -> str:
+    """Quote a path for the host's shell, and let a leading ``~/`` mean the home directory there."""
+    if path.startswith("~/"):
+        return '"$HOME"' + shlex.quote(path[1:])
+    return shlex.quote(path)
 
 
 @functools.cache
@@ -121,5 +137,6 @@ def with_remedy(host: Host, problem: str, output: str) -> str:
     usual = f"check that `{'ssh {name}' if uses_ssh(host) else '{command}'} python3 -V` works without a prompt"
     remedy = next((remedy for sign, remedy in _REMEDIES.items() if sign in output), usual)
     program, *arguments = host.command or ["env"]  # the arguments may have a credential
-    remedy = remedy.format(name=host.name, command=shlex.quote(program) + " ..." * bool(arguments))
+    command = shlex.quote(program) + (" ..." if arguments else "")
+    remedy = remedy.format(name=host.name, command=command)
     return f"{problem}; {remedy}" + (f":\n{output}" if output else "")

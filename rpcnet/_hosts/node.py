@@ -1,8 +1,9 @@
 """The program of a host's node: ``python -m rpcnet._hosts.node DIRECTORY REPORT``.
 
-It reads its settings from its input, and ends when that does. To the Unix socket ``REPORT``, it sends the descriptor
-of its UDP socket, or a line of JSON that says why it cannot start. ``DIRECTORY`` is that of the keeper, with the copy
-of the code.
+The *keeper*, which prepares the host (``keeper/``), starts this program. ``DIRECTORY`` is the keeper's temporary
+directory, with the copy of the script's code. The node reads its settings from its input, and exits when that input
+ends. ``REPORT`` is the descriptor of a Unix socket. There the node sends the descriptor of its UDP socket when it is
+ready, or else a line of JSON that says why it cannot start.
 """
 
 from __future__ import annotations
@@ -58,21 +59,37 @@ def main(directory: Path, report: socket.socket) -> None:
             trio.run(_serve, settings, report)
     except RpcNetError as error:
         is_missing = "ModuleNotFoundError" in str(error) or "there is no module" in str(error)
-        problem = f"cannot start its workers: {error}" + f"\n{_MISSING_MODULE}" * is_missing
+        problem = f"cannot start its workers: {error}"
+        if is_missing:
+            problem += f"\n{_MISSING_MODULE}"
         report.sendall(f"{json.dumps(problem)}\n".encode())
     finally:
-        if os.getppid() != keeper:  # it was killed
+        if os.getppid() != keeper:  # the keeper was killed, and so cannot clean up
             remove_copy(directory)
 
 
 def _layout(settings: NodeSettings, directory: Path, shared: list[str], tree: str) -> Layout:
+    """Return where the project's files are on this host.
+
+    Args:
+        settings: the settings of the node.
+        directory: the keeper's temporary directory.
+        shared: the script's directories that this host has too, as on a network file system.
+        tree: the directory with the mirrored files; empty without one.
+    """
     copy = str(directory / CODE)
-    homes = [(copy + name, place) for name, place in settings.renamed.items() if place in shared]
-    homes += [(copy + place.rstrip("/"), place.rstrip("/")) for place in shared]
+    # Each pair is a directory in the copy of the code, and the directory to which `__file__` leads instead.
+    if tree:
+        homes = [(copy, tree)]
+    elif settings.stays_in_copy:
+        homes = []
+    else:
+        homes = [(copy + name, place) for name, place in settings.renamed.items() if place in shared]
+        homes += [(copy + place.rstrip("/"), place.rstrip("/")) for place in shared]
     return Layout(
         host=settings.name,
         copy=copy,
-        homes=[(copy, tree)] if tree else [] if settings.stays_in_copy else homes,
+        homes=homes,
         project=settings.project,
         shared=shared,
         tree=tree,
@@ -86,9 +103,12 @@ def _use_copy(settings: NodeSettings, layout: Layout) -> None:
 
     def entry(root: str) -> str:
         copied = layout.copy + root
-        return copied if Path(copied).is_file() else layout.at_home(copied)  # an archive has no finder of ours
+        if Path(copied).is_file():
+            return copied  # A zip archive is imported without rpcnet's finder, so it needs its real path.
+        return layout.at_home(copied)
 
-    installed = (at for at, entry in enumerate(sys.path) if Path(entry).name in ("site-packages", "dist-packages"))
+    # The later roots go after the standard library, but before the installed packages.
+    installed = (at for at, path in enumerate(sys.path) if Path(path).name in ("site-packages", "dist-packages"))
     later = next(installed, len(sys.path))
     sys.path[later:later] = map(entry, settings.later_roots)
     sys.path[:0] = map(entry, settings.first_roots)
@@ -96,7 +116,7 @@ def _use_copy(settings: NodeSettings, layout: Layout) -> None:
 
 
 def _processors(settings: NodeSettings) -> int:
-    """Return how many this host may use. Slurm need not bind a job to those that it has granted."""
+    """Return how many CPUs this host may use. Slurm does not always bind a job to the CPUs that it has granted."""
     granted = "" if settings.is_local else os.environ.get("SLURM_CPUS_PER_TASK", "")
     return min(usable_processors(), max(int(granted), 1)) if granted.isdecimal() else usable_processors()
 

@@ -15,11 +15,11 @@ _CONTROL = re.compile(
     r"|\x1b\[[0-?]*[ -/]*[@-~]|\x1b\][^\x00-\x1f]*(?:\x07|\x1b\\)"  # other sequences of ECMA-48, with their text
     r"|[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f]"
 )
-"""With these, a host could overwrite the lines of others, set the clipboard, or make the terminal type a reply."""
+"""Terminal control sequences. With them, a host could overwrite lines, set the clipboard, or make the terminal type."""
 
 
 class Output:
-    """One stream of one host. Only whole lines are written, so that those of several hosts do not mix."""
+    """One stream of one host. Only whole lines are written, so that the lines of several hosts do not mix."""
 
     def __init__(self, name: str, stream: Literal["stdout", "stderr"]) -> None:
         self._prefix = f"[{name}] "
@@ -29,9 +29,10 @@ class Output:
 
     def write(self, data: bytes) -> None:
         text = self._rest + self._decoder.decode(data)
-        end = max(text.rfind("\n"), text.rfind("\r", 0, -1)) + 1  # a progress bar ends its lines with \r
+        # A progress bar ends its lines with \r. But a \r at the very end may be the first half of \r\n.
+        end = max(text.rfind("\n"), text.rfind("\r", 0, -1)) + 1
         self._rest = text[end:]
-        self._show(_LINE.findall(text[:end] + "."))
+        self._show(_LINE.findall(text[:end] + "."))  # `_LINE` only accepts a \r if some character follows
         if len(self._rest) > _MAX_LINE_CHARS:
             self.flush()
 

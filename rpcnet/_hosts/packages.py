@@ -2,9 +2,10 @@
 
 The rules of this file:
 
-* A script uses the distributions that it has imported, those that an ``import`` statement of its imported modules
-  names, and all that these require.
-* It uses every project that is copied, because the metadata of an editable install may list no module.
+* A script *uses* the distributions that it has imported, the distributions that any ``import`` statement in its own
+  imported modules names, and all that these require.
+* It also uses every project whose code is copied to the hosts, because the metadata of an editable install may list no
+  module.
 * The metadata of all distributions is slow to read, so that is only done for an installation or for a warning.
 """
 
@@ -47,7 +48,7 @@ def editable_modules() -> list[str]:
 
 
 def differences(theirs: Mapping[str, object], imported: Collection[str]) -> list[str]:
-    """Describe the imported distributions of which a host has another version."""
+    """Describe each imported distribution whose version differs on a host, given the host's versions by name."""
     others = {name: ours for name, ours in installed_versions().items() if theirs.get(name, ours) != ours}
     installed = distributions() if others else {}
     return [
@@ -70,7 +71,7 @@ def installation(own_files: Iterable[Path], added: Iterable[str] = ()) -> Instal
 
     installed = distributions()
     modules = imported_names().union(*map(_named_in, own_files))
-    used = [name for name, each in installed.items() if each.is_copied or not each.modules.isdisjoint(modules)]
+    used = [name for name, package in installed.items() if package.is_copied or not package.modules.isdisjoint(modules)]
     # If rpcnet is only a directory on sys.path, no metadata names what it imports later.
     closure = Closure(installed, [*used, "trio", "aioquic", "cbor2", "pathspec"], added)
     digest = hashlib.sha256()
@@ -90,7 +91,7 @@ def installation(own_files: Iterable[Path], added: Iterable[str] = ()) -> Instal
 
 def names_in(requirements: Iterable[str]) -> frozenset[str]:
     """Return the canonical names of valid requirements."""
-    return frozenset(canonical(re.split(r"[^\w.-]", each)[0]) for each in requirements)
+    return frozenset(canonical(re.split(r"[^\w.-]", requirement)[0]) for requirement in requirements)
 
 
 @functools.cache

@@ -1,4 +1,4 @@
-"""What a script sends to its hosts. It is fixed at the start, so that a host that returns gets the same."""
+"""The *plan* is all that a script sends to its hosts. It is fixed at the start, so a restarted host gets the same."""
 
 from __future__ import annotations
 
@@ -38,6 +38,7 @@ class NodeSettings:
     config: RpcConfig
     log_levels: Mapping[str, int]
     first_roots: list[str]
+    """This and the next two fields are those of ``Code``."""
     later_roots: list[str]
     renamed: Mapping[str, str]
     stays_in_copy: bool
@@ -68,19 +69,28 @@ class Plan:
     imported: frozenset[str]
     """The top-level modules that the script has imported."""
     chosen_packages: frozenset[str]
-    """Those whose versions ``install=[...]`` has set."""
+    """The packages whose versions ``install=[...]`` has set."""
     named_variables: list[str]
     """The environment variables of the script that its code names."""
     needs_same_python: bool
     """Whether the hosts get bytecode, which belongs to one minor version."""
 
     def places_of_data(self) -> list[str]:
-        """Return the directories that a host must share to need no mirror. Any of them may be a mount point."""
+        """Return the directories that a host must share with the script in order to need no copies of mirrored files.
+
+        Each is checked separately, because any of them may be a mount point.
+        """
         paths = (Path(name) for name in (*self.project.mirrored, *self.project.followed))
         nearest = [next(filter(os.path.isdir, (path, *path.parents))) for path in paths]
-        for top in nearest.copy():  # only a directory that can be touched tells a disk from its clone
-            below = () if os.access(top, os.W_OK) else islice(os.walk(top), 100)
-            nearest += islice((Path(each) for each, _, _ in below if os.access(each, os.W_OK)), 1)
+        # Only a writable directory tells a disk from its clone (`keeper/sharing.py`). So for a read-only directory,
+        # also check its first writable subdirectory.
+        for top in nearest.copy():
+            if os.access(top, os.W_OK):
+                continue
+            for directory, _, _ in islice(os.walk(top), 100):
+                if os.access(directory, os.W_OK):
+                    nearest.append(Path(directory))
+                    break
         return list(dict.fromkeys([self.project.directory, *self.project.roots, *map(str, nearest)]))
 
     def places_of_code(self) -> list[str]:
@@ -90,7 +100,8 @@ class Plan:
 
     def node_settings(self, name: str) -> Hidden[bytes]:
         """Return the pickled settings of a node, which contain the secret."""
-        host, code = self.hosts[name], self.code
+        host = self.hosts[name]
+        code = self.code
         settings = NodeSettings(
             name=name,
             tags=dict(host.tags),

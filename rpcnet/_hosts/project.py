@@ -1,6 +1,7 @@
 """The directories of a script's project, and the paths that ``mirror=`` and ``exclude=`` select.
 
-A *name* is an absolute, normalized path on the script's machine. Hosts use the same names, below a prefix.
+A *name* is an absolute, normalized path on the script's machine. Hosts use the same names, below a prefix. A name
+*travels* if the mirror copies it between the script and the hosts.
 """
 
 from __future__ import annotations
@@ -16,13 +17,14 @@ RESERVED = ".rpcnet-"
 ENVIRONMENT_MARKS = ("pyvenv.cfg", "conda-meta")
 """A directory with one of these entries is a virtual or a conda environment."""
 _END = "/\0"
-"""No path contains this."""
+"""A last part that :func:`_rule` appends to patterns and paths. No real path contains it."""
 _UPWARDS = re.compile(r"(?<![^/!])\.\.(?=/|$)")
+"""Matches the part ``..``. It is replaced with ``^`` in patterns and paths, so that ``.*`` does not match it."""
 
 
 def is_within(name: str, directories: Iterable[str]) -> bool:
     """Return whether a name is one of some directories, or below one."""
-    return f"{name}/".startswith(tuple([each.rstrip("/") + "/" for each in directories]))
+    return f"{name}/".startswith(tuple([directory.rstrip("/") + "/" for directory in directories]))
 
 
 def parents_of(name: str) -> Iterator[str]:
@@ -32,7 +34,7 @@ def parents_of(name: str) -> Iterator[str]:
 
 
 class Project(NamedTuple):
-    """Plain data, which hosts and their worker processes get too."""
+    """The script's project, as plain data that hosts and their worker processes get too."""
 
     directory: str
     """The working directory of the script."""
@@ -41,25 +43,26 @@ class Project(NamedTuple):
     aliases: Mapping[str, str] = {}
     """Paths with symbolic links by which the script knows directories of the project, and where they lead."""
     mirrored: Sequence[str] = ()
-    """None is below another."""
+    """The names that ``mirror=`` lists. No name here is below another."""
     exclude: Sequence[str] = ()
     followed: Mapping[str, str] = {}
     """The symbolic links that ``mirror=`` lists, and their real paths. Hosts have their contents in their place."""
     translates_text: bool = False
 
     def link_above(self, name: str) -> str:
-        """Return the followed link that is a name or leads to it; empty if there is none."""
+        """Return the innermost followed link that is this name or a parent of it; empty if there is none."""
         return max((link for link in self.followed if is_within(name, [link])), key=len, default="")
 
     def is_repository(self, name: str) -> bool:
-        """Return whether a name belongs to the project's ``.git``, which goes out but never comes back."""
+        """Return whether a name belongs to the project's ``.git``, which goes to hosts but never comes back."""
         name = name.lower()  # as the file system may do
         return "/.git" in name and is_within(name, [f"{root}/.git".lower() for root in self.roots])
 
     def carries_link(self, name: str, target: str) -> bool:
         """Return whether a symbolic link travels, which it does if it leads to a mirrored name on every machine."""
         if name in self.mirrored or name in self.followed:
-            return False  # The next run would follow it.
+            return False  # The next run would follow it, because `mirror=` lists it.
+        # Resolve the leading `..` parts of the target.
         start = os.path.dirname(name)
         parts = [part for part in target.split("/") if part not in ("", ".")]
         if target.startswith("/"):
@@ -69,25 +72,26 @@ class Project(NamedTuple):
                 start = os.path.dirname(start)
                 del parts[0]
         if ".." in parts:
-            return False  # After a link, it leads elsewhere than it seems to.
+            return False  # If an earlier part is a link, `..` leads elsewhere than it seems to.
         end = self.without_alias(os.path.normpath("/".join([start.rstrip("/"), *parts])))
         return self.mirrors(end) and (self.is_repository(name) or not self.is_repository(end))
 
     def without_alias(self, name: str) -> str:
+        """Return the project's own name for a path that leads through one of the aliases."""
         for alias, real in self.aliases.items():
             if is_within(name, [alias]):
                 return real + name[len(alias) :]
         return name
 
     def excludes(self, name: str, *, is_directory: bool = False) -> bool:
-        """Return whether a pattern matches a name. As in git, one cannot bring back a file of an excluded directory."""
+        """Return whether ``exclude=`` matches a name. As in git, all below an excluded directory is excluded."""
         if not self.exclude:
             return False
         name = self.without_alias(name)
         if is_within(self.directory, [name]):
-            return False
-        relative = _UPWARDS.sub("^", os.path.relpath(name, self.directory))  # or ".*" would match all that is outside
-        return matcher(tuple(self.exclude))(relative + "/" * is_directory)
+            return False  # The working directory and its parents are never excluded.
+        relative = _UPWARDS.sub("^", os.path.relpath(name, self.directory))
+        return matcher(tuple(self.exclude))(f"{relative}/" if is_directory else relative)
 
     def skips(self, name: str, *, is_directory: bool) -> bool:
         """Return whether an entry of a mirrored directory is left out."""
@@ -95,7 +99,7 @@ class Project(NamedTuple):
         return last == "__pycache__" or last.startswith(RESERVED) or self.excludes(name, is_directory=is_directory)
 
     def mirrors(self, name: str, *, is_directory: bool = False) -> bool:
-        """Return whether a name travels. It may be any text."""
+        """Return whether a name travels. The name may be any text, such as an unchecked report of a host."""
         return (
             is_within(name, self.mirrored)
             and name == os.path.normpath(name)
@@ -110,20 +114,23 @@ class Project(NamedTuple):
 
 @functools.lru_cache(16)
 def matcher(patterns: tuple[str, ...]) -> Callable[[str], bool]:
-    """Return a function that tells whether a relative path is excluded; that of a directory ends with a slash.
+    """Return a function that tells whether a relative path is excluded. The path of a directory ends with a slash.
 
     Raises:
         ValueError: a pattern is invalid.
     """
+    # The last pattern that matches decides, so they are tried in reverse order.
     rules = [rule for pattern in reversed(patterns) if (rule := _rule(pattern)) is not None]
 
     @functools.lru_cache(1024)
     def matches(path: str) -> bool:
         bare = path.rstrip("/")
-        if (parent := bare.rpartition("/")[0]) and matches(f"{parent}/"):
+        is_directory = path != bare
+        parent = bare.rpartition("/")[0]
+        if parent and matches(f"{parent}/"):
             return True
         for rule in rules:
-            if (path != bare or not rule.needs_directory) and rule.expression.search(bare + _END):
+            if (is_directory or not rule.needs_directory) and rule.expression.search(bare + _END):
                 return rule.excludes
         return False
 
@@ -139,23 +146,28 @@ class _Rule(NamedTuple):
 def _rule(pattern: str) -> _Rule | None:
     """Compile a line of a ``.gitignore``; None if it is blank or a comment.
 
-    git asks whether a pattern matches a path itself, one level after another. With pathspec, it also matches all that
-    is below, and ``data/**`` matches ``data``. So both the pattern and the path get a last part that marks their end.
+    git asks whether a pattern matches a path itself, one level after another. In pathspec, a pattern also matches all
+    that is below the path, and ``data/**`` matches ``data``. To get git's behaviour, both the pattern and the path get
+    a last part that marks their end.
     """
     import pathspec  # noqa: PLC0415 - most runs do without it
 
     def compiled(line: str) -> list[Any]:
-        return [each for each in pathspec.GitIgnoreSpec.from_lines([line]).patterns if each.include is not None]
+        return [parsed for parsed in pathspec.GitIgnoreSpec.from_lines([line]).patterns if parsed.include is not None]
 
-    pattern = re.sub(r"(?<!\\)\s+$", "", pattern)
+    pattern = re.sub(r"(?<!\\)\s+$", "", pattern)  # trailing spaces, unless they are escaped
     if not compiled(pattern):
         return None
     text = _UPWARDS.sub("^", pattern).removeprefix("!")
     body = text.rstrip("/")
     if "/" not in body:
-        body = f"**/{body}"
+        body = f"**/{body}"  # A pattern without a slash matches at any depth.
     if body.endswith("/**"):
         body += "/*"
-    if not (text.strip("/") and (found := compiled(f"/{body.lstrip('/')}{_END}"))):
+    if not text.strip("/"):
         return None
-    return _Rule(re.compile(found[0].regex.pattern, re.DOTALL), text.endswith("/"), not pattern.startswith("!"))
+    with_end = compiled(f"/{body.lstrip('/')}{_END}")
+    if not with_end:
+        return None
+    expression = re.compile(with_end[0].regex.pattern, re.DOTALL)
+    return _Rule(expression, needs_directory=text.endswith("/"), excludes=not pattern.startswith("!"))

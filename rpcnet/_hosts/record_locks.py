@@ -1,6 +1,7 @@
 """Finds the files on which this process holds a POSIX record lock, as SQLite does on its database.
 
-Closing any descriptor of such a file releases all of these locks, so rpcnet must not open it behind the program's back.
+When a process closes any descriptor of a file, it loses all its record locks on that file. So if rpcnet read the
+program's open database in order to copy it, it would silently unlock that database.
 """
 
 from __future__ import annotations
@@ -22,18 +23,21 @@ _F_OFD_GETLK = 36
 _FLOCK = struct.Struct("h62x")
 """Room for Linux's ``struct flock``, which begins with the type. Zeros in the rest mean the whole file."""
 _unclosed: deque[int] = deque()
+"""Descriptors that rpcnet has opened, and cannot close yet because the program has locked their files meanwhile."""
 
 
 class RecordLocks:
-    """Caches the list of open files briefly, because it costs more than reading a small file."""
+    """Checks files for locks of this process. It caches the list of open files briefly, because listing is slow."""
 
     def __init__(self) -> None:
         self._descriptors: dict[tuple[int, int], list[int]] = {}
+        """The open descriptors of this process, by device and inode."""
         self._listed_at = -math.inf
 
     def is_locked(self, status: os.stat_result) -> bool:
         if time.monotonic() > self._listed_at + _CACHE_FOR:
-            self._descriptors, self._listed_at = _descriptors_by_file(), time.monotonic()
+            self._descriptors = _descriptors_by_file()
+            self._listed_at = time.monotonic()
         return any(map(_may_hold_lock, self._descriptors.get((status.st_dev, status.st_ino), ())))
 
     def close(self, descriptor: int) -> None:
@@ -42,15 +46,20 @@ class RecordLocks:
             _unclosed.append(descriptor)
         else:
             os.close(descriptor)
+        # Try again to close the descriptors that were left open.
         with suppress(IndexError):  # another thread has taken the rest
             for _ in range(len(_unclosed)):
-                if self._may_be_locked(each := _unclosed.popleft()):
-                    _unclosed.append(each)
+                earlier = _unclosed.popleft()
+                if self._may_be_locked(earlier):
+                    _unclosed.append(earlier)
                 else:
-                    os.close(each)
+                    os.close(earlier)
 
     def _may_be_locked(self, descriptor: int) -> bool:
-        """Linux tells with one call whether any process has a lock. Plain ``F_GETLK`` would ignore this one."""
+        """Quickly check whether a file may be locked. On Linux, this is also true for a lock of another process.
+
+        Plain ``F_GETLK`` would not work, because it ignores the locks of the calling process.
+        """
         if sys.platform == "linux":
             import fcntl  # noqa: PLC0415 - Windows lacks it
 
@@ -64,7 +73,7 @@ class RecordLocks:
 
 @contextmanager
 def open_keeping_locks(path: str) -> Iterator[BinaryIO]:
-    """Open a file for reading."""
+    """Open a file for reading, and close it in a way that keeps the program's locks."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         with os.fdopen(descriptor, "rb", closefd=False) as file:
@@ -74,13 +83,13 @@ def open_keeping_locks(path: str) -> Iterator[BinaryIO]:
 
 
 def _descriptors_by_file() -> dict[tuple[int, int], list[int]]:
-    found = defaultdict(list)
+    by_file = defaultdict(list)
     with suppress(OSError):
-        for descriptor in [int(each.name) for each in Path("/dev/fd").iterdir()]:
+        for descriptor in [int(entry.name) for entry in Path("/dev/fd").iterdir()]:
             with suppress(OSError):
                 status = os.fstat(descriptor)
-                found[status.st_dev, status.st_ino].append(descriptor)
-    return found
+                by_file[status.st_dev, status.st_ino].append(descriptor)
+    return by_file
 
 
 def _may_hold_lock(descriptor: int) -> bool:

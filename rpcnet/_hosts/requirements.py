@@ -1,15 +1,20 @@
-"""Turns the distributions that a script uses into requirements for a host's pip.
+"""Turns the distributions that a script uses into requirements for a host's pip, for ``install=``.
+
+A distribution is *private* if it has not come from an index. Anyone could publish a package with its name, so a host
+must never ask an index for it.
 
 The rules of this file:
 
-* The script's environment is reproduced as it is, even if ``pip check`` would object. So the requirements are followed
-  here, with their extras, and pip follows none of them.
+* The script's environment is reproduced as it is, even if ``pip check`` would object. So this file follows the
+  requirements itself, with their extras, and gives pip exact pins, which pip installs without their dependencies.
 * Only a distribution from an index is requested by its name.
-* Environment markers are left to the host, which may have another platform.
-* pip must resolve what the script lacks: the entries of ``install=[...]``, and the requirements of other platforms and
-  of packages from Debian or conda. It then gets a placeholder for each private name, so that it asks no index for one.
-* pip does not resolve a package that leads to a requirement which the script's environment breaks. It would change a
-  version, or ask for a private project that has no metadata. Those of the system are exempt, since they are public.
+* Environment markers are evaluated on the host, which may have another platform.
+* pip does resolve what the script's environment cannot tell: the entries of ``install=[...]``, the requirements of
+  other platforms, and the requirements of packages from Debian or conda. For that, pip gets a placeholder for each
+  private name, so that it asks no index for such a name.
+* pip must not resolve a package that directly or indirectly has a requirement which the script's environment breaks.
+  pip would change a version, or ask for a private project that has no metadata. Packages of the operating system are
+  exempt, since they are public.
 """
 
 from __future__ import annotations
@@ -31,11 +36,16 @@ from .keeper.environments import canonical
 log = logging.getLogger("rpcnet.client")
 _EXTRA = re.compile(r'(?:^| and )extra == "([^"]*)"$|^extra == "([^"]*)" and ')
 _Markers = frozenset[str]
-"""All of them must hold."""
+"""A condition: environment markers that must all hold. The empty set always holds."""
 
 
 class Closure:
-    """Some distributions and all that they require.
+    """The transitive closure of some distributions: these distributions and all that they require.
+
+    Args:
+        installed: all distributions of the script, by name.
+        used: the names of the distributions that the script uses directly.
+        added: the entries of ``install=[...]``.
 
     Raises:
         ConfigError: an entry of ``added`` is not a requirement, or names something that is copied.
@@ -44,14 +54,17 @@ class Closure:
     def __init__(self, installed: Mapping[str, Distribution], used: Iterable[str], added: Iterable[str]) -> None:
         self._installed = installed
         self._reached: dict[tuple[str, str], set[_Markers]] = {}
-        """By name and extra, the alternative conditions under which it is needed."""
+        """By name and extra ("" for none): the alternative conditions under which a distribution is needed."""
         self._requirers: dict[str, set[str]] = {}
+        """By name: the distributions that require it."""
         self._broken: set[str] = set()
-        """Those to which ``pip check`` would object."""
+        """The distributions with a requirement that the script's environment does not meet."""
         self.added: list[str] = []
+        """The requirements that pip must resolve."""
         self.replaced: set[str] = set()
+        """The names for which an entry of ``install=[...]`` takes the place of the script's version."""
         self.foreign: set[str] = set()
-        """What only other platforms require."""
+        """The requirements that only apply on other platforms."""
         for requirement in map(_parsed, added):
             self._add(requirement)
         for name in used:
@@ -63,71 +76,79 @@ class Closure:
             for (name, extra), markers in sorted(self._reached.items())
             if not extra and name not in ("rpcnet", *self.replaced, *unresolvable)
         }
-        self.added += [pin for each, pin in pins.items() if each.hides_requirements]
-        self.compiled = [pin for each, pin in pins.items() if each.is_compiled]
+        self.added += [pin for distribution, pin in pins.items() if distribution.hides_requirements]
+        self.compiled = [pin for distribution, pin in pins.items() if distribution.is_compiled]
 
     def _add(self, requirement: Requirement) -> None:
-        """Take an entry of ``install=``. What it leaves open, the origin or the version, is that of the script."""
-        own = self._installed.get(name := canonical(requirement.name))
+        """Take an entry of ``install=``. If it leaves the origin or the version open, the script's own applies."""
+        name = canonical(requirement.name)
+        own = self._installed.get(name)  # the script's own distribution of that name
         if name == "rpcnet" or (own is not None and own.is_copied):
             raise ConfigError(f"install: the hosts get a copy of {name}, so remove it from the list")
         if own is not None and own.source is not Source.INDEX:
             _check_private(requirement, own)
         if own is None or requirement.url or (requirement.specifier and own.source is not Source.URL):
-            self.replaced.update([] if requirement.marker else [name])
+            if not requirement.marker:
+                self.replaced.add(name)
             self.added.append(str(requirement))
         elif not requirement.specifier.contains(_normalized(own.version), prereleases=True):
             raise ConfigError(f"install: the script has {name} from a URL, so give another version as '{name} @ URL'")
         elif requirement.extras:  # the script may lack what these require
             line = _pin(own, f"[{','.join(sorted(requirement.extras))}]")
             self.added.append(f"{line} ; {requirement.marker}" if requirement.marker else line)
-        for extra in () if own is None else ("", *map(canonical, requirement.extras)):
-            self._reach(name, extra, frozenset())
+        if own is not None:
+            for extra in ("", *map(canonical, requirement.extras)):
+                self._reach(name, extra, frozenset())
 
     def _reach(self, name: str, extra: str, markers: _Markers) -> None:
+        """Record that an extra of a distribution is needed under a condition, and follow its requirements."""
         known = self._reached.get((name, extra), set())
-        if any(each <= markers for each in known):
+        # A condition with fewer markers holds more often, so it makes a condition with more markers redundant.
+        if any(condition <= markers for condition in known):
             return
-        self._reached[name, extra] = {each for each in known if not markers <= each} | {markers}
+        self._reached[name, extra] = {condition for condition in known if not markers <= condition} | {markers}
         distribution = self._installed[name]
         for requirement, marker in _required_by(distribution, extra):
             required = canonical(requirement.name)
-            needed = markers | {marker} - {""}
+            needed = markers | {marker} if marker else markers
             if _applies_here(requirement, extra) and not self._meets(requirement):
                 self._broken.add(name)
             if required in self._installed:
                 self._requirers.setdefault(required, set()).add(name)
-                for each in ("", *map(canonical, requirement.extras)):
-                    self._reach(required, each, needed)
+                for required_extra in ("", *map(canonical, requirement.extras)):
+                    self._reach(required, required_extra, needed)
             elif distribution.source is Source.INDEX and name not in self.replaced and needed:
+                # The script lacks this requirement. If that is because of its markers, another platform may need it.
                 requirement.marker = None
                 line = _with_markers(str(requirement), [needed])
                 if not _applies_here(Requirement(line)):
                     self.foreign.add(line)
 
     def _meets(self, requirement: Requirement) -> bool:
+        """Return whether the script's environment meets a requirement."""
         own = self._installed.get(canonical(requirement.name))
         return own is not None and requirement.specifier.contains(_normalized(own.version), prereleases=True)
 
     def _with_requirers(self, names: Iterable[str]) -> list[str]:
+        """Return the names, and all distributions that require them directly or indirectly."""
         found = list(names)
-        for name in found:
+        for name in found:  # the list grows during the loop
             found += self._requirers.get(name, set()).difference(found)
         return found
 
     def pins(self) -> Iterator[str]:
         """Yield an exact requirement for each distribution that a host can fetch, and warn of the others."""
         for name in sorted({name for name, _ in self._reached} - {"rpcnet", *self.replaced}):
-            each = self._installed[name]
-            if each.source is Source.LOCAL:
+            distribution = self._installed[name]
+            if distribution.source is Source.LOCAL:
                 log.warning(
                     "the hosts do not get %s, which was installed from %s; install it in editable mode (pip's option "
                     "-e), so that it is copied, or pin it in install=[...] if their index has this very package",
                     name,
-                    each.url or "an unknown place",
+                    distribution.url or "an unknown place",
                 )
-            elif each.source is not Source.COPIED:
-                yield _with_markers(_pin(each), self._reached[name, ""])
+            elif distribution.source is not Source.COPIED:
+                yield _with_markers(_pin(distribution), self._reached[name, ""])
 
     def builds(self) -> Iterator[str]:
         """Yield the script's build of each distribution that a host fetches, and that can change within a version."""
@@ -140,9 +161,9 @@ class Closure:
     def private(self) -> list[tuple[str, str, str]]:
         """Return the name, the version and perhaps the URL of each distribution that must not come from an index."""
         return [("rpcnet", __version__, "")] + [
-            (name, _normalized(each.version), each.url if each.source is Source.URL else "")
-            for name, each in sorted(self._installed.items())
-            if each.source is not Source.INDEX and name not in ("rpcnet", *self.replaced)
+            (name, _normalized(distribution.version), distribution.url if distribution.source is Source.URL else "")
+            for name, distribution in sorted(self._installed.items())
+            if distribution.source is not Source.INDEX and name not in ("rpcnet", *self.replaced)
             if re.fullmatch(r"[a-z0-9]+(-[a-z0-9]+)*", name)
         ]
 
@@ -151,7 +172,7 @@ def _check_private(requirement: Requirement, own: Distribution) -> None:
     """Refuse an entry with which a host could ask its index for a private name by accident."""
     is_local = own.source is Source.LOCAL
     # In a range, a stranger's higher version would win.
-    is_exact = any(each.operator in ("==", "===") and "*" not in each.version for each in requirement.specifier)
+    is_exact = any(clause.operator in ("==", "===") and "*" not in clause.version for clause in requirement.specifier)
     if is_local and not (requirement.url or is_exact):
         raise ConfigError(
             f"install: the script has {own.name} from a path, and an index may have another package of that name; "
@@ -164,6 +185,7 @@ def _check_private(requirement: Requirement, own: Distribution) -> None:
 
 
 def _pin(distribution: Distribution, extras: str = "") -> str:
+    """Return the requirement for exactly the script's version of a distribution."""
     origin = f"=={distribution.version}" if distribution.source is Source.INDEX else f" @ {distribution.url}"
     return distribution.name + extras + origin
 
@@ -182,7 +204,10 @@ def _normalized(version: str) -> str:
 
 
 def _required_by(distribution: Distribution, extra: str) -> Iterator[tuple[Requirement, str]]:
-    """Yield the requirements of an extra, or the usual ones for "", each with what its marker says of the platform."""
+    """Yield the requirements of an extra, or the usual requirements if the extra is "".
+
+    Each comes with the rest of its marker, without the test for the extra; empty if nothing is left.
+    """
     for text in distribution.requirements:
         try:
             requirement = Requirement(text)
@@ -192,12 +217,14 @@ def _required_by(distribution: Distribution, extra: str) -> Iterator[tuple[Requi
             except InvalidRequirement:
                 continue
         marker = str(requirement.marker or "")
-        found = _EXTRA.search(marker)
+        match = _EXTRA.search(marker)
         rest = _EXTRA.sub("", marker)
-        if re.search(r"\bextra\b", rest):  # too intricate to take apart
+        if re.search(r"\bextra\b", rest):  # The marker is too intricate to take apart, so evaluate it for this machine.
             if _applies_here(requirement, extra):
                 yield requirement, ""
-        elif extra == (canonical(found[1] or found[2] or "") if found else ""):
+            continue
+        its_extra = canonical(match[1] or match[2] or "") if match else ""
+        if its_extra == extra:
             yield requirement, rest
 
 
@@ -208,5 +235,11 @@ def _applies_here(requirement: Requirement, extra: str = "") -> bool:
 
 
 def _with_markers(line: str, alternatives: Iterable[_Markers]) -> str:
-    terms = [" and ".join(f"({each})" if " or " in each else each for each in sorted(one)) for one in alternatives]
-    return f"{line} ; {' or '.join(sorted(terms))}" if all(terms) else line
+    """Append a marker to a requirement, which holds if any of the alternative conditions does."""
+    terms = []
+    for markers in alternatives:
+        parts = [f"({marker})" if " or " in marker else marker for marker in sorted(markers)]
+        terms.append(" and ".join(parts))
+    if not all(terms):
+        return line  # One alternative always holds.
+    return f"{line} ; {' or '.join(sorted(terms))}"

@@ -1,4 +1,4 @@
-"""The state of each host, for other threads than that of its client."""
+"""The *roster* publishes the state of each host from the client's thread to other threads, such as an executor's."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class Entry(NamedTuple):
 
     state: HostState
     boot_id: int | None
-    """That of its latest node."""
+    """The boot id of its latest node; None if it has never started."""
 
 
 class Roster:

@@ -1,4 +1,9 @@
-"""Finds the project of this program, and checks the arguments that select its files."""
+"""Finds the project of this program, and checks the arguments ``mirror=`` and ``exclude=`` that select its files.
+
+The project consists of the *roots* above the working directory and above the script: for each, the nearest directory
+with ``.git``, ``pyproject.toml`` or ``setup.py``. A *name* is an absolute path, and an *alias* is another path that
+leads into a root through a symbolic link.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +25,7 @@ _MARKS = (".git", "pyproject.toml", "setup.py")
 def checked_paths(argument: str, given: object, example: str) -> list[str]:
     """Return the entries of an argument as text, or raise ``ConfigError``."""
     entries: list[Any] = list(given) if isinstance(given, Iterable) and not isinstance(given, (str, bytes)) else [None]
-    if not all(isinstance(each, (str, os.PathLike)) and "\0" not in os.fsdecode(each) for each in entries):
+    if not all(isinstance(entry, (str, os.PathLike)) and "\0" not in os.fsdecode(entry) for entry in entries):
         raise ConfigError(f"{argument} = {given!r}: must be a list of paths, as in {argument}={example}")
     return list(map(os.fsdecode, entries))
 
@@ -42,10 +47,12 @@ def find_project(mirror: object, exclude: object, *, translate_text: object = Fa
             matcher(tuple(patterns))
     except (ValueError, re.error) as error:
         raise ConfigError(f"exclude = {patterns!r}: {error}") from None
-    scripts = [] if (script := running_script()) is None else [os.fsdecode(script.path)]
-    own = [Path(each).resolve().parent for each in scripts if not _is_installed(each)]
-    roots = _outermost(str(_root_above(each)) for each in (Path.cwd(), *own))
-    names = [os.path.abspath(os.path.expanduser(each)) for each in entries]
+
+    script = running_script()
+    scripts = [] if script is None else [os.fsdecode(script.path)]
+    script_directories = [Path(path).resolve().parent for path in scripts if not _is_installed(path)]
+    roots = _outermost(str(_root_above(directory)) for directory in (Path.cwd(), *script_directories))
+    names = [os.path.abspath(os.path.expanduser(entry)) for entry in entries]
     aliases = _aliases([*scripts, *map(str, sys.path), *names], roots)
     project = Project(os.getcwd(), roots, aliases, exclude=patterns, translates_text=translate_text)
     names = list(map(project.without_alias, names))
@@ -57,7 +64,10 @@ def find_project(mirror: object, exclude: object, *, translate_text: object = Fa
 
 
 def _with_links(project: Project, names: list[str]) -> Project:
-    """Follow the listed links. One within the mirror travels as a link, and its files under their own names."""
+    """Return the project with the symbolic links that ``mirror=`` lists, and that hosts get as their contents.
+
+    A link that leads to another mirrored path is not among them. It is copied as a link.
+    """
     links = [name for name in names if os.path.islink(name) and not project.carries_link(name, os.readlink(name))]
     followed = {name: os.path.realpath(name) for name in links}
     aliases = {real: name for name, real in followed.items() if os.path.isdir(real)}  # as from Path.resolve()
@@ -70,27 +80,36 @@ def _is_installed(script: str) -> bool:
 
 
 def _root_above(directory: Path) -> Path:
+    """Return the nearest directory with a mark of a project, except the home and its parents; or else ``directory``."""
     home = os.path.realpath(os.path.expanduser("~"))
-    candidates = [each for each in (directory, *directory.parents) if not is_within(home, [str(each)])]
-    return next((each for each in candidates if any(os.path.exists(each / mark) for mark in _MARKS)), directory)
+    candidates = [candidate for candidate in (directory, *directory.parents) if not is_within(home, [str(candidate)])]
+    return next(
+        (candidate for candidate in candidates if any(os.path.exists(candidate / mark) for mark in _MARKS)), directory
+    )
 
 
 def _outermost(names: Iterable[str]) -> list[str]:
+    """Return the names that are not below another of the names."""
     unique = set(names)
     return sorted(name for name in unique if unique.isdisjoint(map(str, Path(name).parents)))
 
 
 def _aliases(paths: Iterable[str], roots: list[str]) -> dict[str, str]:
+    """Return the real path of each alias through which one of the paths leads into a root."""
     aliases = {}
     for path in map(os.path.abspath, paths):
-        for alias in () if is_within(path, roots) else map(str, (*reversed(Path(path).parents), path)):
-            if is_within(real := os.path.realpath(alias), roots) and os.path.isdir(real):
+        if is_within(path, roots):
+            continue
+        for alias in map(str, (*reversed(Path(path).parents), path)):  # the shortest first
+            real = os.path.realpath(alias)
+            if is_within(real, roots) and os.path.isdir(real):
                 aliases[alias] = real
                 break
     return aliases
 
 
 def _why_not_mirrored(project: Project, entry: str, name: str) -> str:
+    """Return why an entry of ``mirror=``, whose absolute path is ``name``, is invalid; empty if it is valid."""
     if not entry or name == "/":
         return "is not a path in the project"
     if not is_within(name, project.roots):
@@ -101,7 +120,7 @@ def _why_not_mirrored(project: Project, entry: str, name: str) -> str:
     if (real := project.followed.get(name)) is not None:
         if not os.path.exists(real):
             return f"is a symbolic link to {real}, which does not exist"
-        others = [*project.mirrored, *(each for link, each in project.followed.items() if link != name)]
+        others = [*project.mirrored, *(target for link, target in project.followed.items() if link != name)]
         if any(is_within(real, [other]) or is_within(other, [real]) for other in others):
             return f"is a symbolic link to {real}, which overlaps with the mirrored paths; list only one of the two"
     if os.path.exists(name) and not (os.path.isfile(name) or os.path.isdir(name)):

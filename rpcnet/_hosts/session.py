@@ -1,15 +1,19 @@
-"""One run of a host's command, from its start to its end.
+"""A *session* is one run of a host's command, such as ssh, from its start to its end.
+
+The command starts Python on the host, which *greets*, and then runs the *keeper* (``keeper/``). The keeper prepares the
+host and starts a node. All communication consists of frames on the command's standard streams (``keeper/frames.py``).
 
 The rules of this file:
 
 * A host is lost when its command ends, when its keeper says so, or after ``silence_timeout`` without a sign of life.
   Once the node runs, heartbeats of the keeper no longer count, so that a frozen node is noticed too.
 * Each wait of the start has a limit: ``start_timeout`` until Python greets, and ``setup_timeout`` until the node is
-  ready. The script keeps both, because a keeper may hang in any system call.
-* Silence is counted in ticks, so that a script that was suspended accuses no host.
+  ready. The script enforces both limits, because a keeper may hang in any system call.
+* Silence is counted in ticks of a loop, and not with a clock. So a script that was suspended does not blame its hosts.
 * To stop a host, the script closes the command's input, and shows its last output. It kills the command only if the
   keeper has fallen silent or takes too long, and then with its whole process group.
-* A command that has ended by itself keeps its children: with ``ControlPersist``, other sessions use its proxy.
+* If the command has ended by itself, its children are not killed: with ``ControlPersist``, other ssh sessions use its
+  proxy.
 """
 
 from __future__ import annotations
@@ -68,9 +72,9 @@ class Session:
 
     Args:
         plan: what the host runs.
-        name: the name of its node.
-        port: gets its datagrams.
-        directory: the temporary directory of its previous keeper, if there was one.
+        name: the name of the host's node.
+        port: gets the host's datagrams.
+        directory: the temporary directory of the host's previous keeper, if there was one.
     """
 
     _process: trio.Process
@@ -80,25 +84,32 @@ class Session:
     address: Address
 
     def __init__(self, plan: Plan, name: str, port: TunnelPort, directory: str | None) -> None:
-        self._plan, self._name, self._host, self._port = plan, name, plan.hosts[name], port
+        self._plan = plan
+        self._name = name
+        self._host = plan.hosts[name]
+        self._port = port
         self._reader = FrameReader(_MAX_FRAME_BYTES)
         self._outputs = {Kind.STDOUT: Output(name, "stdout"), Kind.STDERR: Output(name, "stderr")}
-        self._noise = self._said = b""
-        """The end of what the command itself has written to each stream: messages of ssh, and of a login script."""
+        self._noise = b""
+        """The end of the command's stdout before the greeting, as from a login script."""
+        self._said = b""
+        """The end of the command's stderr, with the messages of ssh."""
         self._has_said_all = trio.Event()
         self._tick = min(HEARTBEAT_INTERVAL, plan.silence_timeout / 8)
         self._silent_ticks = 0
         self._step = Step.RECEIVE
         self._installation = None if is_local(self._host) else plan.installation
         self._expects_farewell = False
+        """Whether a keeper runs whose last frames :meth:`close` should wait for."""
         self._touched: dict[str, tuple[int, int]] = {}
+        """The identities of the directories that the host may share; see ``keeper/sharing.py``."""
         self._token = trio.lowlevel.current_trio_token()
         self._link = Link(self._send_files)
         self._unjoined_mirror = plan.mirror
         self.directory = directory
         self.is_ready = trio.Event()
         self.versions: dict[str, object] = {}
-        """Those of the host's packages, once it is ready."""
+        """The versions of the host's packages, once it is ready."""
         self.missing_variables: list[str] = []
         self.has_greeted = False
 
@@ -116,14 +127,20 @@ class Session:
             try:
                 pipes = []
                 for is_input in (True, False, False):
-                    pipes.append(pipe := ours.enter_context(contextlib.closing(Pipe(is_input=is_input))))
+                    pipe = ours.enter_context(contextlib.closing(Pipe(is_input=is_input)))
+                    pipes.append(pipe)
                     theirs.callback(os.close, pipe.theirs)
-                    getattr(current_environment(), "note_connection", bool)(pipe)  # a fork must not keep it open
+                    # A fork of the program must not keep the pipe open. Not every environment has this method.
+                    getattr(current_environment(), "note_connection", bool)(pipe)
                 streams = dict(zip(("stdin", "stdout", "stderr"), (pipe.theirs for pipe in pipes), strict=True))
                 self._process = await spawn(command, env=launcher.environment_of(self._host), **streams)
             except OSError as error:
-                remedy = "install OpenSSH's client" if launcher.uses_ssh(self._host) else "check Host(command=...)"
-                remedy = "raise the limit of open files (`ulimit -n`)" if error.errno == errno.EMFILE else remedy
+                if error.errno == errno.EMFILE:
+                    remedy = "raise the limit of open files (`ulimit -n`)"
+                elif launcher.uses_ssh(self._host):
+                    remedy = "install OpenSSH's client"
+                else:
+                    remedy = "check Host(command=...)"
                 raise HostLost(f"needs {command[0]}, which cannot be run: {error.strerror}; {remedy}") from None
             ours.pop_all()
         self._input, self._frames, self._errors = pipes
@@ -158,6 +175,7 @@ class Session:
         self._link.close()
         self._port.detach(self.address)
         self._input.close()
+        # Show the keeper's last frames, as long as it keeps sending heartbeats.
         with trio.move_on_after(STOP_TIMEOUT + 1.5, shield=True) as scope:
             limit = scope.deadline
             with contextlib.suppress(HostLost):
@@ -206,14 +224,14 @@ class Session:
         prefers_same = plan.needs_same_python or plan.installation is not None
         self._input.write(launcher.shell_input(host, prefers_same_version=prefers_same))
         with trio.move_on_after(host.start_timeout):
-            while (found := launcher.GREETING.search(self._noise)) is None:
+            while (greeting := launcher.GREETING.search(self._noise)) is None:
                 if not (data := await self._frames.read()):
                     problem = f"has not started, because {await self._exit_status()}"
                     raise HostLost(launcher.with_remedy(host, problem, self.last_words()))
                 self._noise = self._noise[-_KEPT_BYTES:] + data
-            self._check_python((int(found[1]), int(found[2])))
+            self._check_python((int(greeting[1]), int(greeting[2])))
             self._noise = self._said = b""
-            return found.string[found.end() :]
+            return greeting.string[greeting.end() :]
         problem = f"has not answered within start_timeout, {host.start_timeout:g} s"
         raise HostLost(launcher.with_remedy(host, problem, self.last_words()))
 
@@ -264,14 +282,15 @@ class Session:
             with trio.move_on_after(_NOTICE_AFTER):
                 await self.is_ready.wait()
             if not self.is_ready.is_set():
-                log.warning("%s is still %s; its setup_timeout is %g s", self._name, self._delay()[0], timeout)
+                activity, _ = self._delay()
+                log.warning("%s is still %s; its setup_timeout is %g s", self._name, activity, timeout)
             await self.is_ready.wait()
             return
         activity, remedy = self._delay()
         raise HostLost(f"is still {activity} after {timeout:g} s; {remedy}, or raise Host(setup_timeout=...)")
 
     def _delay(self) -> tuple[str, str]:
-        """Return what holds up the start, and the remedy. Without heartbeats, the latest step is old news."""
+        """Return what holds up the start, and the remedy. Without heartbeats, the latest step may be out of date."""
         is_silent = self._silent_ticks * self._tick >= _MISSED_HEARTBEATS * HEARTBEAT_INTERVAL
         return ("silent", _BUFFERED) if is_silent else self._step.value
 
@@ -299,13 +318,15 @@ class Session:
             self._token.run_sync_soon(self._input.write, encode_frame(Kind.FILES, frame))
 
     def _take(self, data: bytes) -> None:
+        """Handle bytes from the command's output."""
         try:
             frames = self._reader.feed(data)
         except FrameError as error:
             self._expects_farewell = False
             remedy = "keep login scripts from writing in the background, and give the command no terminal"
             raise HostLost(f"has sent stray output, {error}; {remedy}") from None
-        if not (self.is_ready.is_set() and frames and all(kind is Kind.HEARTBEAT for kind, _ in frames)):
+        has_only_heartbeats = frames and all(kind is Kind.HEARTBEAT for kind, _ in frames)
+        if not (self.is_ready.is_set() and has_only_heartbeats):
             self._silent_ticks = 0
         for kind, content in frames:
             if kind is Kind.DATAGRAM:
@@ -318,6 +339,7 @@ class Session:
                 self._take_message(kind, content)
 
     def _take_message(self, kind: Kind, content: bytes) -> None:
+        """Handle a message of the keeper. The host is not trusted, so malformed content is ignored."""
         text = content.decode(errors="replace")
         if kind is Kind.FAILED:
             raise HostLost(_printable(text.strip()) or "has failed")
@@ -339,14 +361,17 @@ class Session:
         elif kind is Kind.READY:
             with contextlib.suppress(ValueError, TypeError, RecursionError):
                 versions, missing = json.loads(text)
-                self.versions, missing = dict(versions), set(missing).difference(self._host.env or ())
+                missing = set(missing).difference(self._host.env or ())
+                self.versions = dict(versions)
                 self.missing_variables = [name for name in self._plan.named_variables if name in missing]
             self.is_ready.set()
 
     async def _count_silence(self) -> None:
+        """Send a heartbeat in each tick, and raise :class:`HostLost` when the host has been silent for too long."""
         timeout = self._plan.silence_timeout
+        timeout_of_start = timeout + self._host.start_timeout
         tick = self._tick
-        while self._silent_ticks * tick < (timeout if self.is_ready.is_set() else timeout + self._host.start_timeout):
+        while self._silent_ticks * tick < (timeout if self.is_ready.is_set() else timeout_of_start):
             self._input.write(encode_frame(Kind.HEARTBEAT))
             await trio.sleep(tick)
             self._silent_ticks += 1

@@ -1,10 +1,15 @@
-"""The pipes to the command of a host, and the port whose datagrams go through those of all hosts.
+"""Carries the client's QUIC datagrams through the standard streams of the hosts' commands, instead of UDP.
+
+A *tunnel* is the pair of pipes to one command, such as ssh. :class:`TunnelPort` looks like a UDP port to the client,
+and gives each tunnel a made-up address. So calls, retries and flow control work as in any cluster.
 
 The rules of this file:
 
-* Sending never waits. A datagram is dropped while too much is queued, as on any network; other frames never are.
-* Each tunnel has an address of its own from 240.0.0.0/4, which is reserved. It is never used again, so nothing that is
-  known about a lost node applies to its successor. A host cannot choose the source of its datagrams.
+* Sending never waits. A datagram is dropped while too much is queued, as on any network. Other frames are never
+  dropped.
+* The address of a tunnel is from the reserved range 240.0.0.0/4. It is never used again, so nothing that is known about
+  a lost node applies to its successor.
+* The source address of a datagram is that of its tunnel, so a host cannot pretend to be another.
 """
 
 from __future__ import annotations
@@ -56,7 +61,7 @@ class Pipe:
             os.close(descriptor)
 
     async def read(self) -> bytes:
-        """Return the next bytes, or none at the end. A checkpoint."""
+        """Return the next bytes; empty at the end of the stream. A checkpoint."""
         while True:
             await trio.lowlevel.wait_readable(self._descriptor)
             with contextlib.suppress(BlockingIOError):
@@ -96,6 +101,7 @@ class Pipe:
         except OSError:  # the command has ended, which the reader of its output reports
             written = self._queued_bytes
         self._queued_bytes -= written
+        # Remove what was written from the queue.
         while queued and written >= len(queued[0]):
             written -= len(queued.popleft())
         if written:
@@ -113,6 +119,7 @@ class TunnelPort:
         self._arrived: deque[tuple[bytes, Address]] = deque()
         self._reader = trio.lowlevel.ParkingLot()
         self._is_closed = False
+        # The counters of `statistics`.
         self._received = self._received_bytes = self._sent = self._sent_bytes = self._dropped = self._overflowed = 0
 
     def attach(self, pipe: Pipe) -> Address:
@@ -151,6 +158,7 @@ class TunnelPort:
         return self._arrived.popleft() if self._arrived else None
 
     def send(self, datagrams: Sequence[tuple[bytes, Address]]) -> int:
+        """Send datagrams through the tunnels of their addresses, and return how many were not dropped."""
         taken = 0
         for address, run in itertools.groupby(datagrams, lambda datagram: datagram[1]):
             if (pipe := self._pipes.get(address)) is not None and not pipe.is_full:

@@ -1,6 +1,7 @@
 """Environment variables for worker processes: those of ``env=``, and those that the program's code names.
 
-Their values may be credentials, so no repr and no message has them.
+A variable in ``env=`` has one value for all workers, or a list with a value for each worker. Values may be credentials,
+so no repr and no message shows them.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ class Variables:
             if not (layer is None or isinstance(layer, Mapping)):
                 raise ConfigError("env: must be a dict, as in env={'MODE': 'fast'}")
             self.values |= {name: _checked(name, value) for name, value in (layer or {}).items()}
-        lengths = {len(each) for each in self.values.values() if isinstance(each, list)}
+        lengths = {len(values) for values in self.values.values() if isinstance(values, list)}
         if len(lengths) > 1:
             raise ConfigError("env: all lists must have the same length, with one value for each worker")
         self.workers = min(lengths, default=None)
@@ -49,14 +50,14 @@ class Variables:
             )
 
     def of_worker(self, index: int) -> dict[str, str]:
-        return {name: each if isinstance(each, str) else each[index] for name, each in self.values.items()}
+        return {name: value if isinstance(value, str) else value[index] for name, value in self.values.items()}
 
 
 def _checked(name: object, value: object) -> str | list[str]:
     if not (isinstance(name, str) and re.fullmatch(r"[^=\0]+", name)):
         raise ConfigError("env: each name must be a str that is not empty, and has no '='")
     if isinstance(value, (list, tuple)) and 1 <= len(value) <= MAX_WORKERS:
-        return [_text(name, each) for each in value]
+        return [_text(name, item) for item in value]
     return _text(name, value)
 
 
@@ -68,11 +69,16 @@ def _text(name: str, value: object) -> str:
 
 
 def named_in_program(own_files: Iterable[Path]) -> list[str]:
-    """Return the variables of this process that some modules, or the cells of a notebook, read or set by name."""
+    """Return the names of this process's environment variables that the program's source code mentions.
+
+    This searches the given files and the cells of a notebook, so that the script can warn if a host lacks such a
+    variable.
+    """
     cells = getattr(sys.modules.get("__main__"), "_ih", None)  # IPython's history
     texts = list(map(str, cells)) if isinstance(cells, list) else []
     for path in own_files:
-        with contextlib.suppress(OSError):
-            texts += [path.read_text(encoding="latin-1")] if path.suffix != ".so" else []
+        if path.suffix != ".so":
+            with contextlib.suppress(OSError):
+                texts.append(path.read_text(encoding="latin-1"))
     code = "\n".join(text for text in texts if "environ" in text or "getenv" in text)
     return sorted(os.environ.keys() & {*_READ.findall(code), *_TESTED.findall(code)})

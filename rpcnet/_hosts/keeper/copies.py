@@ -1,14 +1,17 @@
-"""Archives of files, and the temporary directory with a host's copy of the code.
+"""Archives of files, and the temporary directory in which a host keeps its copy of the script's code.
+
+Each *keeper*, the program that serves one script on a host, has one such directory, and removes it at its end.
 
 The rules of this file:
 
 * The copy of ``/a/b.py`` is ``DIRECTORY/code/a/b.py``, so paths relative to ``__file__`` keep their meaning.
-* A job may write beside its module. Such files are never deleted. They are recognized by their modification time,
-  because each copied file gets one far in the past. It depends on the path, since ``mv`` and ``cp -p`` preserve it.
-* A keeper holds a lock on the file ``lease`` in its directory, and ends when that file is gone. That is how its
-  successor ends it after a lost connection, which only the script may have noticed.
-* Once it has the lock, it writes the name of its machine into that file. Only a keeper of that machine may conclude
-  from a free lock that the directory is abandoned, because a shared file system may not share locks.
+* A job may write a file beside its module, and such a file is never deleted. To tell the two kinds apart, each copied
+  file gets a special modification time far in the past. That time depends on the path, because ``mv`` and ``cp -p``
+  preserve it when a job uses them to create a file.
+* A keeper holds a lock on the file ``lease`` in its directory, and exits when that file is gone. After a lost
+  connection, which only the script may have noticed, the next keeper deletes the file to end its predecessor.
+* Once a keeper has the lock, it writes the name of its machine into that file. Only a keeper on that machine may
+  conclude from a free lock that the directory is abandoned, because a shared file system may not share locks.
 """
 
 from __future__ import annotations
@@ -46,9 +49,10 @@ def pack(files: Mapping[str, Path]) -> bytes:
 
 
 def unpack(archive: bytes, directory: Path, placed: Callable[[str], str] = str) -> None:
-    """Write the files of an archive into a directory. A function can give each another name, or none to skip it."""
+    """Write the files of an archive into a directory. ``placed`` can rename a file, or return "" to skip it."""
     for name, is_executable, content in pickle.loads(zlib.decompress(archive)):  # noqa: S301 - from the script
-        if (path := directory / placed(os.fsdecode(name))) == directory:
+        path = directory / placed(os.fsdecode(name))
+        if path == directory:
             continue
         path.parent.mkdir(parents=True, exist_ok=True)
         try:
@@ -100,7 +104,7 @@ def _machine() -> bytes:
 
 
 def remove_abandoned() -> list[str]:
-    """Remove the directories of keepers that were killed, as by a power cut. Return as :func:`remove_copy` does."""
+    """Remove the directories of keepers that were killed, as by a power cut. Return the warning of each removal."""
     notices = []
     with contextlib.suppress(OSError):
         for directory in filter(_is_ours, list(Path(tempfile.gettempdir()).resolve().glob(f"{PREFIX}*"))):
@@ -146,7 +150,11 @@ def _move(source: Path, target: Path) -> Path:
 
 
 def remove_copy(directory: Path) -> str:
-    """Remove a keeper's directory. Move what jobs have written to the working directory, and return a notice of it."""
+    """Remove a keeper's directory, but move any files that jobs have written to the working directory.
+
+    Returns:
+        A warning that says where those files are; empty if there are none.
+    """
     if not _is_ours(directory):
         return ""
     written: list[str] = []

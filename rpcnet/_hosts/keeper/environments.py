@@ -2,13 +2,14 @@
 
 The rules of this file:
 
-* The name of an environment begins with a digest of all that goes into it. It is complete once it has the file
-  ``complete``, and never changes then.
-* Machines may share a home but no locks, as with NFS and ``nolock``. So each installation has a directory of its own,
-  and an incomplete one is only removed after a day.
-* Locks save work where they exist. A keeper that creates or removes an environment holds an exclusive one. pip inherits
-  that, since it may outlive a keeper that was killed. A keeper that uses it holds a shared one.
-* The cache must belong to the user, because ``XDG_CACHE_HOME`` may be a place where anyone can prepare a program.
+* The name of an environment is ``DIGEST.RANDOM``, where the digest covers all that goes into it. The environment is
+  complete once it has the file ``complete``, and never changes after that.
+* Machines may share a home directory but no locks, as with NFS and ``nolock``. So each installation has a directory of
+  its own, thanks to the random part, and an incomplete directory is only removed after a day.
+* Where locks work, ``DIGEST.lock`` avoids duplicate work. A keeper, the program that prepares this host, holds an
+  exclusive lock while it creates or removes an environment, and a shared lock while it uses one. pip inherits the
+  exclusive lock, since pip may outlive a keeper that was killed.
+* The cache must belong to the user, because ``XDG_CACHE_HOME`` may be a place where anyone can plant a program.
 * The script sends its own pip, because Debian's Python has neither pip nor ``ensurepip``.
 """
 
@@ -44,16 +45,16 @@ class Installation(NamedTuple):
     """What an environment is to contain."""
 
     requirements: list[str]
-    """Exact and complete, so pip follows none of their own."""
+    """Exact and complete pins, so pip does not follow their dependencies."""
     added: list[str]
-    """Those that pip resolves, as from ``install=[...]``."""
+    """The requirements that pip resolves, as from ``install=[...]``."""
     foreign: list[str]
-    """Those that only another platform than the script's may need."""
+    """The requirements that may only be needed on another platform than the script's."""
     private: list[tuple[str, str, str]]
     """The name, the version and perhaps the URL of each distribution that must not come from an index."""
     rpcnet_digest: str
     platform: tuple[str, str]
-    """That of the script, and so of its native engine."""
+    """The script's :func:`this_platform`. The native engine in the script's rpcnet only runs on that system."""
     compiled: Sequence[str] = ()
     """The requirements whose wheels for another system may require more than the script's."""
     builds: Sequence[str] = ()
@@ -75,8 +76,8 @@ def installed_versions(directories: Sequence[str] = ()) -> dict[str, str]:
     versions: dict[str, str] = {}
     for entry in directories or sys.path:
         with contextlib.suppress(OSError):
-            for found in filter(None, (_METADATA.fullmatch(path.name) for path in Path(entry).iterdir())):
-                versions.setdefault(canonical(found[1]), found[2])
+            for match in filter(None, (_METADATA.fullmatch(path.name) for path in Path(entry).iterdir())):
+                versions.setdefault(canonical(match[1]), match[2])
     return versions
 
 
@@ -94,6 +95,7 @@ def make_private(directory: Path) -> bool:
 
 
 def _may_proceed(lock: IO[bytes], *, is_shared: bool = False) -> bool:
+    """Try to take a lock, and return False only if another process has it."""
     with contextlib.suppress(OSError):  # the file system has no locks
         return try_lock(lock, is_shared=is_shared)
     return True
@@ -103,8 +105,12 @@ class Environment:
     """One environment in the cache of this host."""
 
     def __init__(self, installation: Installation) -> None:
-        unresolved = installation.added + installation.foreign * (installation.platform != this_platform())
-        unresolved += installation.compiled if installation.platform[0] != sysconfig.get_platform() else ()
+        unresolved = list(installation.added)
+        if installation.platform != this_platform():
+            unresolved += installation.foreign
+        script_system, _ = installation.platform
+        if script_system != sysconfig.get_platform():
+            unresolved += installation.compiled
         private = installation.private if unresolved else []
         self._installation = installation._replace(added=unresolved, foreign=[], private=private)
         wanted = repr((tuple(self._installation), sys.base_prefix, this_platform()))
@@ -132,12 +138,14 @@ class Environment:
             with contextlib.ExitStack() as stack:
                 lock = stack.enter_context(self.directory.with_suffix(".lock").open("ab+"))
                 if (complete := self._find_complete()) is not None:
+                    # It exists. Check again with the lock, because another keeper may have been removing it.
                     if _may_proceed(lock, is_shared=True) and complete.exists():
                         complete.touch()
                         self.directory = complete.parent
                         stack.pop_all()
                         return lock
                 elif _may_proceed(lock) and self._find_complete() is None:
+                    # Create it. The next iteration then takes the shared lock.
                     self._remove_unused()
                     self._create(run, lock, fetch_packages)
                     if self._find_complete() is None:
@@ -145,10 +153,11 @@ class Environment:
                     else:  # another machine was quicker
                         shutil.rmtree(self.directory, ignore_errors=True)
                     continue
-            time.sleep(0.2)
+            time.sleep(0.2)  # Another keeper has the lock.
 
     def _find_complete(self) -> Path | None:
-        marks = [each / "complete" for each in self.directory.parent.iterdir() if each.stem == self.directory.stem]
+        """Return the file ``complete`` of an environment with the same digest; None if there is none."""
+        marks = [path / "complete" for path in self.directory.parent.iterdir() if path.stem == self.directory.stem]
         return min(filter(os.path.exists, marks), default=None)
 
     def _remove_unused(self) -> None:
@@ -156,16 +165,21 @@ class Environment:
         for directory in filter(Path.is_dir, self.directory.parent.iterdir()):
             complete = directory / "complete"
             with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
-                if directory.stem != self.directory.stem and not _may_proceed(
-                    stack.enter_context(directory.with_suffix(".lock").open("ab+"))
-                ):
-                    continue
-                dated, kept = (complete, _UNUSED_SECONDS) if complete.exists() else (directory, _INTERRUPTED_SECONDS)
-                if dated.stat().st_mtime < time.time() - kept:
+                if directory.stem != self.directory.stem:  # The caller already has the lock of its own digest.
+                    lock = stack.enter_context(directory.with_suffix(".lock").open("ab+"))
+                    if not _may_proceed(lock):
+                        continue
+                if complete.exists():
+                    expires_at = complete.stat().st_mtime + _UNUSED_SECONDS
+                else:
+                    expires_at = directory.stat().st_mtime + _INTERRUPTED_SECONDS
+                if expires_at < time.time():
                     complete.unlink(missing_ok=True)
                     shutil.rmtree(directory)
 
     def _create(self, run: Run, lock: IO[bytes], fetch_packages: Callable[[], bytes]) -> None:
+        """Create the virtual environment, install the packages, and add the script's own rpcnet."""
+
         def step(problem: str, *command: str) -> None:
             code, output = run(command, lock)
             if code:
@@ -176,11 +190,18 @@ class Environment:
         try:
             unpack(fetch_packages(), sent)
             pip = next((path for path in (sent / "pip" / "pip", sent / "pip.whl") if path.exists()), None)
-            step(no_venv, sys.executable, "-P", "-m", "venv", *["--without-pip"] * bool(pip), str(self.directory))
-            program = ["-m", "pip"] if pip is None else [str(pip / "pip" if pip.is_file() else pip)]
+            venv_options = [] if pip is None else ["--without-pip"]
+            step(no_venv, sys.executable, "-P", "-m", "venv", *venv_options, str(self.directory))
+            if pip is None:
+                program = ["-m", "pip"]
+            elif pip.is_file():
+                program = [str(pip / "pip")]  # Python can run the package inside a wheel.
+            else:
+                program = [str(pip)]
             options = ["--quiet", "--no-input", "--disable-pip-version-check", "--no-user"]
             for arguments in _pip_arguments(self._installation, sent):
                 step(_NOT_INSTALLED, self.python, "-I", *program, "install", *options, *arguments)
+            # Move rpcnet into place, without its native engine if that is for another system.
             if self._installation.platform[0] != sysconfig.get_platform():
                 for engine in list((sent / "rpcnet").rglob("_native*.so")):
                     engine.unlink()
@@ -209,7 +230,8 @@ def _pip_arguments(installation: Installation, scratch: Path) -> Iterator[list[s
         lines = [
             f"{name} @ {url or _empty_wheel(name, version, scratch)}" for name, version, url in installation.private
         ]
-        (constraints := scratch / "constraints.txt").write_text("\n".join(lines), encoding="utf-8")
+        constraints = scratch / "constraints.txt"
+        constraints.write_text("\n".join(lines), encoding="utf-8")
         yield [*uncached, "--constraint", str(constraints), "--", *installation.added]
 
 

@@ -1,4 +1,4 @@
-"""The messages between a script and the keeper of a host: a kind, a length and that many bytes.
+"""The messages between a script and the *keeper*, the program that it runs on a host: a kind, a length and the bytes.
 
 The script sends pickles, because it runs its code on the host anyway. The keeper sends only bytes, text and JSON, so
 that a host cannot run code in the script.
@@ -24,11 +24,11 @@ class Kind(enum.IntEnum):
     FILES = 0xC0
     """A frame of the mirror's link, in either direction."""
     SHARING = 0xC1
-    """From the keeper: the identities of the script's directories there, as JSON. To it: those that are shared."""
+    """From the keeper: what it sees of the script's directories, as JSON. To the keeper: which of them are shared."""
     DATAGRAM = 0xF5
-    """One of QUIC, in either direction."""
+    """A QUIC datagram, in either direction."""
     HEARTBEAT = 0xF6
-    """Nothing, in either direction."""
+    """A sign of life without content, in either direction."""
     START = 0xF7
     """To the keeper: the pickled settings, with the code."""
     PACKAGES = 0xF8
@@ -48,7 +48,7 @@ class Kind(enum.IntEnum):
 
 
 class Step(enum.Enum):
-    """What a keeper does before its node is ready, in order, and what to do if that hangs."""
+    """The steps of a keeper until its node is ready. Each value is a description, and the remedy if the step hangs."""
 
     RECEIVE = "receiving the code", "check the network, or send less with include="
     ENTER = "entering its working directory", "check that file system, or choose another with Host(directory=...)"

@@ -1,10 +1,15 @@
 """The keeper: prepares its host, starts a node, forwards the node's datagrams and output, and leaves nothing behind.
 
+A script starts the keeper through a command such as ssh, and exchanges frames with it on stdin and stdout
+(``frames.py``). :meth:`Keeper._serve` has the steps of the start.
+
 The rules of this file:
 
-* It ends when its input ends, on a signal, when its node ends, when a successor asks for that, or after an hour without
-  a byte from the script. It cannot tell a suspended script from an unreachable one, so that time is long.
-* Any write to the script may block forever. So each job has its own thread, and cleaning up never waits for a write.
+* The keeper exits when its input ends, on a signal, when its node ends, when a successor asks for that (``copies.py``),
+  or after an hour without a byte from the script. That time is so long because the keeper cannot tell a suspended
+  script from an unreachable one.
+* Any write to the script may block forever. So each activity has its own thread, and cleaning up never waits for a
+  write.
 """
 
 from __future__ import annotations
@@ -65,9 +70,9 @@ class Settings(NamedTuple):
     """What a script tells a keeper. It is sent as a plain tuple, because this module has another name on the host."""
 
     version: str
-    """That of rpcnet."""
+    """The script's version of rpcnet."""
     code: bytes
-    """An archive."""
+    """The archive of the program's code."""
     node: bytes
     """The settings of the node, which the keeper does not read."""
     directory: str | None
@@ -82,7 +87,7 @@ class Settings(NamedTuple):
     variables: list[str]
     """The names of environment variables whose absence the script wants to know."""
     is_local: bool
-    """Whether it has the script's own ``PATH``, with which jobs find the same programs as without hosts."""
+    """Whether the host is the script's machine, so that it already has the script's own ``PATH``."""
     is_activated: bool
     """Whether a subprocess of the script finds the script's Python."""
 
@@ -92,11 +97,11 @@ class MirrorSettings(NamedTuple):
 
     project: tuple[Any, ...]
     places: list[str]
-    """The directories that a host must share to work in place."""
+    """The directories that a host must share with the script to use them directly, without copies."""
     owner: str
     """The script's machine and the name of the host."""
     slot: str
-    """That of the predecessor, if any."""
+    """The cache directory that the previous keeper has used for the copies; empty if there was none."""
     workers: int | None
 
 
@@ -108,13 +113,18 @@ class Keeper:
         self._changing = threading.Lock()
         """Held while files are stored or a process starts, and forever once the keeper ends."""
         self._messages: queue.SimpleQueue[bytes] = queue.SimpleQueue()
+        """The contents of the script's frames for :meth:`_serve`, which knows their order."""
         self._heard_at = time.monotonic()
         self._directory: Path | None = None
+        """The temporary directory with the copy of the code."""
         self._locks: list[IO[bytes]] = []
+        """Locked files, which must stay open until the keeper exits."""
         self._child: subprocess.Popen[bytes] | None = None
+        """The latest child process: a step of the installation, or the node."""
         self._output: list[threading.Thread] = []
         self._socket = NodeSocket()
         self._mirror: Any = None
+        """The agent of ``mirror=``, if there is one."""
 
     def run(self) -> NoReturn:
         """Serve the script until the process ends."""
@@ -133,6 +143,8 @@ class Keeper:
         self._end(f"has not heard from the script for {ABANDONED_AFTER:g} s")
 
     def _start(self, job: Callable[..., object], *args: object) -> threading.Thread:
+        """Run a function in a new thread. Any exception in it ends the keeper."""
+
         def run() -> None:
             try:
                 job(*args)
@@ -146,15 +158,17 @@ class Keeper:
         return thread
 
     def _end(self, reason: str = "") -> NoReturn:
+        """Stop the child, clean up, tell the script, and exit. An empty reason means that the input has ended."""
         self._changing.acquire()
         try:
             if (child := self._child) is not None and child.poll() is None:
                 _stop(child)
             notices = [] if self._mirror is None else self._mirror.close()
-            notices += [] if self._directory is None else [remove_copy(self._directory)]
+            if self._directory is not None:
+                notices.append(remove_copy(self._directory))
             self._start(self._say_farewell, notices, reason).join(2 * _FAREWELL_TIMEOUT)
         finally:
-            os._exit(bool(reason))
+            os._exit(1 if reason else 0)
 
     # --- the tunnel
 
@@ -196,6 +210,7 @@ class Keeper:
             self._send(kind, data)
 
     def _say_farewell(self, notices: list[str], reason: str) -> None:
+        """Send the node's last output, the warnings of the cleanup, and the reason for the exit."""
         for thread in self._output:
             thread.join(_FAREWELL_TIMEOUT / 2)
         for notice in filter(None, notices):
@@ -206,6 +221,7 @@ class Keeper:
     # --- the node
 
     def _serve(self) -> None:
+        """Prepare the host step by step, start the node, and wait until it ends."""
         settings = Settings(*pickle.loads(self._messages.get()))  # noqa: S301 - from the script
         self._send(Kind.STEP, Step.ENTER.name)
         _enter_directory(settings)
@@ -219,26 +235,32 @@ class Keeper:
         self._send(Kind.STEP, Step.STORE.name)
         if settings.installation is None:
             _check_rpcnet(settings.version)
-        self._send(Kind.DIRECTORY, os.fsencode(directory := self._store(settings.code)))
+        directory = self._store(settings.code)
+        self._send(Kind.DIRECTORY, os.fsencode(directory))
         tree = "" if settings.mirror is None else self._open_mirror(settings, shared, python, directory)
         self._send(Kind.STEP, Step.START.name)
         node, report = self._start_node(python, directory, settings.node + pickle.dumps((shared, tree)))
         versions = installed_versions([] if settings.installation is None else _packages_of(python))
         missing = [name for name in settings.variables if name not in os.environ]
-        del settings
+        del settings  # frees the archive of the code
         self._socket.connect(_socket_of(node, report))
         self._start(self._send_datagrams)
         self._send(Kind.READY, json.dumps([versions, missing]))
         self._end(f"has lost its node ({_status(node.wait())})")
 
     def _find_shared(self, places: list[str]) -> list[str]:
+        """Return which of the script's directories this host shares. The script decides that; see ``sharing.py``."""
         if not (seen := look(places)):
             return []
         self._send(Kind.SHARING, json.dumps(seen))
         return list(json.loads(self._messages.get()))
 
     def _open_mirror(self, settings: Settings, shared: list[str], python: str, directory: Path) -> str:
-        """Start the agent of the mirror, and enter its tree. Return the prefix of that, or none to work in place."""
+        """Start the agent of ``mirror=``, and change to the working directory among the host's copies.
+
+        Returns:
+            The directory below which the copies are; empty if the host uses the script's own files.
+        """
         self._send(Kind.STEP, Step.MIRROR.name)
         mirror = MirrorSettings(*settings.mirror or ())
         notices = []
@@ -248,7 +270,8 @@ class Keeper:
             module = importlib.import_module("rpcnet._hosts.mirror.agent")
             send = functools.partial(self._send, Kind.FILES)
             self._mirror = module.Agent(mirror.project, directory / RUNNING, send, mirror.workers)
-            if not (set(mirror.places) <= set(shared) and Path().samefile(settings.script_directory)):
+            works_in_place = set(mirror.places) <= set(shared) and Path().samefile(settings.script_directory)
+            if not works_in_place:
                 below = None if settings.directory is None else Path.cwd()
                 notices = self._mirror.open_tree(mirror.owner, mirror.slot, settings.code, below=below)
                 os.chdir(self._mirror.prefix + settings.script_directory)
@@ -262,6 +285,7 @@ class Keeper:
         return str(self._mirror.prefix)
 
     def _clean(self, predecessor: str | None) -> None:
+        """End the previous keeper of this script, and remove the directories that other keepers have left behind."""
         notices = []
         if predecessor is not None:
             end_predecessor(Path(predecessor))
@@ -270,13 +294,15 @@ class Keeper:
             self._send(Kind.NOTICE, notice)
 
     def _store(self, code: bytes) -> Path:
+        """Unpack the code into a new temporary directory, and return that directory."""
         try:
             with self._changing:
                 directory = Path(tempfile.mkdtemp(prefix=PREFIX)).resolve()
                 try:
-                    self._locks.append(lease := (directory / LEASE).open("wb", buffering=0))
+                    lease = (directory / LEASE).open("wb", buffering=0)
+                    self._locks.append(lease)
                 finally:
-                    self._directory = directory
+                    self._directory = directory  # not earlier, because `run` exits if the lease is missing
                 hold(lease)
                 unpack(code, directory / CODE)
         except OSError as error:
@@ -287,6 +313,7 @@ class Keeper:
         return directory
 
     def _install(self, installation: tuple[Any, ...]) -> str:
+        """Find or create the virtual environment with the script's packages, and return its Python."""
         self._send(Kind.STEP, Step.INSTALL.name)
         environment = Environment(Installation(*installation))
 
@@ -311,13 +338,14 @@ class Keeper:
     def _start_node(
         self, python: str, directory: Path, settings: bytes
     ) -> tuple[subprocess.Popen[bytes], socket.socket]:
+        """Start the node, and return it together with the socket on which it reports its start."""
         ours, other = socket.socketpair()
         theirs = other.detach()
         command = [python, "-P", "-m", "rpcnet._hosts.node", str(directory), str(theirs)]
         node = self._spawn(command, theirs, stdin=subprocess.PIPE, stderr=subprocess.PIPE)
         os.close(theirs)
         pipes = {Kind.STDOUT: node.stdout, Kind.STDERR: node.stderr}
-        self._output = [self._start(self._send_output, *each) for each in pipes.items()]
+        self._output = [self._start(self._send_output, *kind_and_pipe) for kind_and_pipe in pipes.items()]
         with contextlib.suppress(OSError, ValueError):  # it has ended, or was stopped
             rest = memoryview(settings)
             while rest and node.stdin is not None:
@@ -338,7 +366,9 @@ def _packages_of(python: str) -> list[str]:
 
 def _add_programs(python: str, *, first: bool) -> None:
     """Let jobs find the programs of their environment, which a login through ssh has not activated."""
-    if (programs := str(Path(python).parent)) not in (path := os.get_exec_path()):
+    programs = str(Path(python).parent)
+    path = os.get_exec_path()
+    if programs not in path:
         os.environ["PATH"] = os.pathsep.join((programs, *path) if first else (*path, programs))
 
 
@@ -370,7 +400,7 @@ def _stop(child: subprocess.Popen[bytes]) -> None:
 
 
 def _status(code: int) -> str:
-    hint = ", perhaps for lack of memory" * (code == -9)
+    hint = ", perhaps for lack of memory" if code == -9 else ""  # SIGKILL
     return f"exit code {code}" if code >= 0 else f"signal {-code}, {signal.strsignal(-code)}{hint}"
 
 

@@ -1,10 +1,12 @@
-"""The keeper's UDP socket on loopback. It is connected to the node's, so no other program can send it anything.
+"""The UDP socket through which a host's keeper passes the script's datagrams to the node on the same machine, and back.
+
+The socket is on loopback, and is connected to the node's socket, so no other program can send it anything.
 
 The rules of this file:
 
 * ssh delivers in bursts, which overflow the node's receive buffer if that is as small as most systems make it. QUIC
-  would take this for congestion. So the keeper has a descriptor of the node's socket, and on Linux waits for room.
-* It does not wait for a node that has stopped reading, because it must notice the end of its own input.
+  would take the loss for congestion. So the keeper has a descriptor of the node's socket, and on Linux waits for room.
+* The keeper does not wait for a node that has stopped reading, because it must notice the end of its own input.
 """
 
 from __future__ import annotations
@@ -56,9 +58,9 @@ class NodeSocket:
         return datagrams
 
     def send(self, datagrams: Sequence[bytes]) -> None:
-        """Send datagrams, those of equal size together, so that the node wakes less often."""
+        """Send datagrams. Neighbours of equal size go in one system call, so that the node wakes less often."""
         for size, equal in itertools.groupby(datagrams, len):
-            most = min(_MAX_RUN_BYTES // max(size, 1), _MAX_SEGMENTS) or 1
+            most = min(_MAX_RUN_BYTES // max(size, 1), _MAX_SEGMENTS) or 1  # datagrams in one system call
             while run := list(itertools.islice(equal, most)):
                 self._wait_for_room()
                 if not (len(run) > 1 and self._send_together(run, size)):
@@ -67,6 +69,7 @@ class NodeSocket:
                             self._socket.send(datagram)
 
     def _wait_for_room(self) -> None:
+        """Wait until the node's receive buffer is at most half full, unless it has been fuller for too long."""
         while self._is_half_full():
             self._full_since = self._full_since or time.monotonic()
             if time.monotonic() > self._full_since + _STALLED_AFTER:
@@ -84,6 +87,7 @@ class NodeSocket:
         return False
 
     def _send_together(self, run: list[bytes], size: int) -> bool:
+        """Send datagrams of one size with UDP segmentation offload. Return False if that does not work here."""
         if sys.platform != "win32" and self._can_segment:
             try:
                 self._socket.getsockopt(socket.IPPROTO_UDP, _UDP_SEGMENT)  # before 4.18, it would be one long datagram

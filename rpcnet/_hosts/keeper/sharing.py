@@ -1,8 +1,9 @@
 """Proves that a host has the script's own directories, and not merely others with the same paths.
 
-The script touches each directory, and the host must see its inode with that change time. Equal contents would prove
-nothing, and machines from one disk image even have equal inodes. Only the clock of the file system takes part, and no
-file appears in the project.
+Equal contents would prove nothing, and machines from one disk image even have equal inodes. So the script touches each
+directory (:func:`touch`), the host reports what it sees (:func:`look`), and the script checks that the host has seen
+the new change time (:func:`proved`). The *identity* of a directory is its inode and its change time. Only the clock of
+the file system takes part, and no file appears in the project.
 """
 
 from __future__ import annotations
@@ -67,6 +68,11 @@ def proved(touched: Mapping[str, Sequence[int]], seen: Mapping[str, Sequence[int
     shared = []
     for directory, (inode, earliest) in touched.items():
         with contextlib.suppress(OSError, LookupError, TypeError):
-            if seen[directory][0] == inode and earliest <= seen[directory][1] <= _identity(directory)[1]:
+            seen_inode = seen[directory][0]
+            seen_time = seen[directory][1]
+            if seen_inode != inode:
+                continue
+            _, latest = _identity(directory)
+            if earliest <= seen_time <= latest:
                 shared.append(directory)
     return shared
