@@ -1,14 +1,18 @@
-"""The context variables that an application sets when it starts, and that its handlers therefore see.
+"""Passes the context variables that an application sets at its start on to its handlers.
+
+Handlers run in a clean context, so that they inherit nothing from the place where the node was opened. But an
+application that sets the precision of ``decimal`` at its start expects that in its handlers too. So such variables are
+*noted* during the start, and *applied* to the context of the handlers.
 
 The rules of this file:
 
-* If rpcnet runs the process, as with ``rpcnet run`` and in worker processes, these are all that were set while the
-  application was imported and its services were created and entered.
-* A program may open a node anywhere, even while it serves a request. Then they are only the settings of ``decimal`` and
-  numpy, which decide results.
-* The context of ``decimal`` is changed in place, so each call gets a copy. That costs nothing while it is the default.
-* Sentry's scopes are changed in place too, so each call, batch and load gets forks of them, with a trace of its own.
-  That costs nothing in a program that does not import Sentry.
+* If rpcnet runs the process, as with ``rpcnet run`` and in worker processes, handlers get all variables that were set
+  while the application was imported, and while its services were created and entered.
+* Any other program may open a node anywhere, even while it serves a request. Handlers then only get the settings of
+  ``decimal`` and numpy, because these affect results.
+* The context of ``decimal`` is mutable, so each call gets a copy. That costs nothing as long as it is the default.
+* Sentry's scopes are mutable too, so each call, batch and load gets forks of them, with a trace of its own. That costs
+  nothing in a program that does not import Sentry.
 """
 
 from __future__ import annotations
@@ -20,14 +24,14 @@ from contextvars import Context, ContextVar, copy_context
 from typing import Any
 
 _OF_RUNNERS = ("rpcnet ", "current_async_library_cvar", "trio_aio_loop")
-"""How the names of variables begin that belong to a task, not to the application."""
+"""The prefixes of the variables that belong to a task or an event loop, and not to the application."""
 
 
 class AppContext:
     """The variables of one server.
 
     Args:
-        takes_all: whether rpcnet runs the process.
+        takes_all: whether rpcnet runs the process, so that all variables are passed on.
     """
 
     def __init__(self, *, takes_all: bool) -> None:
@@ -36,7 +40,10 @@ class AppContext:
         """The values that each variable has had, the current one last."""
 
     def note(self) -> None:
-        """Take the values of the current context, except those that it has only inherited from a noted one."""
+        """Note the values of the current context.
+
+        A value that was noted before is skipped. It has only been inherited, and must not replace a newer value.
+        """
         for variable, value in copy_context().items():
             is_numeric = isinstance(value, decimal.Context) or variable.name.startswith("numpy.")
             if is_numeric or (self._takes_all and not variable.name.startswith(_OF_RUNNERS)):
@@ -56,17 +63,17 @@ class AppContext:
 
 
 app_context: ContextVar[AppContext | None] = ContextVar("rpcnet application context", default=None)
-"""That of the server to which the current task belongs."""
+"""The variables of the server to which the current task belongs."""
 
 
 def note_app_context() -> None:
     """Let handlers see what the code that has just started a service has set."""
-    if (found := app_context.get()) is not None:
-        found.note()
+    if (current := app_context.get()) is not None:
+        current.note()
 
 
 def copier_of(base: Context) -> Callable[[], Context]:
-    """Return a function that copies a context for one call."""
+    """Return a function that copies a context for one call, with copies of its mutable values."""
     copiers = list(_sentry_copiers(base))
     copiers += [(variable, decimal.Context.copy) for variable in base if isinstance(base[variable], decimal.Context)]
     # The tasks of the server go on changing the values in the base, so calls start from a copy.
@@ -104,7 +111,10 @@ def _sentry_copiers(context: Context) -> Iterator[tuple[ContextVar[Any], Callabl
     if (sentry := _sentry()) is not None:
         for variable, value in context.items():
             if isinstance(value, sentry.Scope):
-                yield variable, _fork_with_new_trace if variable.name == "isolation_scope" else sentry.Scope.fork
+                if variable.name == "isolation_scope":
+                    yield variable, _fork_with_new_trace
+                else:
+                    yield variable, sentry.Scope.fork
 
 
 def _fork_with_new_trace(scope: Any) -> object:

@@ -1,4 +1,4 @@
-"""Objects for ``async with`` that explain themselves when they are used in another way."""
+"""Async context managers that raise a helpful error if a user forgets ``async with``, or uses another thread."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ STREAM_USAGE = "async with stub.method(...) as values:"
 
 
 class StreamClosed(Aborted):
-    """The results of a call were read after its block, which was left before their end."""
+    """The results of a streaming call were read after its ``async with`` block had been left early."""
 
 
 class AsyncOnly:
     """Suggests ``async with`` if the object is used with ``with``.
 
-    There is no such help for ``await``: programs test whether an object is awaitable, and would get the wrong answer.
+    ``await`` gets no such help, because programs that test whether an object is awaitable would get the wrong answer.
     """
 
     _usage: str = "async with ... as ...:"
@@ -49,7 +49,7 @@ class AsyncOnlyStream(AsyncOnly):
 
 
 class Block(AsyncOnlyStream, AbstractAsyncContextManager[T_co]):
-    """A block that must be entered and left in one run of Trio.
+    """Wraps an async context manager, and checks that it is entered once, and entered and left in one run of Trio.
 
     Args:
         manager: the context manager to enter.

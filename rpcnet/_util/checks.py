@@ -76,9 +76,13 @@ def checked(name: str, value: T, kind: type) -> T:
 
 def flattened(arguments: Iterable[Any]) -> list[Any]:
     """Return the arguments of a function with ``*names``, with each collection among them replaced by its items."""
-    are_single = (str, bytes, type)
-    groups = [each if isinstance(each, Iterable) and not isinstance(each, are_single) else [each] for each in arguments]
-    return [item for group in groups for item in group]
+    items: list[Any] = []
+    for argument in arguments:
+        if isinstance(argument, Iterable) and not isinstance(argument, (str, bytes, type)):
+            items.extend(argument)
+        else:
+            items.append(argument)
+    return items
 
 
 def policy_or_none(name: str, value: T | None, kind: type[T]) -> T | None:

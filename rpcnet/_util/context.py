@@ -1,4 +1,8 @@
-"""Context variables of a handler, such as the call that it serves."""
+"""The context variables of a handler, such as the call that it serves.
+
+They are in this lowest layer so that every layer can read them. The classes here stand in for types of higher layers,
+which this file must not import. A *plain* handler is a ``def`` handler, which runs in a thread.
+"""
 
 from __future__ import annotations
 
@@ -25,11 +29,11 @@ class ServedCall(Protocol):
 
 
 class AnyStub:
-    """A stub, as the layers below the clients know it."""
+    """The base class of all stubs, by which the layers below the clients recognize a stub."""
 
 
 class CallableFromAsyncio:
-    """A method of a stub, as the layers below the clients know it."""
+    """The base class of a stub's methods, through which the layers below the clients can call them from asyncio."""
 
     def from_asyncio(self, bridge: Any, args: tuple[object, ...], kwargs: Mapping[str, object]) -> Any:
         """Make the call from an asyncio task, given its ``AsyncioBridge``."""
@@ -41,10 +45,11 @@ class ServingRun(NamedTuple):
 
     token: TrioToken
     now: Callable[[], float]
-    """Returns its time, in any thread."""
+    """Returns the time of the run's clock. Any thread may call it."""
     thread: int
     pid: int
     has_real_threads: bool
+    """False in a simulation."""
     run_soon: RunSoon
 
 
@@ -61,7 +66,7 @@ call_depth: ContextVar[int] = ContextVar("rpcnet depth", default=0)
 """How many plain handlers, on any node, may be waiting for a call that is made now."""
 
 while_calling: ContextVar[Callable[[], AbstractContextManager[None]]] = ContextVar("rpcnet wait", default=nullcontext)
-"""Returns the block in which the thread of a plain handler waits for a call, so that nested ones can run."""
+"""Returns the context manager in which a plain handler's thread waits for a call, so that nested calls can run."""
 
 own_node: ContextVar[Any] = ContextVar("rpcnet own node", default=None)
 """The node or server whose services the current task or thread belongs to."""
@@ -70,7 +75,10 @@ current_bridge: ContextVar[Any] = ContextVar("rpcnet asyncio bridge", default=No
 """The ``AsyncioBridge`` of the asyncio service or middleware that the current task belongs to; None outside of them."""
 
 COPY_ARGUMENTS = "__rpcnet_copy_arguments__"
-"""The attribute of a function that sends its arguments in a Trio task: copies its ``args`` and ``kwargs``."""
+"""The name of an attribute of functions that send their arguments later, in a Trio task.
+
+Its value is a function that copies the ``args`` and ``kwargs``.
+"""
 
 logged_as: ContextVar[str] = ContextVar("rpcnet logged as", default="")
 """The name of the node, server or client that the current task belongs to, for the log."""

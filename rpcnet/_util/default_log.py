@@ -1,12 +1,14 @@
-"""The log of a process that rpcnet starts, for as long as its application configures none.
+"""Gives a process that rpcnet starts a default log handler, for as long as its application configures none.
 
-``logging.basicConfig`` does nothing once the root logger has a handler, and ``logging.warning`` calls it without
-arguments if there is none. So a default handler would either defeat the application's configuration, or be lost to the
-first such call. Therefore the function is wrapped: without arguments it adds the default handler, and with arguments
-it replaces that one. It also adds ``LogFields`` to the handlers, so that their formats can use the fields of a call.
+``logging.basicConfig`` does nothing once the root logger has a handler. So if rpcnet simply added its default handler,
+the application's own call of that function would have no effect. If rpcnet waited instead, a call of
+``logging.warning`` would add Python's plain handler, because it calls ``basicConfig`` without arguments.
 
-A handler that was there before the command, such as OpenTelemetry's, is not the application's configuration, unless it
-writes to the console.
+Therefore ``basicConfig`` is wrapped: without arguments it adds the default handler, and with arguments it replaces the
+default handler. It also adds ``LogFields`` to the handlers, so that their formats can use the fields of a call.
+
+A handler that was there before the command, such as OpenTelemetry's, is called an *exporter*. It does not count as the
+application's configuration, unless it writes to the console.
 """
 
 from __future__ import annotations
@@ -24,20 +26,21 @@ from .logs import LOGGERS, LogFields, request_field_names
 _FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 _FIELDS = LogFields()
 exporters: list[logging.Handler] = []
-"""The root handlers that were there before the default one, and work beside it."""
+"""The root handlers that were there before the default handler, and that work beside it."""
 
 
 class _Formatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         """Add the fields of a request. Further lines are indented, because an error may quote a caller's text."""
         first, *rest = super().format(record).split("\n")
-        if fields := [f"{name}={value}" for name in request_field_names() if (value := getattr(record, name, ""))]:
+        fields = [f"{name}={value}" for name in request_field_names() if (value := getattr(record, name, ""))]
+        if fields:
             first += f" [{' '.join(fields)}]"
         return _indented("\n".join((first, *rest)))
 
 
 class _Escaping(logging.Formatter):
-    """The application's format, in which the records of rpcnet cannot begin a second line."""
+    """The application's format, but further lines of rpcnet's records are indented, so no caller can forge a record."""
 
     def __init__(self, plain: logging.Formatter) -> None:
         vars(self).update(vars(plain))
@@ -69,24 +72,29 @@ def set_default_log(handler: logging.Handler) -> Callable[[], None]:
     configure = logging.basicConfig
     last_resort = logging.lastResort
     console = sys.stdout, sys.stderr
-    exporters[:] = [each for each in logging.root.handlers if getattr(each, "stream", each) not in console]
+    exporters[:] = [
+        other_handler
+        for other_handler in logging.root.handlers
+        if getattr(other_handler, "stream", other_handler) not in console
+    ]
 
     @functools.wraps(configure)
     def configure_or_default(**settings: Any) -> None:
-        kept = [each for each in logging.root.handlers if each in exporters]
+        kept = [other_handler for other_handler in logging.root.handlers if other_handler in exporters]
         if settings:
-            for each in (handler, *kept):
-                logging.root.removeHandler(each)
+            # Remove these handlers for the call, or `basicConfig` would do nothing.
+            for other_handler in (handler, *kept):
+                logging.root.removeHandler(other_handler)
             try:
                 configure(**settings)
             finally:
                 logging.root.handlers += kept
-        elif kept == logging.root.handlers:
+        elif kept == logging.root.handlers:  # the application has added no handler
             logging.root.addHandler(handler)
-        for each in logging.root.handlers:
-            each.addFilter(_FIELDS)
-            if each.formatter is not None and type(each.formatter) is logging.Formatter:
-                each.setFormatter(_Escaping(each.formatter))
+        for other_handler in logging.root.handlers:
+            other_handler.addFilter(_FIELDS)
+            if other_handler.formatter is not None and type(other_handler.formatter) is logging.Formatter:
+                other_handler.setFormatter(_Escaping(other_handler.formatter))
 
     def undo() -> None:
         exporters.clear()

@@ -1,6 +1,6 @@
 """Copies of an exception, for raising it in many tasks or threads.
 
-Each ``raise`` of the same object adds to its traceback, which then shows the frames of all that have raised it before.
+Each ``raise`` of the same object adds to its traceback, which would then show the frames of all earlier raises too.
 """
 
 from __future__ import annotations
@@ -23,11 +23,15 @@ def copy_of_error(error: BaseException, traceback: TracebackType | None) -> Base
         copied = _copy_by_extension(error)
     if copied is error:
         return error.with_traceback(traceback)
+    # Set the attributes through their descriptors, because the class may be frozen.
     for name in ("args", "__cause__", "__context__"):
-        vars(BaseException)[name].__set__(copied, getattr(error, name))  # the class may be frozen
-    for slot in [each for base in kind.__mro__ for each in vars(base).values() if type(each) is MemberDescriptorType]:
-        with suppress(AttributeError):  # it is empty, or read-only
-            if slot.__get__(error) is not getattr(copied, slot.__name__, slot):  # OSError would print a None
+        vars(BaseException)[name].__set__(copied, getattr(error, name))
+    slots = [member for base in kind.__mro__ for member in vars(base).values() if type(member) is MemberDescriptorType]
+    for slot in slots:
+        with suppress(AttributeError):  # the slot is empty, or read-only
+            # Only set what differs. An unset field of OSError reads as None, but would be printed once it is set to
+            # None.
+            if slot.__get__(error) is not getattr(copied, slot.__name__, slot):
                 slot.__set__(copied, slot.__get__(error))
     vars(copied).update(vars(error))
     if isinstance(notes := vars(error).get("__notes__"), list):

@@ -1,7 +1,8 @@
-"""Reserves the place of the blocking clients among the exit handlers, which run in the reverse order of registration.
+"""Registers the exit handler that closes the blocking clients, early enough that it runs after the program's own.
 
-A program's own handler may make a last call, so the clients must close after it. That must also hold if the program has
-only imported the executor so far, which imports the clients later.
+Exit handlers run in the reverse order of their registration. A program's own handler may make a last call, so the
+clients must close after it. This is a module of its own so that the executor can import it immediately, although it
+only imports the clients later.
 """
 
 import atexit

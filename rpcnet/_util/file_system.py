@@ -22,7 +22,7 @@ else:
 _POLL_INTERVAL = 0.05
 """Seconds after which a thread that waits for a pipe checks whether its task is cancelled."""
 _LOCKED_BYTE = 1 << 40
-"""Windows forbids reading locked bytes, so the lock is on one far beyond the end of most files."""
+"""Windows forbids reading locked bytes, so the lock is on a byte far beyond the end of most files."""
 _NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP)
 _MAX_LINKS = 40
 """As on Linux."""
@@ -68,19 +68,20 @@ def status_or_none(path: Path, *, follow_symlinks: bool = True) -> os.stat_resul
 
 
 def has_name(file: io.FileIO, path: Path) -> bool:
-    """Return whether an open file is the one at a path, and not a link to it."""
-    found = status_or_none(path, follow_symlinks=False)
-    return found is not None and os.path.samestat(found, os.fstat(file.fileno()))
+    """Return whether a path is the name of an open file itself, and not of a symbolic link to that file."""
+    status = status_or_none(path, follow_symlinks=False)
+    return status is not None and os.path.samestat(status, os.fstat(file.fileno()))
 
 
 def is_foreign_link(path: Path, target: Path) -> bool:
     """Return whether a path leads to its target through a symbolic link of a user who does not own that target.
 
-    Links of this user and of root are trusted. The folders in the path are not checked.
+    Another user could plant such a link to make this process overwrite a file. Links of this user and of root are
+    trusted. The directories in the path are not checked.
     """
     if sys.platform != "win32":
-        found = status_or_none(target) or status_or_none(target.parent)
-        trusted = {0, os.geteuid(), 0 if found is None else found.st_uid}
+        target_status = status_or_none(target) or status_or_none(target.parent)
+        trusted = {0, os.geteuid(), 0 if target_status is None else target_status.st_uid}
         for _ in range(_MAX_LINKS):
             status = status_or_none(path, follow_symlinks=False)
             if status is None or not stat.S_ISLNK(status.st_mode):
@@ -92,9 +93,11 @@ def is_foreign_link(path: Path, target: Path) -> bool:
 
 
 def is_planted(path: Path, status: os.stat_result) -> bool:
-    """Return whether another user has put a file into a folder like /tmp; Linux calls this rule protected_regular."""
-    if sys.platform != "win32" and (folder := path.parent.stat()).st_mode & stat.S_ISVTX:
-        return status.st_uid not in (0, os.geteuid(), folder.st_uid)
+    """Return whether another user has put a file into a directory like /tmp, as in Linux's ``protected_regular``."""
+    if sys.platform != "win32":
+        directory = path.parent.stat()
+        if directory.st_mode & stat.S_ISVTX:  # the sticky bit
+            return status.st_uid not in (0, os.geteuid(), directory.st_uid)
     return False
 
 
@@ -107,7 +110,7 @@ def open_without_following(path: Path, mode: int) -> io.FileIO:
 def copy_permissions(source: Path, file: io.FileIO, *, also: int = 0) -> None:
     """Give an open file the owner, group and permissions of another file, as far as this user may.
 
-    On Windows it does nothing: a new file inherits the permissions of its folder.
+    On Windows it does nothing, because a new file inherits the permissions of its directory.
 
     Args:
         source: the other file; nothing happens if it does not exist, or :func:`is_planted`.
@@ -116,23 +119,26 @@ def copy_permissions(source: Path, file: io.FileIO, *, also: int = 0) -> None:
     """
     if sys.platform != "win32" and (old := status_or_none(source)) is not None and not is_planted(source, old):
         descriptor = file.fileno()
+        # Set the group and the owner separately, because a user may be allowed to change only the group.
         for owner, group in ((-1, old.st_gid), (old.st_uid, -1)):
             with suppress(OSError):
                 os.fchown(descriptor, owner, group)
         if sys.platform == "linux":
             with suppress(OSError):
-                os.removexattr(descriptor, _ACL)  # inherited from the folder
+                os.removexattr(descriptor, _ACL)  # inherited from the directory
             with suppress(OSError):
                 os.setxattr(descriptor, _ACL, os.getxattr(source, _ACL))
         mode = old.st_mode & 0o777  # without set-user-ID, which writing to the old file would also have removed
-        if os.fstat(descriptor).st_gid != old.st_gid:  # the new group gets no more than everybody else
-            mode &= ~stat.S_IRWXG | (mode & stat.S_IRWXO) << 3
+        if os.fstat(descriptor).st_gid != old.st_gid:
+            # The file has another group now, which must get no more rights than everybody else.
+            rights_of_others_as_group = (mode & stat.S_IRWXO) << 3
+            mode &= ~stat.S_IRWXG | rights_of_others_as_group
         with suppress(OSError):  # some file systems have no permissions
             os.fchmod(descriptor, mode | also)
 
 
 def sync_folder(folder: Path) -> None:
-    """Write the names in a folder to the disk, where the system can."""
+    """Flush the entries of a directory to the disk, where the system can."""
     with suppress(OSError):
         descriptor = os.open(folder, os.O_RDONLY)
         try:
@@ -146,17 +152,17 @@ def sync_folder(folder: Path) -> None:
 
 def open_for_reading(path: Path) -> io.BufferedReader:
     """Open any file. On Linux, this does not wait until a named pipe has a writer; :func:`wait_until_ready` does."""
-    more = getattr(os, "O_NONBLOCK", 0) if sys.platform == "linux" and path.is_fifo() else 0
-    return io.BufferedReader(io.FileIO(path, opener=lambda name, flags: os.open(name, flags | more)))
+    added_flags = getattr(os, "O_NONBLOCK", 0) if sys.platform == "linux" and path.is_fifo() else 0
+    return io.BufferedReader(io.FileIO(path, opener=lambda name, flags: os.open(name, flags | added_flags)))
 
 
 def open_for_writing(path: Path) -> io.FileIO:
     """Open an existing pipe or device, without truncating it; wait until a named pipe has a reader."""
-    more = getattr(os, "O_NONBLOCK", 0) | getattr(os, "O_NOCTTY", 0)
-    without = os.O_CREAT | os.O_TRUNC
+    added_flags = getattr(os, "O_NONBLOCK", 0) | getattr(os, "O_NOCTTY", 0)
+    removed_flags = os.O_CREAT | os.O_TRUNC
     while True:
         try:
-            return io.FileIO(path, "w", opener=lambda name, flags: os.open(name, flags & ~without | more))
+            return io.FileIO(path, "w", opener=lambda name, flags: os.open(name, flags & ~removed_flags | added_flags))
         except OSError as error:
             if error.errno != errno.ENXIO or not path.is_fifo():
                 raise
@@ -178,6 +184,6 @@ def write_all(file: io.FileIO, data: bytes) -> None:
     rest = memoryview(data)
     while rest:
         written: int | None = file.write(rest)
-        if written is None:
+        if written is None:  # a non-blocking file is full
             wait_until_ready(file.fileno(), to_write=True)
         rest = rest[written:]

@@ -1,9 +1,13 @@
-"""Signal handlers that the forks of an application do not inherit, so that ``Process.terminate()`` ends them.
+"""Sets signal handlers that the forks of an application do not inherit.
+
+A child of ``multiprocessing`` would inherit rpcnet's handler of SIGTERM, and then ``Process.terminate()`` would not end
+it.
 
 The rules of this file:
 
-* A fork gets the usual handler only in place of one of ours. One that the application has set stays.
-* The signals are blocked during the fork, because Python drops those that arrive before the child has run its hooks.
+* In a fork, rpcnet's handlers are replaced by the usual handlers. A handler that the application has set stays.
+* The signals are blocked during the fork, because Python drops a signal that arrives before the child has run its
+  hooks.
 """
 
 from __future__ import annotations
@@ -16,17 +20,18 @@ from collections.abc import Callable
 from typing import Any
 
 _handlers: dict[int, tuple[object, Any]] = {}
-"""Our handler of each signal, and the usual one."""
+"""By signal: rpcnet's handler, and the usual handler that forks get instead."""
 _forking = threading.local()
 
 
 def handle_except_in_forks(number: int, handler: Callable[[int, Any], object], usual: Any = None) -> Any:
-    """Set the handler of a signal, and return the one that forks get instead: ``usual``, or else the previous one."""
+    """Set the handler of a signal. Return the handler that forks get instead: ``usual``, or else the old handler."""
     if sys.platform != "win32" and not _handlers:
         os.register_at_fork(before=_block, after_in_parent=_unblock, after_in_child=_restore)
     before = signal.signal(number, handler)
-    _handlers[number] = handler, before if usual is None else usual
-    return _handlers[number][1]
+    for_forks = before if usual is None else usual
+    _handlers[number] = handler, for_forks
+    return for_forks
 
 
 def has_own_handler(number: int) -> bool:

@@ -14,8 +14,9 @@ import gc
 import threading
 from functools import cache, partial
 
-# The collector calls its callbacks with "start" or "stop", and a new dictionary. Ours are built-in functions, because
-# Python would raise a pending KeyboardInterrupt in any other, and then ignore it.
+# The collector calls its callbacks with "start" or "stop", and a new dictionary each time. Our callbacks must be
+# built-in functions: in a function written in Python, a pending KeyboardInterrupt would be raised, and then ignored.
+# So the two objects below merely store the arguments, with `setattr` and `Exception.__init__`.
 _calls_in_thread = threading.local()
 """The dictionaries of the latest calls in each thread, as the attributes ``start`` and ``stop``."""
 _latest_call = Exception("stop", {})
@@ -31,5 +32,6 @@ def watch_collections() -> None:
 
 def is_collecting() -> bool:
     """Return whether a collection has started in the current thread, and has not stopped."""
+    # If the dictionary of this thread's latest "start" is that of the latest call anywhere, no "stop" has followed.
     own_start = getattr(_calls_in_thread, "start", None)
     return own_start is _latest_call.args[1]

@@ -5,9 +5,9 @@ do so for a traceback, and for the live stack of a handler or of a log record.
 
 The rules of this file:
 
-* A credential is in a :class:`Hidden`, or in an attribute that no repr shows, whenever its function waits, logs or runs
-  code of the application.
-* A function that has a plain credential in a variable and may raise is called through :func:`hides_variables`.
+* While a function waits, logs or runs code of the application, it may only have a credential in a :class:`Hidden`, or
+  in an attribute that no repr shows.
+* A function that has a plain credential in a variable, and that may raise, is decorated with :func:`hides_variables`.
 """
 
 from __future__ import annotations
@@ -41,10 +41,11 @@ class Hidden(Generic[T_co]):
 
 
 def hides_variables(function: Callable[P, T]) -> Callable[P, T]:
-    """Decorate a plain function, so that the tracebacks of its errors have no variables from there on."""
+    """Decorate a plain function, so that if it raises, its frame and the frames below it have no variables."""
 
     @functools.wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
+        # This frame stays in the traceback with its variables, so it must not show the arguments either.
         bound = Hidden(functools.partial(function, *args, **kwargs))
         handled = sys.exception()
         del args, kwargs

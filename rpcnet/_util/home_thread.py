@@ -1,8 +1,8 @@
-"""One thread in which everything of a service object runs, one function after another.
+"""A *home thread* is the one thread that runs all functions of a service object, one after another.
 
-A SQLite connection or a GPU context belongs to the thread that has made it, and only the main thread can set a signal
-handler. For a function, the thread is like one of ``trio.to_thread``: ``trio.from_thread`` works, and cancellation
-waits.
+A SQLite connection or a GPU context belongs to the thread that has created it, and only the main thread can set a
+signal handler. So some services cannot use a pool of threads. To a function, a home thread looks like a thread of
+``trio.to_thread``: ``trio.from_thread`` works, and a cancellation waits until the function returns.
 """
 
 from __future__ import annotations
@@ -25,13 +25,14 @@ T = TypeVar("T")
 
 
 class HomeThread:
-    """The queue of the thread that calls :meth:`serve`. All other methods are for the thread of the event loop."""
+    """Runs functions in the thread that calls :meth:`serve`. All other methods are for the thread of the event loop."""
 
     def __init__(self, *, is_main: bool = False) -> None:
         self.is_main = is_main
         self._queue: SimpleQueue[tuple[Callable[[], object], Callable[[], object]] | None] = SimpleQueue()
-        self._submitted = self._finished = 0
-        """Each is only written by one thread."""
+        # Each of these counts is only written by one thread, so they need no lock.
+        self._submitted = 0
+        self._finished = 0
 
     @property
     def is_busy(self) -> bool:
@@ -46,19 +47,20 @@ class HomeThread:
         """Run functions until :meth:`stop`."""
         pid = os.getpid()
         while (work := self._queue.get()) is not None:
-            work[0]()
+            function, report = work
+            function()
             if os.getpid() != pid:  # the function has forked, and nobody would ever stop this copy
                 os._exit(0)
             self._finished += 1
-            work[1]()
-            del work  # so that an idle thread keeps no arguments
+            report()
+            del work, function, report  # so that an idle thread keeps no arguments
 
     def stop(self) -> None:
         """Let :meth:`serve` return after the functions that were submitted."""
         self._queue.put(None)
 
     def submit(self, function: Callable[[], object], report: Callable[[], object]) -> None:
-        """Call a function, and then one that reports its end while the thread counts as free. Neither may raise."""
+        """Queue a function. Then ``report`` is called, when the thread already counts as free. Neither may raise."""
         self._submitted += 1
         self._queue.put((function, report))
 
@@ -82,7 +84,11 @@ class HomeThread:
         return result
 
     def call_blocking(self, function: Callable[[], T]) -> T:
-        """Call a function in place of the current task: the run stands still, and gets its context variables."""
+        """Call a function as if the current task had called it directly.
+
+        The whole run of Trio blocks meanwhile. The context variables that the function sets are copied back to the
+        task.
+        """
         context = copy_context()
         ended = threading.Event()
         outcomes: list[Outcome[T]] = []

@@ -16,10 +16,10 @@ if sys.version_info >= (3, 14):  # pragma: no cover: coverage is measured on Pyt
 
     def own_annotations(owner: Callable[..., Any]) -> dict[str, Any]:
         """Return the annotations of a function, or of a class without those of its bases."""
-        found = annotationlib.get_annotations(owner, format=annotationlib.Format.FORWARDREF)
-        if not found and inspect.isfunction(owner) and (wrapped := getattr(owner, "__wrapped__", None)):
+        by_name = annotationlib.get_annotations(owner, format=annotationlib.Format.FORWARDREF)
+        if not by_name and inspect.isfunction(owner) and (wrapped := getattr(owner, "__wrapped__", None)):
             return own_annotations(wrapped)  # `functools.wraps` no longer copies annotations that were assigned
-        return found
+        return by_name
 
     def signature_of(function: Callable[..., Any]) -> inspect.Signature:
         """Return the signature of a function."""

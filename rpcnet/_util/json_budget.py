@@ -1,7 +1,8 @@
-"""A limit on the JSON that the size of a message does not explain, so that a short message never becomes a huge text.
+"""Limits how much larger a message may become as JSON, so that a short message never turns into a huge text.
 
-JSON repeats a category in each row, and spells out values that take no space, such as the rows of an empty array.
-Writers report that before they expand anything. All values of a message share the budget, since a list may have many.
+Two things make JSON far larger than the encoded message: it repeats the label of a category in each row, and it spells
+out values that take no space, such as the rows of an empty array. The writers of JSON report such growth to a *budget*
+before they expand anything. All values of a message share one budget, since a list may have many values.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from contextvars import ContextVar
 from rpcnet.errors import ResourceExhausted
 
 VALUE_BYTES = 64
-"""What a value counts besides its text: about the memory of an empty list."""
+"""The cost of a value besides its text: about the memory of an empty list."""
 TOO_REPETITIVE = "the result has too many repeated labels or values without space for JSON"
 _BASE_BYTES = 16 << 20
 _BYTES_PER_BYTE = 256
@@ -23,9 +24,10 @@ class JsonBudget:
     """The budget while one message is written, in a ``with`` block that does not wait.
 
     Args:
-        name: that of the method, for the error.
+        name: the name of the method, for the error.
         size: the encoded size of the message, if it is known.
-        most: the size limit of a message. A low one does not count, because values weigh more than their text.
+        most: the size limit of a message. It never lowers the budget below 16 MiB, because the budget counts a value
+            with more bytes than its text has.
     """
 
     __slots__ = ("_limit", "_name", "_spent", "_token")
@@ -41,7 +43,7 @@ class JsonBudget:
     def __exit__(self, *_: object) -> None:
         _current.reset(self._token)
         if self._spent:
-            self.spend(0)  # pydantic and others replace the error
+            self.spend(0)  # Raise again if the budget is exceeded, because pydantic and others replace the error.
 
     def spend(self, size: int) -> None:
         """Count bytes, or raise ``ResourceExhausted``."""
@@ -55,4 +57,5 @@ class JsonBudget:
 
 def spend_on_json(*, values: int = 0, repeated_bytes: int = 0) -> None:
     """Count values that take no space, and repeated text. Outside a ``with`` block, they have a budget of their own."""
-    (_current.get() or JsonBudget("a value")).spend(VALUE_BYTES * max(values, 0) + repeated_bytes)
+    budget = _current.get() or JsonBudget("a value")
+    budget.spend(VALUE_BYTES * max(values, 0) + repeated_bytes)

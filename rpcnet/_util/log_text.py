@@ -1,10 +1,11 @@
-"""What a log may show of the text that a caller has sent.
+"""Makes the text that a caller has sent, such as metadata, safe for the log.
 
 The rules of this file:
 
-* Metadata is only logged on request, and never under a key that names a credential. A value that looks like one is
-  hidden under any key.
-* A field has no space, quote, bracket or control character, so it cannot end itself or its line in any format.
+* Metadata is only logged on request, and never under a key that names a credential. A value that looks like a
+  credential is hidden under any key.
+* A logged field has no space, quote, bracket or control character. So a caller cannot forge further fields or lines,
+  whatever the format of the log.
 """
 
 from __future__ import annotations
@@ -25,16 +26,17 @@ _TAKEN = frozenset(
         *("status", "seconds", "http_method", "http_status", "path"),
     }
 )
+"""The attributes that log records already have, which no metadata key may replace."""
 _CREDENTIAL_KEY = re.compile(
     r"authorization|authentication|(^|_)auth$|token|secret|passw|cookie|credential|jwt|bearer|(api|access|private)_?key",
     re.IGNORECASE,
 )
 _CREDENTIAL = re.compile(r"(?i:\b(bearer|basic) +\S{8})|eyJ[\w-]{8,}(\.|$)")
-"""The value of ``Authorization``, or a JSON Web Token."""
+"""Matches the value of an ``Authorization`` header, or a JSON Web Token."""
 _TRACEPARENT = re.compile(
     r"(?:(00)|(?!00|ff)[0-9a-f]{2})-(?!0{32})([0-9a-f]{32})-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(?(1)|(?:-[!-~]{0,200})?)"
 )
-"""W3C Trace Context, section 3.2: only later versions may have more fields."""
+"""Matches ``VERSION-TRACE-PARENT-FLAGS`` (W3C Trace Context, section 3.2). Only later versions have more fields."""
 
 
 def field_name(key: str) -> str:
@@ -65,10 +67,10 @@ def on_one_line(text: str) -> str:
     """Escape line breaks and other control characters."""
     if text.isprintable():
         return text
-    return "".join(each if each.isprintable() or each == "\t" else ascii(each)[1:-1] for each in text)
+    return "".join(char if char.isprintable() or char == "\t" else ascii(char)[1:-1] for char in text)
 
 
 def trace_id_of(traceparent: str) -> str:
     """Return the trace id in the value of ``traceparent``; empty if that is invalid."""
-    found = _TRACEPARENT.fullmatch(traceparent)
-    return "" if found is None else found[2]
+    match = _TRACEPARENT.fullmatch(traceparent)
+    return "" if match is None else match[2]

@@ -39,7 +39,7 @@ access_log = logging.getLogger("rpcnet.access")
 request_fields: ContextVar[dict[str, str] | None] = ContextVar("rpcnet request fields", default=None)
 """The fields of the HTTP request that a gateway answers in the current task."""
 _field_names: dict[str, str] = {}
-"""The attribute for each metadata key that anything in this process logs; formats belong to the process, too."""
+"""The attribute of log records for each logged metadata key. It is global, because log formats are global too."""
 
 
 def configure_logs(keys: Iterable[str], *, has_access_log: bool = False) -> None:
@@ -63,9 +63,11 @@ def fields_of(metadata: Mapping[str, str], keys: Iterable[str]) -> dict[str, str
 
 def note_trace(trace_id: int) -> None:
     """Remember the trace of the current call or request, for the records that are logged outside its span."""
-    if trace_id and (call := served_call.get()) is not None and call.context is not None:
+    if not trace_id:
+        return
+    if (call := served_call.get()) is not None and call.context is not None:
         call.context._note_trace(trace_id)  # noqa: SLF001 - private only for users
-    elif trace_id and (fields := request_fields.get()) is not None:
+    elif (fields := request_fields.get()) is not None:
         fields["trace_id"] = f"{trace_id:032x}"
 
 
@@ -77,7 +79,10 @@ def current_trace_id() -> str:
 
 
 def log_access(fields: Mapping[str, object], message: str, *args: object) -> None:
-    """Write an access record. A call can end in the task of another one, whose context must not describe it."""
+    """Write an access record.
+
+    This uses an empty context, because a call can end in the task of another call, whose fields must not be added.
+    """
     try:
         record = Context().run(access_log.makeRecord, access_log.name, logging.INFO, __file__, 0, message, args, None)
         vars(record).update(fields)  # `extra` would refuse a field that the application's record factory has set
@@ -105,7 +110,11 @@ class LogFields(logging.Filter):
             fields["node"] = logged_as.get()
         call = served_call.get()
         make = call_maker.get()
-        known = (request_fields.get() or {}) if call is None or make is None else make(call)._log_fields()  # noqa: SLF001
+        if call is not None and make is not None:
+            served = make(call)
+            known = served._log_fields()  # noqa: SLF001 - private only for users
+        else:
+            known = request_fields.get() or {}  # A gateway may be answering an HTTP request.
         if "trace_id" not in fields:
             fields["trace_id"] = current_trace_id() or known.get("trace_id", "")
         for name in ("method", "peer", "call_id", *_field_names.values()):
@@ -119,7 +128,7 @@ class _OwnFields(LogFields):
         peer = vars(record).get("peer")
         if isinstance(peer, str) and not peer.isprintable() and isinstance(record.args, tuple):
             record.peer = escaped = on_one_line(peer)
-            record.args = tuple(escaped if each is peer else each for each in record.args)
+            record.args = tuple(escaped if argument is peer else argument for argument in record.args)
         return super().filter(record)
 
 

@@ -1,4 +1,8 @@
-"""Private mappings of sealed files, which share their pages with other processes until they are written to."""
+"""Maps sealed files into memory, so that processes can share large arguments without copying them.
+
+A *sealed* file is a file in memory that nobody can change any more. Its mappings are private (copy-on-write): they
+share their pages with other processes until they are written to.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ _MAP_FIXED = 0x10
 """From the headers of Linux. Python cannot map a file at a given address."""
 
 private_mappings: weakref.WeakSet[mmap.mmap] = weakref.WeakSet()
-"""All that exist, so that their number can be limited."""
+"""All mappings that exist, so that their number can be limited."""
 
 
 class SealedFile(Protocol):
@@ -26,19 +30,27 @@ _files: weakref.WeakKeyDictionary[mmap.mmap, weakref.ref[SealedFile]] = weakref.
 
 def map_privately(file: SealedFile) -> mmap.mmap:
     """Return a new mapping of a whole file, or raise ``OSError``."""
-    private_mappings.add(mapping := mmap.mmap(file.descriptor, 0, access=mmap.ACCESS_COPY))
+    mapping = mmap.mmap(file.descriptor, 0, access=mmap.ACCESS_COPY)
+    private_mappings.add(mapping)
     _files[mapping] = weakref.ref(file)
     return mapping
 
 
 def file_of(memory: object, size: int) -> SealedFile | None:
-    """Return the file of a result of :func:`map_privately`, if that has a size and is still open."""
-    reference = _files.get(memory) if isinstance(memory, mmap.mmap) and len(memory) == size else None
+    """Return the file behind a result of :func:`map_privately`.
+
+    Returns None if ``memory`` is no such mapping, if it does not have the given size, or if its file is closed.
+    """
+    if not isinstance(memory, mmap.mmap) or len(memory) != size:
+        return None
+    reference = _files.get(memory)
     return None if reference is None else reference()
 
 
 def side_by_side(files: Sequence[SealedFile | None], size: int) -> mmap.mmap:
-    """Return one mapping with an equal share for each of some files of one size. The share of None is blank.
+    """Map several files of the same size one after another, and return them as one mapping.
+
+    Each file gets an equal share, which is its size rounded up to whole pages. The share of None is filled with zeros.
 
     Raises:
         OSError: the system refuses.
@@ -54,7 +66,7 @@ def side_by_side(files: Sequence[SealedFile | None], size: int) -> mmap.mmap:
     map_at.argtypes = ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_int64
     map_at.restype = ctypes.c_void_p
     share = size + -size % mmap.PAGESIZE
-    # The files only replace pages of this new mapping, which unmaps them with its own.
+    # Reserve the addresses with an anonymous mapping, and map the files over it. Closing it then unmaps the files too.
     whole = mmap.mmap(-1, share * len(files), access=mmap.ACCESS_COPY)
     start = ctypes.addressof(ctypes.c_char.from_buffer(whole))
     access = mmap.PROT_READ | mmap.PROT_WRITE

@@ -1,13 +1,14 @@
-"""Regular expressions in bounded time: the input is read once, whatever the pattern.
+"""Matches regular expressions in linear time, so that no pattern can block a process.
+
+``re`` backtracks, and may try every way to split a text, which can take exponential time.
 
 The rules of this file:
 
 * The syntax is that of ``re``, without the features that cannot be decided in a single pass: backreferences, lookahead
   and lookbehind, word boundaries, and possessive or atomic parts.
 * A pattern becomes an automaton whose states all advance together (Thompson, "Regular Expression Search Algorithm",
-  1968). It has at most ``_MAX_STATES`` states, so each character takes bounded time; ``re`` may try every way to split
-  a text.
-* ``re`` decides what a single character matches, so the meaning is the same. Transitions are cached.
+  1968). It has at most ``_MAX_STATES`` states, so each character takes bounded time. Transitions are cached.
+* ``re`` itself decides whether a single character matches, so character classes have the same meaning as in ``re``.
 """
 
 from __future__ import annotations
@@ -19,6 +20,8 @@ import attrs
 
 _MAX_STATES = 1000
 _MAX_STEPS = 1024
+"""The size of the cache of transitions."""
+# The tokens of a pattern. An atom matches a single character: it is a class, an escape or a literal.
 _FLAGS = re.compile(r"\(\?i\)")
 _GROUP = re.compile(r"\((?:\?(?::|P<\w+>)|(?!\?))")
 _REPEAT = re.compile(r"[*+?]|\{(?:(\d+)|(\d*),(\d*))\}")
@@ -47,6 +50,7 @@ class _Character:
 
     meaning: re.Pattern[str]
     after: int
+    """The number of the next state."""
 
 
 @attrs.frozen(eq=False)
@@ -60,6 +64,7 @@ class _Anchor:
 _State = _Character | _Anchor | tuple[int, ...]
 """A tuple lists states that are reached without reading a character."""
 _ACCEPTED = 0
+"""The number of the final state."""
 
 
 class Pattern:
@@ -79,15 +84,18 @@ class Pattern:
         flags = _FLAGS.match(text)
         self._flags = re.IGNORECASE if flags else re.NOFLAG
         self._states: list[_State] = [()]
+        """The states of the automaton, by number."""
         self._at = flags.end() if flags else 0
+        """The position of the parser in the pattern."""
         self._start = self._place(self._alternatives(), _ACCEPTED)
         self._steps: dict[tuple[frozenset[int], str], frozenset[int]] = {}
+        """The cached transitions: the next states, by the current states and a character."""
 
     def matches(self, text: str) -> bool:
         """Return whether the whole text matches."""
         states = self._reached([self._start], is_start=True, is_end=not text)
-        for place, character in enumerate(text, 1):
-            if place == len(text):
+        for count, character in enumerate(text, 1):
+            if count == len(text):  # The last step is not cached, because `$` matches only here.
                 return _ACCEPTED in self._read(states, character, is_end=True)
             step = (states, character)
             after = self._steps.get(step)
@@ -99,9 +107,12 @@ class Pattern:
         return _ACCEPTED in states
 
     def _read(self, states: frozenset[int], character: str, *, is_end: bool) -> frozenset[int]:
-        found = [self._states[number] for number in states]
-        left = [state.after for state in found if isinstance(state, _Character) and state.meaning.fullmatch(character)]
-        return self._reached(left, is_start=False, is_end=is_end)
+        """Return the states after a character has been read."""
+        current = [self._states[number] for number in states]
+        following = [
+            state.after for state in current if isinstance(state, _Character) and state.meaning.fullmatch(character)
+        ]
+        return self._reached(following, is_start=False, is_end=is_end)
 
     def _reached(self, left: Iterable[int], *, is_start: bool, is_end: bool) -> frozenset[int]:
         """Return all states that can be reached without reading a character."""
@@ -137,14 +148,15 @@ class Pattern:
     def _part(self) -> _Node:
         if self._take(_GROUP):
             inner = self._alternatives()
-            self._at += 1
+            self._at += 1  # the closing parenthesis
             return inner
         if anchor := self._take(_ANCHOR):
             return _Anchor(is_start=anchor[0] in ("^", r"\A"), after=_ACCEPTED)
         atom = self._take(_ATOM)
         if atom is None:
             raise Unsupported(f"{self._text[self._at : self._at + 3]!r} cannot be matched in bounded time", self._at)
-        return _Character(re.compile(re.escape(atom[0]) if atom[0] in "{}" else atom[0], self._flags), _ACCEPTED)
+        expression = re.escape(atom[0]) if atom[0] in "{}" else atom[0]
+        return _Character(re.compile(expression, self._flags), _ACCEPTED)  # `_place` sets the real next state
 
     def _repeated(self, part: _Node) -> _Node:
         repeat = self._take(_REPEAT)
@@ -152,19 +164,23 @@ class Pattern:
             return part
         if self._text.startswith("+", self._at):
             raise Unsupported("a possessive part cannot be matched in bounded time", self._at)
-        self._at += self._text.startswith("?", self._at)  # laziness does not affect whether the whole text matches
+        if self._text.startswith("?", self._at):
+            self._at += 1  # Laziness does not affect whether the whole text matches.
         exactly, least, most = repeat.groups()
         if exactly is not None:
             return _Repeated(part, int(exactly), int(exactly))
         if least is not None:
             return _Repeated(part, int(least or 0), int(most) if most else None)
-        return _Repeated(part, int(repeat[0] == "+"), 1 if repeat[0] == "?" else None)
+        if repeat[0] == "?":
+            return _Repeated(part, 0, 1)
+        return _Repeated(part, 1 if repeat[0] == "+" else 0, None)
 
-    def _take(self, what: re.Pattern[str]) -> re.Match[str] | None:
-        found = what.match(self._text, self._at)
-        if found is not None:
-            self._at = found.end()
-        return found
+    def _take(self, token: re.Pattern[str]) -> re.Match[str] | None:
+        """Consume a token if it is next in the pattern."""
+        match = token.match(self._text, self._at)
+        if match is not None:
+            self._at = match.end()
+        return match
 
     # --- building the automaton, starting from its end
 
@@ -183,6 +199,7 @@ class Pattern:
                 return self._place_repeated(node, after)
 
     def _place_repeated(self, node: _Repeated, after: int) -> int:
+        """Add the optional repetitions, as a loop or as a chain, and then the required repetitions before them."""
         if node.most is None:
             loop = self._add(())
             self._states[loop] = (self._place(node.part, loop), after)

@@ -23,22 +23,25 @@ def usable_processors() -> int:
 
 
 def _groups() -> Iterator[Path]:
-    """Yield the folders of this process's groups and of those above them, in versions 1 and 2; see cgroups(7)."""
+    """Yield the directories of this process's control groups and of their parents; see cgroups(7)."""
+    # First find the process's group, by the type of the file system: "cgroup" for version 1, "cgroup2" for version 2.
     paths: dict[str, PurePosixPath] = {}
     for line in _read(_PROCESS / "cgroup").splitlines():
         _, controllers, path = line.split(":", 2)
         if not controllers or "cpu" in controllers.split(","):
             paths["cgroup" if controllers else "cgroup2"] = PurePosixPath(path)
+    # Then find where that file system is mounted. In a container, only a part of it may be.
     for line in _read(_PROCESS / "mountinfo").splitlines():
         mount, _, system = line.partition(" - ")
-        own = paths.get(system.partition(" ")[0])
-        if own is not None:
-            root, folder = mount.split(" ")[3:5]
-            below = own.relative_to(root) if own.is_relative_to(root) else PurePosixPath()
-            yield from (Path(folder, each) for each in (below, *below.parents))
+        group = paths.get(system.partition(" ")[0])
+        if group is not None:
+            root, mount_point = mount.split(" ")[3:5]
+            below = group.relative_to(root) if group.is_relative_to(root) else PurePosixPath()
+            yield from (Path(mount_point, level) for level in (below, *below.parents))
 
 
 def _quota(group: Path) -> int | None:
+    """Return the CPU quota of a control group in whole processors; None if it has none."""
     for files in (("cpu.max",), ("cpu.cfs_quota_us", "cpu.cfs_period_us")):
         with contextlib.suppress(OSError, ValueError):  # it is the other version, or the quota is "max"
             quota, period = map(int, " ".join(_read(group / name) for name in files).split())

@@ -1,4 +1,4 @@
-"""Tells whether a value is large, without going through all of it."""
+"""Estimates the size of a value in bounded time: its memory, or the length of its repr."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ _CHARS_PER_PART = 64
 _SAMPLE = 200
 _MAX_DEPTH = 16
 _SHARED = type, ModuleType, FunctionType
+"""Values do not own objects of these types, so their memory is not counted."""
 _FLAT = frozenset({type(None), bool, int, float, str, bytes})
 
 
@@ -23,17 +24,19 @@ def estimated_bytes(value: object) -> int:
     """Estimate the memory that a value keeps alive, from a sample of the objects at each depth."""
     if type(value) in _FLAT:
         return sys.getsizeof(value)
-    level = [value]
-    weight = 1.0
+    level = [value]  # the objects at the current depth
+    weight = 1.0  # how many objects each of them stands for
     total = 0.0
     seen = set[int]()
     for _ in range(_MAX_DEPTH):
         if len(level) > _SAMPLE:
-            level, weight = Random(0).sample(level, _SAMPLE), weight * len(level) / _SAMPLE
+            weight = weight * len(level) / _SAMPLE
+            level = Random(0).sample(level, _SAMPLE)
         new = {id(part): part for part in level if id(part) not in seen and not issubclass(type(part), _SHARED)}
         seen.update(new)
         total += weight * sum(map(_own_bytes, new.values()))
-        if not (level := list(chain.from_iterable(map(_contents, new.values())))):
+        level = list(chain.from_iterable(map(_contents, new.values())))
+        if not level:
             break
     return int(total)
 
@@ -47,10 +50,10 @@ def _contents(value: Any) -> Iterable[object]:
         if issubclass(kind, dict):
             return [*value, *value.values()]
         if kind.__module__ != "builtins":
-            members = [
-                each for cls in kind.__mro__ for each in vars(cls).values() if type(each) is MemberDescriptorType
+            slots = [
+                member for cls in kind.__mro__ for member in vars(cls).values() if type(member) is MemberDescriptorType
             ]
-            return [_field(value, "__dict__"), *(_field(value, member.__name__) for member in members)]
+            return [_field(value, "__dict__"), *(_field(value, slot.__name__) for slot in slots)]
     return ()
 
 
@@ -61,7 +64,7 @@ def _own_bytes(value: Any) -> int:
 
 
 def has_more_parts(value: object, limit: int) -> bool:
-    """Return whether a repr would show more elements and fields than a limit; 64 characters count as one."""
+    """Return whether a repr would show more than ``limit`` elements and fields. 64 characters count as one element."""
     waiting = deque([value])
     while waiting and limit >= 0:
         part = waiting.popleft()

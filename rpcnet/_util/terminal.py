@@ -8,7 +8,11 @@ import stat
 
 
 def detach_closed_terminal() -> bool:
-    """Return whether output went to a closed terminal, and discard it from now on: each ``print`` would fail."""
+    """Redirect stdout and stderr to the null device if their terminal has closed, because each ``print`` would fail.
+
+    Returns:
+        Whether any of them was redirected.
+    """
     closed = [descriptor for descriptor in (1, 2) if _is_closed_terminal(descriptor)]
     for descriptor in closed:
         with open(os.devnull, "wb") as nowhere:  # noqa: PTH123 - this is imported before anything heavy
@@ -18,6 +22,7 @@ def detach_closed_terminal() -> bool:
 
 def _is_closed_terminal(descriptor: int) -> bool:
     try:
+        # A closed terminal is a character device that is no tty any more, and that fails even an empty write with EIO.
         if stat.S_ISCHR(os.fstat(descriptor).st_mode) and not os.isatty(descriptor):
             os.write(descriptor, b"")
     except OSError as error:

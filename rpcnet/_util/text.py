@@ -1,4 +1,4 @@
-"""Text that people write: files in the encodings that editors use, quoted values, and lists.
+"""Reads text that people write: files in the encodings that editors use, quoted values, and lists.
 
 The rules of this file:
 
@@ -25,15 +25,22 @@ _MARKS = {  # longer marks first: the mark of UTF-32 begins with that of UTF-16
 _NOT_TEXT = "is not text, or is UTF-16 without a byte-order mark; it must be saved as UTF-8"
 
 _INVALID = "\ud800"
+"""Stands for invalid bytes in decoded text. It is a lone surrogate, which no valid text can contain."""
 _AS_SURROGATE = "rpcnet.invalid"
-"""Stands for invalid bytes, which no valid text can contain, and the name of the error handler that inserts it."""
+"""The name of the error handler that inserts ``_INVALID``."""
 codecs.register_error(_AS_SURROGATE, lambda error: (_INVALID, cast("UnicodeDecodeError", error).end))
 _TEXT = re.compile(rb"[\s -~]*")
+"""Matches ASCII text."""
 _WIDE_TEXT = re.compile(rb"(?:\xff\xfe|\xfe\xff)?\0*(?:[\s -~]\0+){8,}[\s -~]*")
+"""Matches ASCII text that was saved as UTF-16."""
 _MARKED_TEXT = re.compile(
     rb"""(?s)["']?(?:(?:\xef\xbb\xbf|\xc3\xaf\xc2\xbb\xc2\xbf).*|(?:\xff\xfe|\xfe\xff)[\s -~]*)"""
 )
-"""With the mark of UTF-8, also after a code page has misread it, or with that of UTF-16, whose zeros a shell drops."""
+"""Matches text that begins with a byte-order mark.
+
+That is the mark of UTF-8, even after a code page has misread it, or the mark of UTF-16 after a shell has dropped the
+zeros.
+"""
 
 
 def _encoding_of(data: bytes) -> str:
@@ -65,8 +72,8 @@ def decode_text(data: bytes, *, errors: Literal["strict", "replace"] = "strict",
         if not encoding.startswith("utf-8"):
             raise ValueError(f"is not valid {encoding.upper()}; it must be saved as UTF-8") from None
         line = data.count(b"\n", 0, error.start) + 1
-        found = f"line {line}: has the byte 0x{error.object[error.start]:02x}, which is not UTF-8"
-        raise ValueError(f"{found}; the file must be saved as UTF-8") from None
+        problem = f"line {line}: has the byte 0x{error.object[error.start]:02x}, which is not UTF-8"
+        raise ValueError(f"{problem}; the file must be saved as UTF-8") from None
     if "\0" in text:
         raise ValueError(_NOT_TEXT)
     text = text.replace("\r\n", "\n").replace("\r", "\n")
@@ -78,9 +85,11 @@ class LineDecoder:
 
     def __init__(self) -> None:
         self._start = b""
+        """The first bytes, which are collected until they show the encoding."""
         self._encoding = ""
         self._decoder: io.IncrementalNewlineDecoder | None = None
         self._unfinished: list[str] = []
+        """The pieces of the current line."""
 
     def feed(self, block: bytes) -> Iterator[str]:
         """Yield the lines that a block completes, without their ends. An empty block ends the text.
@@ -92,7 +101,7 @@ class LineDecoder:
         if self._decoder is None:
             block = self._start = self._start + block
             if not is_last and any(mark.startswith(block) and mark != block for mark in _MARKS):
-                return
+                return  # These bytes may still become a longer mark.
             self._encoding = _encoding_of(block)
             decoder = codecs.getincrementaldecoder(self._encoding)(_AS_SURROGATE)
             self._decoder = io.IncrementalNewlineDecoder(decoder, translate=True)
@@ -111,7 +120,7 @@ class LineDecoder:
         if _INVALID in line:
             encoding = self._encoding.removesuffix("-sig").upper()
             raise ValueError(f"is not {encoding}; the file must be saved as UTF-8")
-        return line.removeprefix("\ufeff")  # of a file that was appended to another
+        return line.removeprefix("\ufeff")  # the byte-order mark of a file that was appended to another file
 
 
 def unquoted(text: str) -> str:
@@ -123,7 +132,7 @@ def unquoted(text: str) -> str:
 
 
 def mistake_in_secret(secret: bytes, what: str) -> str:
-    """Return a sentence about what saving has added to a secret of text; empty if nothing, as for random bytes."""
+    """Return a sentence if an editor or a shell seems to have added bytes to a secret; otherwise an empty string."""
     if _WIDE_TEXT.fullmatch(secret):
         return f"{what} is in UTF-16, which makes it another secret than the same text in UTF-8"
     if _MARKED_TEXT.fullmatch(secret):

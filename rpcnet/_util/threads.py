@@ -1,11 +1,13 @@
-"""Run plain functions outside the event loop, and reject calls from the wrong thread or event loop.
+"""Runs plain functions in threads, and rejects calls that come from the wrong thread or event loop.
+
+A function in a thread can get a :class:`Portal`, through which it runs code in the Trio task that waits for it.
 
 The rules of this file:
 
-* A simulation replaces the way to run functions, for the whole run of Trio. Its threads only run while the event loop
-  waits for them.
-* Anything that a program opens belongs to the Trio run that opened it. Using it from elsewhere would wake tasks in the
-  wrong run, so it is rejected before anything has changed.
+* A simulation can replace the way in which this file runs functions, for its whole run of Trio. In that case, a
+  simulated thread takes *turns* with the event loop: it only runs while the loop waits for it.
+* Anything that a program opens, such as a node, belongs to the Trio run that opened it. Using it from elsewhere would
+  wake tasks in the wrong run, so such a use is rejected before it has changed anything.
 * A thread has only one run of Trio at a time, so comparing threads identifies the run, and costs almost nothing. An
   asyncio task in the same thread, as with trio-asyncio, is detected without importing asyncio.
 """
@@ -32,7 +34,7 @@ T = TypeVar("T")
 ThreadRunner = Callable[..., Awaitable[Any]]
 """Takes a function, its arguments, and a limiter or None as a keyword argument."""
 ThreadSource = trio.CapacityLimiter | HomeThread
-"""Where a function gets its thread: any that a limiter allows, or a certain one."""
+"""Where a function gets its thread: from the pool, as far as a limiter allows, or a particular home thread."""
 _runner: trio.lowlevel.RunVar[ThreadRunner] = trio.lowlevel.RunVar("rpcnet threads", trio.to_thread.run_sync)
 _modules = sys.modules
 _SIMULATED_LOOP = "rpcnet.testing._asyncio_loop"
@@ -70,7 +72,11 @@ async def run_in_thread(function: Callable[..., T], *args: Any, limiter: trio.Ca
 
 
 async def run_without_cycles(runner: ThreadRunner, function: Callable[..., T], *args: Any, **options: Any) -> T:
-    """Run a function in a thread, and pass its outcome around Trio, whose frames form a cycle with an error."""
+    """Run a function in a thread, without leaving a reference cycle if it raises.
+
+    The outcome bypasses Trio in a list, because Trio's frames would form a cycle with an error that passes through
+    them.
+    """
     outcomes: list[Outcome[T]] = []
     is_awaited = True
 
@@ -80,6 +86,7 @@ async def run_without_cycles(runner: ThreadRunner, function: Callable[..., T], *
             drop()
 
     def drop() -> None:
+        # Nobody will take the outcome, because the wait was cancelled. The thread or the task gets here, or both.
         with suppress(IndexError):
             clear_own_frames(getattr(outcomes.pop(), "error", None))
 
@@ -114,8 +121,8 @@ _portal_runner: trio.lowlevel.RunVar[PortalRunner] = trio.lowlevel.RunVar("rpcne
 async def run_with_portal(function: Callable[[Portal], T], *, limiter: ThreadSource | None = None) -> T:
     """Run a plain function that exchanges values with Trio while it runs in a thread; return its result. A checkpoint.
 
-    It can be cancelled like one that :func:`run_in_thread` runs. Without a limiter, it starts at once: it may wait for
-    other functions that need a thread, so it does not take one of Trio's limited places.
+    It can be cancelled as with :func:`run_in_thread`. Without a limiter, the function starts immediately. It may wait
+    for other functions that need a thread, so it must not take one of the places of Trio's default limiter.
     """
     if isinstance(limiter, HomeThread):
         await trio.lowlevel.checkpoint_if_cancelled()
@@ -186,7 +193,7 @@ def set_turn(turn: Turn | None) -> None:
 
 
 def run_from_thread(function: Callable[[], Awaitable[T]], token: trio.lowlevel.TrioToken) -> T:
-    """Run an async function for any thread: in the task that waits for the thread, or else in a new one of a run."""
+    """Run an async function from any thread: in the task that waits for the thread, or else in a new task."""
     if (portal := current_turn()) is not None:
         return portal.run(function)
     return trio.from_thread.run(function, trio_token=None if is_worker_thread() else token)
@@ -238,7 +245,7 @@ def check_thread(thread: int) -> None:
 def in_asyncio_task() -> bool:
     """Whether the current code runs in an asyncio task, and not in a Trio task whose run is a guest of asyncio."""
     if "trio_asyncio" not in _modules and _SIMULATED_LOOP not in _modules and trio.lowlevel.in_trio_task():
-        return False  # only these run the one inside the other
+        return False  # Only trio-asyncio and the simulated loop run asyncio tasks inside a Trio task.
     asyncio: Any = _modules.get("asyncio")
     try:
         loop = _modules["_asyncio"]._get_running_loop()  # noqa: SLF001 - documented, in spite of its name
@@ -258,6 +265,7 @@ def in_event_loop() -> bool:
 
 
 def _misplaced(thread: int) -> RuntimeError:
+    """Return the error for using something outside the Trio run of the given thread."""
     if get_ident() == thread:
         return RuntimeError(f"this is an asyncio task, and rpcnet was opened in Trio: {_for_asyncio()}")
     where = "this belongs to the Trio run of another thread"

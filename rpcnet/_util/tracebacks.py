@@ -1,14 +1,16 @@
 """Keep errors out of reference cycles, so that a call that has failed is freed without the garbage collector.
 
-An error refers to the frames of its traceback, and each of those to its variables and to the frame that called it. If
-any of these variables leads back to the error, all of them stay in memory: arguments, bodies, tensors. The collector
+An error refers to the frames of its traceback, and each frame refers to its variables and to the frame that called it.
+If any of these variables leads back to the error, all of them stay in memory: arguments, bodies, tensors. The collector
 counts objects and not bytes, so it may come hundreds of megabytes late.
 
 The rules of this file:
 
-* Where an error leaves rpcnet, or ends in it, :func:`clear_own_frames` drops the variables of the frames that it has
-  passed. So only the outermost function, and the objects that the application holds, must let go of it themselves.
-* The traceback of an error that is raised keeps its text. The application's variables stay until it is reported.
+* Where an error leaves rpcnet, or is finally handled, :func:`clear_own_frames` drops the variables of the frames that
+  it has passed through. So the inner functions need not take care. Only the outermost function, whose frame still runs,
+  and the objects that the application holds must drop their references to the error themselves.
+* Clearing frames does not change the text of a traceback. The variables of the application's frames stay until the
+  error has been reported.
 """
 
 from __future__ import annotations
@@ -25,10 +27,11 @@ from .error_copies import copy_of_error
 E = TypeVar("E", bound=BaseException)
 _OWN_MODULES = ("rpcnet.", "trio.", "trio_asyncio.", "outcome.", "asyncio.", "contextlib.")
 _kept: dict[object, BaseException] = {}
+"""The errors inside a :func:`keeping_frames` block, each under a key of its own."""
 
 
 def clear_own_frames(error: BaseException | None) -> None:
-    """Drop the variables that rpcnet and its event loops have left behind an error."""
+    """Drop the variables of the finished frames of an error that belong to rpcnet, Trio or asyncio."""
     for frame in _finished_frames(error):
         if _is_own(frame):
             _clear(frame)
@@ -47,8 +50,8 @@ def _is_own(frame: FrameType) -> bool:
 
 
 def clear_all_frames(error: BaseException) -> None:
-    """Drop all variables behind an error that has been reported, including those of the application."""
-    kept = {frame for each in _kept.copy().values() for frame in _finished_frames(each)}
+    """Drop the variables of all finished frames of an error that has been reported, including the application's."""
+    kept = {frame for kept_error in _kept.copy().values() for frame in _finished_frames(kept_error)}
     for frame in _finished_frames(error):
         if frame not in kept:
             _clear(frame)
@@ -56,8 +59,9 @@ def clear_all_frames(error: BaseException) -> None:
 
 @contextmanager
 def keeping_frames(error: BaseException) -> Iterator[None]:
-    """Keep the application's variables behind an error for a debugger, inside the block."""
-    _kept[key := object()] = error
+    """Keep :func:`clear_all_frames` from clearing the frames of an error during the block, for a debugger."""
+    key = object()
+    _kept[key] = error
     try:
         yield
     finally:
@@ -65,27 +69,36 @@ def keeping_frames(error: BaseException) -> Iterator[None]:
 
 
 def clear_variables(error: BaseException, *, until: BaseException | None) -> None:
-    """Drop all that may show a credential behind an error, up to the one that the caller was already handling."""
+    """Drop all variables and suppressed contexts of an error, because they may show a credential.
+
+    Args:
+        error: the error, whose causes and contexts are included.
+        until: an earlier error that the caller was already handling. It is left alone.
+    """
     for frame in _finished_frames(error, until):
         _clear(frame)
-    for each in _with_causes(error, until):
-        if each.__suppress_context__:
-            _drop_context(each)  # a UnicodeError has the whole text in its repr
+    for chained in _with_causes(error, until):
+        if chained.__suppress_context__:
+            _drop_context(chained)  # a UnicodeError has the whole text in its repr
 
 
 def as_result(error: E) -> E:
-    """Return an error to be stored in place of a result, without the frames that would refer to that place."""
+    """Remove the traceback of an error that is stored in place of a result, and return the error.
+
+    The frames of the traceback would refer to the object that stores the error, which would be a cycle.
+    """
     clear_own_frames(error)
     if error.__suppress_context__:
         _drop_context(error)
     for cause in _with_causes(error.__cause__):
-        if cause.__traceback__ is not None and _has_finished(cause.__traceback__.tb_frame):  # else it is being handled
+        # A cause whose frame still runs is being handled right now, and keeps its traceback.
+        if cause.__traceback__ is not None and _has_finished(cause.__traceback__.tb_frame):
             cause.with_traceback(None)
     return error.with_traceback(None)
 
 
 def without_traceback(error: E) -> E:
-    """Return a copy of an error, for an object that keeps the original to raise it again."""
+    """Return a copy of an error without traceback and context, for an object that raises a stored error repeatedly."""
     copy = cast("E", copy_of_error(error, None))
     _drop_context(copy)
     return copy
@@ -96,19 +109,24 @@ def _drop_context(error: BaseException) -> None:
 
 
 def _has_finished(frame: FrameType) -> bool:
-    return gc.is_tracked(frame)  # until then, its thread or its generator owns the variables
+    """Return whether a frame has returned or raised."""
+    # Until then, its thread or its generator owns the variables, and the garbage collector does not track the frame.
+    return gc.is_tracked(frame)
 
 
 def _clear(frame: FrameType) -> None:
     frame.clear()
     if sys.version_info < (3, 13):
-        frame.f_locals  # noqa: B018 - refreshes the copy of the variables that an error tracker has caused
+        # An error tracker that has read `f_locals` has made a copy of the variables. Reading it again empties that
+        # copy.
+        frame.f_locals  # noqa: B018
 
 
 def _finished_frames(error: BaseException | None, until: BaseException | None = None) -> dict[FrameType, None]:
+    """Return the finished frames of an error and its causes, together with the finished frames that called them."""
     frames: dict[FrameType, None] = {}  # ordered, because finalizers run when they are cleared
-    for each in _with_causes(error, until):
-        traceback = each.__traceback__
+    for chained in _with_causes(error, until):
+        traceback = chained.__traceback__
         while traceback is not None:
             frame: FrameType | None = traceback.tb_frame
             # Clearing a suspended coroutine would close it.
@@ -120,14 +138,15 @@ def _finished_frames(error: BaseException | None, until: BaseException | None = 
 
 
 def _with_causes(error: BaseException | None, until: BaseException | None = None) -> Iterator[BaseException]:
-    left = [error]
+    """Yield an error, and recursively its causes, its contexts and the members of its groups, but not ``until``."""
+    pending = [error]
     seen = {id(until)}
-    while left:
-        if (each := left.pop()) is not None and id(each) not in seen:
-            seen.add(id(each))
-            yield each
-            left += (
-                each.__cause__,
-                each.__context__,
-                *(each.exceptions if isinstance(each, BaseExceptionGroup) else ()),
-            )
+    while pending:
+        current = pending.pop()
+        if current is None or id(current) in seen:
+            continue
+        seen.add(id(current))
+        yield current
+        pending += (current.__cause__, current.__context__)
+        if isinstance(current, BaseExceptionGroup):
+            pending += current.exceptions
