@@ -1,19 +1,28 @@
-"""The pump of a UDP port: one reader, one flusher and one timer.
+"""The pump of a UDP port: reads its datagrams, sends its output and runs the timer of QUIC.
+
+Each ``Endpoint`` has one pump. The QUIC connections of a port are state machines that do nothing on their own, so the
+pump drives them. It has three jobs: the *reader* takes datagrams from the socket, a *burst* of them at a time; the
+*flusher* sends what the sessions have written; and the *timer* lets QUIC retransmit and time out. A *turn* is one
+iteration of Trio's scheduler. Turns and system calls cost more than a short call does, so most rules avoid them.
 
 The rules of this file:
 
-* Reading is a role, not a task. The pump's own reader has it by default. While calls flow, the task that runs the
-  handlers takes it (``take_reading``) and gives it back (``release_reading``), so that a call needs no task switch
-  between the socket, its handler and the answer.
-* Everything written since the last flush goes out together. A task that is about to sleep flushes; otherwise the
-  flusher does, one turn of the scheduler after the first writer. After :meth:`PortPump.expect_writers`, the flusher
-  waits one more turn.
-* Membership datagrams are delivered before QUIC processes its own, so that an ack never waits for a handler.
-* While more datagrams wait than one turn reads, those from unknown sources are limited (``udp/unknown_sources.py``).
-  Dropped datagrams do not use up a turn, so that a flood of them does not cost many turns of the scheduler.
-* If Trio is the guest of another loop, that loop reads, flushes and runs the timer instead (``host_loop.py``).
+* Reading is a role, not a task. The pump's own reader task has the role by default. While calls flow, the task that
+  runs the handlers takes the role (``take_reading``) and later gives it back (``release_reading``), so that a call
+  needs no task switch between the socket, its handler and the answer.
+* Everything written since the last flush goes out together, so that it shares packets. A task that is about to sleep
+  flushes by itself. Otherwise the flusher does, one turn after the first write. After
+  :meth:`PortPump.expect_writers`, the flusher waits one more turn.
+* Membership (gossip) and QUIC share the port; the first byte of a datagram tells them apart. Membership datagrams are
+  delivered before QUIC processes its packets, so that the ack of a probe never waits for a handler.
+* The port is *crowded* while more datagrams wait than the largest burst reads. Datagrams from unknown sources are then
+  rate-limited (``udp/unknown_sources.py``). Dropped datagrams do not count towards the size of the burst, so that a
+  flood of them does not cost many turns.
+* If Trio runs as the guest of another event loop (the *host*), callbacks of that loop read, flush and run the timer,
+  instead of three Trio tasks (``host_loop.py``).
 * One timer serves all connections; nothing polls.
-* Ctrl-C interrupts the application's code, never the pump: a node's tasks are protected, so that it can say goodbye.
+* Ctrl-C interrupts the application's code, never the pump. The tasks of a node are protected from it, so that the node
+  can still tell its peers that it is leaving.
 """
 
 from __future__ import annotations
@@ -52,22 +61,27 @@ _SEALED_LAST = 0x3F
 _LARGE_BLOCK = 8 << 20
 _MIN_BURST = 4
 _MAX_BURST = 64
+"""The number of datagrams in a burst adapts to the traffic, between ``_MIN_BURST`` and this number."""
 _MAX_DROPPED = 512
 _MAX_BEFORE_START = _MAX_STARTING = 1024
 _MAX_KNOWN_CODE = 64
 _STARTING = b"\x1e"
 """The answer of a starting server to the first packet of a connection. Anyone can forge it; see docs/protocol.md."""
-_FIRST_PACKET_BYTES = 1200  # RFC 9000, 14.1
+_FIRST_PACKET_BYTES = 1200
+"""The least size of the datagram that begins a QUIC connection (RFC 9000, 14.1)."""
 
 
 class Writer(Protocol):
-    """Collects output until the pump flushes."""
+    """A session that collects its output until the pump flushes."""
 
     def write_out(self) -> None:
         """Pass all collected output to QUIC."""
 
     def take_only_output(self) -> tuple[QuicLink, int, bytes] | None:
-        """Return the output, with its stream, instead of passing it on; None if it is long or for several streams."""
+        """Hand the output to the pump, as ``(link, stream id, data)``, so that the pump can send it on a fast path.
+
+        Returns None, and keeps the output, if the output is long or belongs to several streams.
+        """
 
 
 @attrs.frozen
@@ -88,8 +102,8 @@ class PumpStatistics:
 def _keep_freed_memory() -> None:
     """Let the C library keep the memory of long messages for the next ones.
 
-    By default, glibc returns it to the system and fetches it again, page by page. After a large block was freed, it
-    keeps up to twice the size of that block.
+    By default, glibc returns such memory to the system and fetches it again, page by page. But once a large block has
+    been freed, glibc keeps up to twice the size of that block. So this function allocates and frees one.
     """
     bytes(_LARGE_BLOCK)  # never written, so it takes no memory
 
@@ -105,9 +119,9 @@ class Corkable:
         self.busy: bool = False
         """True while a task processes input and will flush afterwards; writers then need not wake the flusher."""
         self.cork: Callable[[], None] = partial(setattr, self, "busy", True)  # noqa: FBT003 - the value
-        """Makes it busy. The caller must see to the next flush."""
+        """Sets :attr:`busy`. The caller must make sure that a flush follows."""
         self.uncork: Callable[[], None] = partial(setattr, self, "busy", False)  # noqa: FBT003 - the value
-        """Ends that without a flush, for a caller that knows that one follows."""
+        """Clears :attr:`busy` without flushing, for a caller that knows that a flush follows."""
 
 
 class PortPump(Corkable):
@@ -144,6 +158,7 @@ class PortPump(Corkable):
         self._on_refused = on_refused
         self._writers: list[Writer] = []
         self._quic_dirty = False
+        """Whether QUIC has packets to send, such as acknowledgements, or data that a writer has passed to it."""
         self._before_start: deque[tuple[bytes, Address]] = deque(maxlen=_MAX_BEFORE_START)
         self.starting_at: BoundedDict[Address, float] = BoundedDict(_MAX_STARTING)
         """When a dialled address last said that its server is starting."""
@@ -157,26 +172,28 @@ class PortPump(Corkable):
         self._expects_writers = self._waits_for_writers = False
         self._timer: DeadlineTimer | HostedPort = DeadlineTimer(quic.next_timer, self._on_timer)
         self._hosted: HostedPort | None = None
-        self._serving = trio.CancelScope()
+        self._serving = trio.CancelScope()  # Surrounds the tasks that serve the current socket; `rebind` cancels it.
         self.thread: int = get_ident()
         """The thread of the Trio run that the port belongs to."""
         self.expiries: Expiries = Expiries()
         """The timer for the calls and connections of the port."""
         self.code_watchers: dict[Callable[[Any, int], None], None] = {}
-        """Each takes a ``ClientSession``, and the digest of the code behind its results; see ``scatter/code.py``."""
+        """Callbacks of running scatters. Each gets a ``ClientSession``, and the digest of the server's application
+        code that has produced a result on it; see ``scatter/code.py``."""
         self.known_code: BoundedDict[int, Code] = BoundedDict(_MAX_KNOWN_CODE)
+        """The descriptions of servers' code that scatters have fetched, by digest."""
         self.clock: trio.abc.Clock = trio.lowlevel.current_clock()
         """Tells the time as ``trio.current_time`` does, three times as fast."""
         self.now: float = self.clock.current_time()
-        """When the current turn of reading began, or the last one, in Trio time."""
+        """When the latest burst was read or the timer last fired, in Trio time."""
         self.after_reading: list[Callable[[], None]] | None = None
-        """While a burst is read: functions to call at its end, so that their output shares its flush."""
+        """Functions to call at the end of the current burst, so that their output shares its flush; else None."""
         self.on_calls: Callable[[], None] | None = None
         """Called by the pump's own reader after a burst: the RPC server wakes a task, which may take the role."""
         self.answer_health: Callable[[bytes], bytes | None] = lambda _: None
         """Returns the answer to a health check that came as a datagram; None for no answer."""
         self.explain: Callable[[str], str] | None = getattr(port, "explain", None)
-        """Adds the relay to the message of a failed connection; None for a UDP port."""
+        """Adds the state of the relay to the message of a failed connection; None if the port is not a tunnel."""
         quic.on_dirty = self._on_quic_dirty
 
     def statistics(self) -> PumpStatistics:
@@ -190,13 +207,13 @@ class PortPump(Corkable):
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve the port until cancelled."""
         _keep_freed_memory()
-        while True:
+        while True:  # Each iteration serves one socket; `rebind` begins the next iteration.
             with trio.CancelScope() as self._serving:
                 await self._serve_socket(task_status)
             task_status = trio.TASK_STATUS_IGNORED
 
     def rebind(self) -> None:
-        """Move a real UDP port to a new port number, if the system has one; only for a port that accepts no calls."""
+        """Move a real UDP port to a new port number, if one is free. Only for a port that nobody dials."""
         rebind: Callable[[], None] | None = getattr(self._port, "rebind", None)
         if rebind is not None:
             self._serving.cancel()  # First, so that no task waits for the old socket when it is closed.
@@ -238,7 +255,11 @@ class PortPump(Corkable):
         self.finish()
 
     async def answer_health_checks(self) -> None:
-        """Answer only health checks, until cancelled; the latest QUIC datagrams are kept for :meth:`run`."""
+        """Serve the port of a server that is still starting, until cancelled.
+
+        Health checks are answered. QUIC datagrams are not processed yet, but the latest ones are kept for :meth:`run`,
+        and a client that begins a connection is told that the server is starting.
+        """
         while True:
             await self._port.wait_readable()
             for _ in range(_MAX_BURST):
@@ -253,10 +274,14 @@ class PortPump(Corkable):
                     self._receive_other(*got)
 
     def note_dial(self, address: Address) -> None:
-        """Listen for an address to say that it is starting; others cannot push it out of ``starting_at``."""
+        """Note that an address was dialled, so that it may report that its server is starting.
+
+        Only dialled addresses enter ``starting_at``, so forged reports cannot push them out of that bounded table.
+        """
         self.starting_at.renew(address, self.starting_at.get(address, -math.inf))
 
     def _deliver_kept(self) -> None:
+        """Pass the datagrams that arrived while the server was starting to QUIC."""
         self.now = now = self.clock.current_time()
         while self._before_start:
             self._quic.receive(*self._before_start.popleft(), now)
@@ -289,7 +314,7 @@ class PortPump(Corkable):
             self._timer.rearm()
 
     def read_burst(self) -> None:
-        """Read and deliver waiting datagrams, up to a limit that adapts."""
+        """Read one burst of datagrams, and deliver them to membership and QUIC."""
         self.now = now = self.clock.current_time()
         after: list[Callable[[], None]] = []
         self.after_reading = after
@@ -353,7 +378,10 @@ class PortPump(Corkable):
             self._burst = max(_MIN_BURST, self._burst // 2)
 
     def take_reading(self) -> bool:
-        """Take the reading role if no handler task has it; only its holder may call ``wait_and_read``."""
+        """Try to take the reading role, and return whether that succeeded. Only its holder may call ``wait_and_read``.
+
+        The role is only available while the pump's own reader calls ``on_calls``.
+        """
         if self._reader_taken or self._parked_reader is None:
             return False
         self._reader_taken = True
@@ -369,12 +397,13 @@ class PortPump(Corkable):
 
     @enable_ki_protection
     async def _read_by_default(self) -> None:
+        """Read the port whenever no other task holds the reading role."""
         try:
             while True:
                 await self.wait_and_read()
                 self.finish()
                 if self.on_calls is not None:
-                    self._parked_reader = current_task()
+                    self._parked_reader = current_task()  # This offers the role during `on_calls`.
                     self.on_calls()
                     if self._reader_taken:
                         await wait_task_rescheduled(self._abort_reader)
@@ -389,7 +418,7 @@ class PortPump(Corkable):
     # --- writing
 
     def add_writer(self, writer: Writer) -> None:
-        """Register a writer for the next flush, once per flush."""
+        """Register a writer for the next flush. A writer must register only once between two flushes."""
         self._writers.append(writer)
         if not self.busy:
             self._wake_flusher()
@@ -399,7 +428,7 @@ class PortPump(Corkable):
         self._expects_writers = True
 
     def expect_nothing(self) -> None:
-        """Flush at the end of this turn after all, because a connection ends; its callers must hear why."""
+        """Undo :meth:`expect_writers`, because a connection is closing and its peer must hear why without delay."""
         self._expects_writers = False
 
     def send_at_once(self, link: QuicLink, stream_id: int, data: bytes) -> bool:
@@ -467,6 +496,7 @@ class PortPump(Corkable):
 
     @enable_ki_protection
     async def _flush_on_request(self) -> None:
+        """Flush whenever :meth:`_wake_flusher` asks for it."""
         await trio.lowlevel.checkpoint()
         while True:
             if not self.has_output:

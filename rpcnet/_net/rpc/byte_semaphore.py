@@ -1,4 +1,7 @@
-"""Limits the bytes that several tasks use at the same time, first come, first served."""
+"""Limits the bytes that several tasks use at the same time, first come, first served.
+
+A ``ClientSession`` uses this to keep its large requests within the ``max_request_bytes`` that the server has announced.
+"""
 
 from __future__ import annotations
 
@@ -50,6 +53,7 @@ class ByteSemaphore:
         return not self._is_open or self._taken == 0 or self._taken + amount <= self.size
 
     def _serve(self) -> None:
+        """Grant the waiting requests in their order, until one does not fit."""
         while self._waiting and self._fits(self._waiting[0][0]):
             amount, event = self._waiting.popleft()
             self._taken += amount

@@ -1,10 +1,18 @@
 """One end of a streaming call: sends values while there is credit, and receives them as the application reads.
 
+The client and the server each have one :class:`CallStream` for a streaming call, and so do a node and its worker
+process. The values are bytes here; ``stream_values.py`` encodes and decodes them for the application.
+
+Two limits make a fast sender wait. *Credit* is the number of bytes that the receiver allows on this one stream, and the
+*window* is how much credit the receiver has outstanding at most. The *watermark* limits the unacknowledged bytes of the
+whole connection; above it, the senders of all streams take turns (``send_queue.py``).
+
 The rules of this file:
 
 * Each direction has at most one waiting task, which is woken directly by rescheduling it. A reader that is not a Trio
   task gets a callback instead.
-* Values end normally only if their sender has ended them.
+* A reader sees a normal end only if the sender has ended the values. A stream that was cut off raises an error, so that
+  incomplete values never look complete.
 * Values are read before the end that follows them: an error that ends a call never overtakes a value.
 * Credit is granted as the application reads. So one stream buffers at most its window and one value; see
   ``_core/calls/flow.py``.
@@ -27,7 +35,7 @@ from rpcnet._util.tracebacks import without_traceback
 from rpcnet.errors import CallCancelled, RpcNetError, StatusError
 
 LARGE_BYTES = 4096
-"""Larger data is sent separately: copying it into one buffer with its neighbours costs more than another call."""
+"""Larger data is written separately: copying it into one buffer with its neighbours costs more than another call."""
 FLUSH_INTERVAL = 0.002
 """Seconds after which a sender flushes itself. Until then, values share packets; see :meth:`CallStream.flush`."""
 _IS_BEING_READ = "another task is receiving from this stream"
@@ -38,7 +46,7 @@ class Backlog(Protocol):
 
     @property
     def buffered_at_most(self) -> int:
-        """An upper bound of its bytes that is fast to read."""
+        """An upper bound of the unacknowledged bytes, which is faster to read than the exact number."""
 
 
 class StreamOwner(Protocol):
@@ -61,7 +69,7 @@ class StreamOwner(Protocol):
 
     @property
     def round_trip(self) -> float:
-        """Its smoothed round-trip time."""
+        """The smoothed round-trip time of the connection."""
 
     def is_congested(self) -> bool:
         """Return whether a sender has to wait for its turn."""
@@ -92,7 +100,7 @@ class CallStream:
     """
 
     lane: ClassVar[int] = -1
-    """It has its own stream, and uses no lane."""
+    """Always -1, which is how a ``PendingCall`` says that it has its own stream instead of a shared lane."""
 
     __slots__ = (
         "_accepted",
@@ -134,7 +142,7 @@ class CallStream:
         self._ended = False
         self._has_received = False
         self.may_send: bool = True
-        """Whether values can be sent; others are dropped."""
+        """Whether values can still be sent; otherwise they are dropped."""
         self.requests_failed: bool = False
         """Whether an error ended the values sent from this end."""
         self.is_over: bool = False
@@ -146,7 +154,10 @@ class CallStream:
         self.on_end: Callable[[], None] | None = None
         """Called when the other end's values are complete, so that a task that still sends may stop."""
         self.passes_to: CallStream | None = None
-        """The stream on which the reader sends every value. While it waits, small values go there without waking it."""
+        """The stream to which the reader forwards every value, if it does nothing else with them.
+
+        While the reader waits, small values are forwarded as they arrive, without waking the reader.
+        """
 
     @property
     def has_ended(self) -> bool:
@@ -154,11 +165,11 @@ class CallStream:
         return self._ended
 
     def is_unanswered(self, *, sends: bool) -> bool:
-        """Return whether the other end has sent nothing yet, though it is its turn.
+        """Return whether the other end has sent nothing yet, although this end is waiting for it.
 
         Args:
-            sends: whether this end sends values; then it is the other's turn after the last value, or when credit is
-                used up.
+            sends: whether this end sends values. If so, it waits for the other end only after its last value, or when
+                its credit is used up.
         """
         return not (self._has_received or self._ended) and (not sends or not self.may_send or self._credit.is_spent)
 
@@ -202,6 +213,7 @@ class CallStream:
         while not self.send_nowait(body, has_turn=has_turn):
             if not self.may_send:
                 return False
+            # Either the connection is congested, or this stream has no credit.
             has_turn = not self._credit.is_spent
             if has_turn:
                 await self._owner.wait_for_turn()
@@ -223,6 +235,7 @@ class CallStream:
         return self._owner.next_flush
 
     def send_end(self) -> None:
+        """Tell the other end that this end has sent its last value."""
         if self.may_send:
             self._owner.write(self.stream_id, encode_frame(FrameKind.END, self.call_id))
             self.may_send = False
@@ -238,7 +251,7 @@ class CallStream:
     # --- receiving
 
     def receive_nowait(self) -> bytes | None:
-        """Return the next value if one has arrived."""
+        """Return the next value, or None if none has arrived. Reading may grant the sender more credit."""
         body = self._window.pop()
         if body is not None:
             granted = self._window.take_grant()
@@ -288,7 +301,10 @@ class CallStream:
             raise without_traceback(self.error)
 
     def watch(self, on_change: Callable[[], object]) -> bool:
-        """Call a function when values or their end arrive, until :meth:`unwatch`; False if they have already."""
+        """Call a function whenever values or their end arrive, until :meth:`unwatch`.
+
+        Returns False, and does not watch, if there is something to read already.
+        """
         if self._receiver is not None or self._watcher is not None:
             raise trio.BusyResourceError(_IS_BEING_READ)
         if self._ended or self.is_over or self._window:
@@ -325,6 +341,7 @@ class CallStream:
         return frames[len(bodies) :]
 
     def put(self, *bodies: bytes) -> None:
+        """Receive values, and wake the reader unless they could all be forwarded to :attr:`passes_to`."""
         self._has_received = True
         self._window.put(*bodies)
         if self.is_over:
@@ -333,11 +350,15 @@ class CallStream:
             self._wake_receiver()
 
     def _pass_on(self, bodies: tuple[bytes, ...], sink: CallStream) -> bool:
-        """Send the only unread values on another stream, until one would wait or fail; return whether none did."""
+        """Forward values that have just arrived to ``sink``, and return whether all of them were forwarded.
+
+        The reader is waiting, so ``bodies`` are the only unread values. Forwarding stops at the first value that is
+        large, would have to wait or would fail; the reader then handles the rest.
+        """
         for body in bodies:
             if len(body) > LARGE_BYTES or len(body) > sink._owner.message_limit or not sink.send_nowait(body):
                 return False
-            self.receive_nowait()
+            self.receive_nowait()  # Remove the value from this stream, and grant credit for it.
         return True
 
     def grant(self, credit: int) -> None:
@@ -359,7 +380,7 @@ class CallStream:
         if self._ended:
             return
         self._ended = True
-        self.error = self.error or error  # that of `abort` stays
+        self.error = self.error or error  # An error that `abort` has set is kept.
         self.result = result
         self._wake_receiver()
         if self.on_end is not None:
@@ -378,7 +399,7 @@ class CallStream:
         self._wake_receiver()
 
     def abort(self) -> None:
-        """Finish because the call has ended here. A task that reads on must not take that for the last value."""
+        """Finish because the call has ended here. If values are missing or unread, a later read raises an error."""
         if self.error is None and (not self._ended or self.unread_bytes):
             self.error = CallCancelled("the call ended before all values of its stream were read")
         self.finish()

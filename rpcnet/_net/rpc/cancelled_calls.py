@@ -1,12 +1,17 @@
 """Cancelled calls whose handlers are still cleaning up, and the tasks that wait for them.
 
+A cancelled call normally returns immediately, while its handler may still run its ``finally`` blocks on the server.
+The tasks of ``_clients/nursery.py`` must not end before that has happened. Such a task opens a :class:`Cleanup`, and
+later awaits it. Each ``ClientSession`` records the cancelled calls of these tasks in :class:`CancelledCalls`.
+
 The rules of this file:
 
-* Cancelling a call does not wait. Only a task that has opened a :class:`Cleanup` learns when the handlers of its
-  cancelled calls have ended, and waits for them up to a timeout.
-* For a call on a lane, the server reports the end with an ERROR, which other clients ignore; for a streaming call, with
-  the end of its stream. Unary calls with their own stream are not waited for: cancelling one stops its stream, which
-  ends immediately.
+* Cancelling a call never waits. Only a task that has opened a :class:`Cleanup` learns when the handlers of its
+  cancelled calls have ended, and it waits for them only up to a timeout.
+* For a small call, which shares a stream (a lane) with other calls, the server reports the end of the handler with an
+  ERROR frame. For a streaming call, the server ends the call's stream.
+* Large unary calls are not waited for. Cancelling such a call stops its stream, so the stream ends immediately and says
+  nothing about the handler.
 """
 
 from __future__ import annotations
@@ -57,7 +62,7 @@ class Cleanup:
     def __init__(self, timeout: float) -> None:
         self._timeout = timeout
         self.left: list[tuple[CancelledCalls, int, trio.Event]] = []
-        """The calls that the task has cancelled."""
+        """For each call that the task has cancelled: the record of its connection, its id, and the event of its end."""
 
     def open(self) -> None:
         """Track the calls that the current task and its children cancel from now on."""

@@ -1,20 +1,25 @@
 """The calling side of a connection: sends calls and waits for their answers.
 
+A :class:`ClientSession` takes encoded requests and returns encoded results; ``dialling.py`` creates and shares the
+sessions. A *lane* is a long-lived QUIC stream that carries many small calls. A *waiter* is the object that gets the
+answer to a call: a :class:`PendingCall` for a unary call, or a :class:`CallStream` for a streaming call.
+
 The rules of this file:
 
-* A small call is one frame on a lane; the lanes take turns. A large call has its own stream.
-* The long parts of unary calls cross the connection once if they repeat; see ``shared_arguments.py``.
-* An answer goes directly to its :class:`PendingCall`, without an event or a call_stream per call.
-* A caller that stops waiting tells the server, with CANCEL on a lane or a reset of the call's own stream.
-* When the connection ends, every caller gets ``Unavailable``; ``never_ran`` is True only for calls that were not sent,
-  and for tentative ones that were not confirmed.
+* A small call is one frame on a lane. Each flush uses the next lane. A large or streaming call has its own stream.
+* Long arguments that repeat in unary calls cross the connection only once; see ``shared_arguments.py``.
+* An answer goes directly to its waiter, without a Trio event or channel for each call.
+* A caller that stops waiting tells the server, with CANCEL on a lane or with a reset of the call's own stream.
+* When the connection ends, every caller gets ``Unavailable``. Its ``never_ran``, which makes a retry safe, is True only
+  for calls that were not sent, and for *tentative* calls that were not confirmed. A tentative call is uploaded before
+  the server has a free slot for it, and may start only after this side has sent CONFIRM.
 
-While calls wait, ``LivenessCheck`` detects a server that no longer answers:
+While calls wait, :class:`LivenessCheck` detects a server that no longer answers:
 
-* Only an acknowledgement counts as an answer. Data does not: if a path is broken in one direction, results may still
-  arrive while nothing reaches the server.
-* A host may report that the server's port is closed. Such reports can be forged, and a server may be restarting, so
-  they count only if they continue for a while without any acknowledgement.
+* Only a QUIC acknowledgement counts as an answer. Data does not: if a path is broken in one direction, results may
+  still arrive while nothing reaches the server.
+* The server's host may report that the server's port is closed. Such reports can be forged, and a server may be
+  restarting, so the reports count only if they continue for a while without any acknowledgement.
 """
 
 from __future__ import annotations
@@ -87,8 +92,11 @@ from .shared_arguments import SentPart, SentParts
 
 _SAMPLE_INTERVAL = 0.05
 _MAX_SKIPPED = 7
+"""If measured calls are less than ``_SAMPLE_INTERVAL`` seconds apart, up to this many calls are skipped in between."""
 _MIN_SPLIT_CALLS = 8
+"""The fewest results in a burst after which the next calls are sent in two halves; see ``on_lane``."""
 _MAX_UPLOADS = 2
+"""How often a call uploads its shared parts, if the server keeps missing one, before it sends the whole request."""
 _OWN_KINDS = (StreamKind.CALL, StreamKind.STATE)
 _ABOUT_SLOTS = (FrameKind.OFFER, FrameKind.CONFIRM)
 UDP_HINT = (
@@ -99,7 +107,7 @@ UDP_HINT = (
 LIVENESS_CHECKS = 4
 """How often a caller pings within ``silence_timeout``."""
 REFUSED_FOR = 0.3
-"""Seconds after which a closed port counts; QUIC tries several times meanwhile."""
+"""Seconds for which reports of a closed port must continue before they count. QUIC retransmits meanwhile."""
 
 
 class LargeCall(NamedTuple):
@@ -114,7 +122,7 @@ class LargeCall(NamedTuple):
 
 
 class ClientSession(Session):
-    """The calling side of one connection: the side that dialled or, on a two-way connection, also the other one."""
+    """Makes calls on one connection. On a two-way connection, each of the two nodes has such a session."""
 
     __slots__ = (  # for speed, as in `ServerSession`
         "_blocked",
@@ -156,7 +164,7 @@ class ClientSession(Session):
         self._calls: OutgoingCalls[PendingCall | CallStream] = OutgoingCalls()
         self._cancelled, self._cancelled_streams = CancelledCalls(), CancelledCalls()
         self.methods: Mapping[tuple[str, str], MethodEntry] = {}
-        """The server's description of each method, by the names of its service and of itself."""
+        """The server's description of each method, by ``(service name, method name)``."""
         self.slots: dict[int, RemoteSlots] = {}
         """The slots of the methods that have been called, by number."""
         self.path: Path = Path()
@@ -166,6 +174,7 @@ class ClientSession(Session):
         self._max_calls = 0
         self._next_lanes: Iterator[int] = iter(())
         self._blocked: deque[trio.Event] = deque()
+        """One event for each task that waits because the server's limit of calls in flight is reached."""
         self._request_bytes = ByteSemaphore(config.max_request_bytes)
         self._incomplete = IncompleteAnswers(config.max_request_bytes)
         self._sent_parts: SentParts | None = None
@@ -185,10 +194,11 @@ class ClientSession(Session):
         self.load_estimator: LoadEstimator | None = None
         """Records how busy and how fast the server is."""
         self._measured: PendingCall | None = None
+        """The one call whose duration is being measured for the load estimator."""
         self._measured_since = 0.0
         self._skip_count = self._to_skip = 0
         self._flush_after = 0
-        """So many queued calls go out without waiting for the next flush; 0 if all wait."""
+        """When this many calls are queued, they are sent without waiting for the next flush; 0 if all calls wait."""
 
     @property
     def calls_in_flight(self) -> int:
@@ -217,7 +227,7 @@ class ClientSession(Session):
             raise self._why_closed(never_ran=True)
 
     def method(self, name: tuple[str, str]) -> MethodEntry:
-        """Return the server's description of a method, by the names of its service and of itself.
+        """Return the server's description of a method, by ``(service name, method name)``.
 
         Raises:
             Unimplemented: the server does not have it.
@@ -246,7 +256,7 @@ class ClientSession(Session):
         return len(body) - (0 if layout is None or parts is None else parts.confirmed_bytes(layout))
 
     def calls_that_fit(self, name: tuple[str, str], size: int) -> int:
-        """Return for how many requests of a size and a method the server has room, at most."""
+        """Return how many requests of this size for a method fit into the server's ``max_request_bytes``, at most."""
         room = self._request_bytes.size
         return room * self.methods[name].processes // min(max(size, 1), room)
 
@@ -258,6 +268,7 @@ class ClientSession(Session):
         self._write_in_order(encode_frame(FrameKind.KEEP, 0, body=body))
 
     def _write_in_order(self, frame: bytes) -> None:
+        """Write a frame on the first lane. Frames on one stream cannot overtake each other."""
         if self._lanes and self._closed is None:
             lane = self._lanes[0]
             if lane not in self._streams:
@@ -329,7 +340,7 @@ class ClientSession(Session):
             pump.finish()
 
     def _measure(self, waiter: PendingCall, estimator: LoadEstimator) -> None:
-        """Measure the duration of a call, one at a time; of many calls in a short time, only a few."""
+        """Begin to measure the duration of a call, unless it is skipped because calls are very frequent."""
         if self._to_skip:
             self._to_skip -= 1
         elif self.peer_hello is not None:
@@ -359,7 +370,7 @@ class ClientSession(Session):
         return await self._call_counted(call, len(call.body))
 
     async def _call_counted(self, call: LargeCall, size: int) -> bytes:
-        """Make a call that takes so many of the server's ``max_request_bytes``."""
+        """Make a large call, once ``size`` bytes of the server's ``max_request_bytes`` are free for it."""
         await self._request_bytes.take(size)
         try:
             await self._wait_to_send(len(call.body))
@@ -371,7 +382,7 @@ class ClientSession(Session):
             self._request_bytes.release(size)
 
     async def _call_with_parts(self, call: LargeCall, layout: Layout) -> bytes:
-        """Make a call that refers to those of its parts that repeat; in the last resort, send it whole."""
+        """Make a call that refers to its repeating parts instead of containing them; failing that, send it whole."""
         server = self.peer_hello
         size = len(call.body)
         if server is None or not server.keeps_parts:
@@ -382,9 +393,10 @@ class ClientSession(Session):
         with parts.using(layout) as chosen:
             for _ in range(_MAX_UPLOADS if chosen else 0):
                 await self._upload(parts, chosen, even_draining=call.even_draining)
+                # A hole is the offset, the size and the upload number of a part that is left out of the request.
                 holes = [(at, part.size, chosen[part].number) for at, _, part in layout.places if part in chosen]
                 body = join_references(call.kind, as_parts(call.body), size - layout.size, holes)
-                counted = counted_bytes(size, (each for _, each, _ in holes), server, call.number)
+                counted = counted_bytes(size, (hole_size for _, hole_size, _ in holes), server, call.number)
                 try:
                     return await self._call_counted(call._replace(kind=FrameKind.SPLICED_CALL, body=body), counted)
                 except MissingPart:
@@ -446,7 +458,7 @@ class ClientSession(Session):
         await self._wait_to_send(len(body))
         self._check_open(even_draining=even_draining)
         config = self._config
-        stream = CallStream(
+        stream = CallStream(  # Its stream id and its call id are set below.
             self, -1, 0, credit=0, window=config.stream_window_bytes, watermark=config.send_watermark_bytes
         )
         stream.call_id = self._calls.begin(stream)
@@ -511,6 +523,7 @@ class ClientSession(Session):
     def _request(
         self, stream_kind: StreamKind, kind: FrameKind, number: int, timeout_ms: int, body: bytes
     ) -> PendingCall:
+        """Send a request on a stream of its own, and return the object that waits for the answer."""
         waiter = PendingCall()
         waiter.session = self
         waiter.is_in_flight = True
@@ -556,6 +569,7 @@ class ClientSession(Session):
             raise Unavailable(f"{self.peer_name} is draining", never_ran=True)
 
     async def _wait_for_room(self) -> None:
+        """Wait until the server's limit of calls in flight allows another call, or the connection has ended."""
         while self._closed is None and len(self._calls) >= self._max_calls:
             event = trio.Event()
             self._blocked.append(event)
@@ -563,12 +577,13 @@ class ClientSession(Session):
                 await event.wait()
             except BaseException:
                 if event.is_set():
-                    self._make_room()
+                    self._make_room()  # This task was woken but will not call, so wake the next task instead.
                 else:
                     self._blocked.remove(event)
                 raise
 
     def _make_room(self) -> None:
+        """Wake the first task in :meth:`_wait_for_room`, because a call has ended."""
         if self._blocked:
             self._blocked.popleft().set()
 
@@ -578,6 +593,7 @@ class ClientSession(Session):
     # --- input
 
     def on_ready(self) -> None:
+        """Open the control stream, and send HELLO."""
         try:
             self._control = self.link.open_stream()
         except StreamsExhausted:  # usually, the server has closed the connection at once: that reason is reported
@@ -607,9 +623,9 @@ class ClientSession(Session):
         self._opened.set()
 
     def open_lanes(self, hello: Hello) -> None:
-        """Open the lanes and allow calls; the lanes come first, before large calls can use up the allowed streams.
+        """Open the lanes and allow calls. The lanes come first, before large calls can use up the allowed streams.
 
-        The server hears of a lane when it is used.
+        Nothing is sent yet: the server learns of a lane when the lane is first used.
         """
         self._max_calls = hello.max_calls
         try:
@@ -704,7 +720,7 @@ class ClientSession(Session):
             watcher(self, digest)
 
     def expire_streams(self, timeout: float) -> None:
-        """Keep a stalled result while calls wait: it may belong to any of them, and is not sent again."""
+        """Cancel stalled streams only if no call waits: a stalled result may belong to any call, and is not resent."""
         if not self._calls:
             super().expire_streams(timeout)
 
@@ -720,6 +736,7 @@ class ClientSession(Session):
             self.on_lane(stream_id, stream, (frame,))
 
     def _on_slot_frame(self, frame: Frame) -> None:
+        """Handle an OFFER of free slots, or a CONFIRM that says that a tentative call has got its slot."""
         if frame.kind == FrameKind.OFFER:
             self.path.on_offer(frame.a, self.round_trip, self.unsent_bytes, self._pump.clock.current_time())
             self.slots[frame.a].on_offer(decode_offer(frame))
@@ -740,6 +757,7 @@ class ClientSession(Session):
         if call_stream is not None and kind == FrameKind.CREDIT:
             call_stream.grant(frame.b)
             return
+        # Any other frame must be the answer, which ends the call.
         error = None
         if kind == FrameKind.ERROR:
             error = status_error_of(frame)
@@ -809,7 +827,7 @@ class ClientSession(Session):
 
 
 def unanswered(message: str, explain: Callable[[str], str] | None) -> str:
-    """Add to the message of a dial without an answer what may be in the way."""
+    """Return the message of a dial that got no answer, with a hint at the likely cause: a firewall or the relay."""
     return f"{message} {UDP_HINT}" if explain is None else explain(message)
 
 
@@ -824,8 +842,8 @@ def error_of_end(
     """Return the error of a call on a connection that has ended.
 
     Args:
-        reason: how it ended; None if it is about to be closed.
-        failure: why this side closed it, if the peer violated the protocol.
+        reason: how the connection ended; None if it is about to be closed.
+        failure: why this side closed the connection, if the peer violated the protocol.
         peer: names the peer.
         never_ran: whether the call was not sent.
         explain: adds the relay to a message, if there is one.
@@ -847,14 +865,20 @@ def error_of_end(
 
 
 class LivenessCheck:
-    """The acknowledgements on one connection since the last check."""
+    """Detects that the server of one connection has stopped acknowledging packets.
+
+    The round-trip time or the session's ``progress`` changes with each acknowledgement, even that of a ping. So if the
+    pair ``(rtt, progress)`` is the same as before, the server has acknowledged nothing in between.
+    """
 
     __slots__ = ("_last", "_refused", "_silent_ticks")
 
     def __init__(self) -> None:
         self._silent_ticks = 0
         self._last: tuple[float, int] | None = None
+        """The pair at the last check; None if no call waited then."""
         self._refused: tuple[float, tuple[float, int]] | None = None
+        """When the first of the current reports of a closed port arrived, and the pair at that time."""
 
     def check(self, session: ClientSession) -> int:
         """Ping the server if calls wait for it; return how many checks in a row found no acknowledgement."""
@@ -871,7 +895,7 @@ class LivenessCheck:
         return self._silent_ticks
 
     def is_refused(self, session: ClientSession, now: float) -> bool:
-        """Record a report that the server's port is closed, and return whether it is certain by now."""
+        """Record a report that the server's port is closed. Return whether the reports are credible by now."""
         if not session.calls_in_flight:
             self._refused = None
             return False

@@ -1,11 +1,15 @@
 """Encodes and decodes bulky messages in threads, so that the event loop keeps answering probes and other calls.
 
+A message is *bulky* if it has so many objects that converting it would block the event loop noticeably.
+``_core/codec/bulky.py`` decides that. All other messages are converted directly, which is much faster than a thread.
+
 The rules of this file:
 
-* One run of Trio has three threads for this: for encoding, for decoding long messages, and for decoding shorter ones.
-  More would only compete for the interpreter lock, and each holds the intermediate data of its message.
-* Other tasks may change a value while it waits for its thread, so its outer parts are copied first.
-* Cancelling returns at once. The thread stops at its next checkpoint; see ``_core/codec/bulky.py``.
+* One run of Trio uses at most three threads for this: one for encoding, one for decoding very long messages, and one
+  for decoding shorter messages. More threads would only compete for the interpreter lock, and each thread holds the
+  intermediate data of its message.
+* Other tasks may change a value while it waits for its thread, so its outer containers are copied first.
+* A cancelled task returns immediately. Its thread stops the next time that the codec checks ``is_abandoned``.
 """
 
 from __future__ import annotations
@@ -26,9 +30,10 @@ T = TypeVar("T")
 
 _LONG_BYTES = 8 << 20
 _NEVER = 1 << 30
+"""A threshold for the oldest generation of the garbage collector that is never reached."""
 _limiters: trio.lowlevel.RunVar[dict[str, trio.CapacityLimiter]] = trio.lowlevel.RunVar("rpcnet codec threads")
 _usual_blocks = 0
-"""The blocks of memory in use before the first long message, or after the last collection for one."""
+"""The number of allocated memory blocks before the first long message, or after the last ``_collect_if_grown``."""
 
 
 async def encoded(encode: Callable[..., bytes], *values: Any) -> bytes:
@@ -64,10 +69,11 @@ async def decode_in_thread(decode: Callable[[bytes], T], body: bytes) -> T:
 def _without_full_collections(decode: Callable[[bytes], T], body: bytes) -> T:
     """Decode while the garbage collector looks only at young objects.
 
-    It would otherwise go through all objects whenever their number has grown by a quarter, and stop every thread.
+    A full collection would otherwise visit all objects whenever their number has grown by a quarter. It stops every
+    thread meanwhile, including the event loop.
     """
     young, middle, old = gc.get_threshold()
-    if old == _NEVER:  # another run of Trio has done this
+    if old == _NEVER:  # The thread of another Trio run has already suspended full collections.
         return decode(body)
     gc.set_threshold(young, middle, _NEVER)
     try:
@@ -95,9 +101,10 @@ def _collect_if_grown() -> None:
 
 
 def _forget_missed_collections() -> None:
-    """Let the next full collection wait as long as usual, since most messages are freed before then.
+    """Postpone the full collection that has become due during decoding, since most messages are freed soon.
 
-    It would otherwise follow at once, and go through all the new objects. Freezing resets the collector's counts.
+    The collection would otherwise follow immediately, and visit all the new objects. Freezing and unfreezing the
+    objects resets the collector's counts.
     """
     if not gc.get_freeze_count():  # the objects that the application has frozen must stay so
         gc.freeze()
@@ -105,6 +112,7 @@ def _forget_missed_collections() -> None:
 
 
 async def _run(purpose: str, convert: Callable[[], T]) -> T:
+    """Run ``convert`` in a thread, after earlier conversions with the same purpose have ended."""
     limiters = _limiters.get({})
     _limiters.set(limiters)
     limiter = limiters.setdefault(purpose, trio.CapacityLimiter(1))

@@ -1,28 +1,40 @@
-"""The connections on which one port makes calls: shared, re-established on demand, and dialled with back-off.
+"""Opens, shares and drops the connections on which one port makes calls.
 
-The rules of this file:
+Each ``Endpoint`` has one :class:`Dialler`. Callers ask it for the connection to a *key*: an address, and the name that
+the peer must prove in its certificate (or None for any member of the cluster). To *dial* is to open a connection. A
+dial begins with a QUIC handshake, and the connection is *open* when both sides have sent HELLO. A server *drains*
+while it shuts down gracefully. *Early* calls are sent before the connection is open; see ``early.py``.
 
-* There is one connection per address and name, shared by all calls to that peer; concurrent requests dial once.
-* Two nodes share one connection for the calls of both. Before a node dials, it looks for a connection that the other
-  side has dialled; see ``shared_links.py``.
+The rules for sharing connections:
+
+* There is one connection per key, shared by all calls to that peer. Concurrent callers dial only once.
+* Two nodes share one connection for the calls of both. So before a node dials, it looks for a connection that the other
+  node has dialled; see ``shared_links.py``.
 * A connection that ends is forgotten immediately, and the next call dials again. A connection with a draining server
-  gets no new calls, but remains for those that run on it.
-* After a failed dial, the address is not dialled for a while, see ``_core/balancing/redialling.py``. Calls to it wait
-  meanwhile, for ``connect_timeout`` seconds in all.
-* A server that has reached its limit of connections is not dialled again for the same call. A server with too many
-  handshakes is dialled again, whatever the caller's :class:`Pause`: that passes soon, and a lost first packet would be
-  sent again as well.
-* If another process answers at the address of a member, that member is unavailable. If the user has named the server,
-  or the server refuses this side, the error is ``Unauthenticated``.
-* Each failed dial to a host name tries the next of its addresses. The time of lookups does not count towards
-  ``connect_timeout``, because a resolver with a dead name server needs as long.
-* QUIC repeats an unanswered first packet after doubling pauses, so a long dial would notice its server late. Such a
-  dial starts a spare handshake every few seconds, which replaces the previous spare. The first handshake continues,
-  because its link may just be slow. The handshake that opens first is kept. A spare carries no early calls.
-* A NAT or a load balancer chooses a target once for each source port, and keeps it while datagrams flow, even if the
-  target is gone. So a client binds a new port after repeated unanswered handshakes, unless that could break a
-  connection or a dial. A dial needs two round trips, so on any link that is fast enough, its first answer arrives
-  within half of ``connect_timeout``.
+  gets no new calls, but stays open for the calls that run on it.
+
+The rules for dials that fail:
+
+* After a failed dial, the address has a *pause* (backoff) in which it is not dialled; see
+  ``_core/balancing/redialling.py``. Calls to the address wait meanwhile, for ``connect_timeout`` seconds in all.
+* A server that has reached its limit of connections is not dialled again for the same call. A server that is *busy*,
+  with too many handshakes in progress, is dialled again whatever the caller's :class:`Pause` says. That condition
+  passes soon, and QUIC would also have repeated a first packet that was lost.
+* If another process answers at the address of a cluster member, the error is ``Unavailable``, because the member is
+  gone. If the user has named the server, or if the server refuses this side, the error is ``Unauthenticated``.
+* After each failed dial to a host name, the next dial tries the next of its IP addresses. The time of DNS lookups does
+  not count towards ``connect_timeout``, because a resolver with one dead name server needs about as long by itself.
+
+The rules for dials that get no answer:
+
+* QUIC repeats an unanswered first packet with exponential backoff, so a long dial would be late to notice that its
+  server has come up. Such a dial therefore starts a *spare* handshake every few seconds, which replaces the previous
+  spare. The first handshake continues, because the network may just be slow. Whichever handshake opens first is kept.
+  A spare carries no early calls.
+* A NAT or a load balancer chooses a target once for each source port, and keeps that target while datagrams flow, even
+  if the target is gone. So a client binds a new port after repeated unanswered handshakes, unless that could break a
+  connection, or a dial that may still succeed. A dial needs two round trips within ``connect_timeout``, so a dial
+  without any answer after half of that time cannot succeed.
 """
 
 from __future__ import annotations
@@ -63,12 +75,14 @@ STARTING = "it is starting, and takes calls when its services have started"
 SPARE_INTERVAL = 5.0
 """Seconds between two handshakes of one dial. A handshake sends its first packet five times in three seconds."""
 _UNANSWERED_PER_PORT = 2
+"""After this many unanswered handshakes, a client may move to a new port."""
 _ROUTE_SECONDS = 1.0
 """A route that was found is not looked up again for this long."""
 _MAX_ROUTES = 1024
 
 
 def _is_unanswered(reason: LinkClosed) -> bool:
+    """Return whether this side has ended a connection because its handshake timed out."""
     return reason.code == CLOSE_HANDSHAKE_TIMEOUT and reason.kind is CloseKind.HANDSHAKE_FAILED and not reason.by_peer
 
 
@@ -77,6 +91,7 @@ def _no_answer(pump: PortPump) -> str:
 
 
 def _whom(key: DialKey) -> str:
+    """Describe the peer of a key, for an error message."""
     address, name = key
     return f"{name} at {address}" if name else address
 
@@ -144,11 +159,11 @@ class DialledSession(EarlyClientSession):
         """Whether the dial has already been reported as failed."""
         self._has_expired = False
         self.is_abandoned = False
-        """Whether the dial was given up because the port's address has changed, or for a spare handshake."""
+        """Whether the handshake was given up without a failure: the port's address changed, or a spare replaced it."""
         self.first: DialledSession | None = None
         """For a pending spare handshake, the first handshake of its dial."""
         self.spares: trio.CancelScope | None = None
-        """The scope of the task that starts spare handshakes for this one."""
+        """The cancel scope of the task that starts the spare handshakes of this dial."""
         self.is_to_member = False
         """Whether the address and the name come from membership."""
 
@@ -177,6 +192,7 @@ class DialledSession(EarlyClientSession):
         return STARTING if self.is_to_starting_server else _no_answer(self._pump)
 
     def _why_closed(self, *, never_ran: bool) -> RpcNetError:
+        """Return the error for a call on this connection, which has ended, with the details of the dial."""
         reason = self._closed
         if self.is_to_member and reason is not None and reason.kind is CloseKind.UNAUTHENTICATED and not reason.by_peer:
             address, name = self.key
@@ -278,10 +294,14 @@ class Dialler:
         """How many handshakes have started since the port was bound, or since an answered connection ended."""
         self._knows_members = knows_members
         self._current: dict[DialKey, ClientSession] = {}
+        """The session that new calls to each key use. It may still be in its handshake."""
         self._sessions: dict[ClientSession, None] = {}
+        """All sessions that have not ended, including spares and sessions that get no new calls."""
         self._nursery: trio.Nursery | None = None
         self._redialled: dict[DialKey, None] = {}
+        """The keys for which a :meth:`_redial` task runs."""
         self._routed_until: BoundedDict[str, float] = BoundedDict(_MAX_ROUTES)
+        """Until when each IP address is assumed to have a route."""
         self.load_estimator = LoadEstimator()
         """How busy and how fast the other nodes are, as measured on connections."""
         self.redialling = Redialling(config.reconnect_min, config.reconnect_max, rng)
@@ -290,7 +310,7 @@ class Dialler:
         """Whether dialling has stopped."""
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Redial addresses that calls avoid, in the background, until cancelled."""
+        """Provide the nursery for background dials and spare handshakes, until cancelled."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             task_status.started()
@@ -316,7 +336,7 @@ class Dialler:
         return (session := self._open_session((address, name))) is not None and session.is_draining
 
     def _open_session(self, key: DialKey) -> ClientSession | None:
-        """Return the open connection to an address, even if the other side has dialled it."""
+        """Return the open connection for a key, even if the other side has dialled it; None if there is none."""
         session = self._current.get(key)
         if session is not None and session.is_open:
             return session
@@ -333,10 +353,14 @@ class Dialler:
         return session
 
     def _review(self, session: ClientSession, now: float) -> bool:
-        """Return whether calls may still start on a two-way connection, and schedule the next check."""
-        left = session.link.usable_for(now)
-        session.is_open = left > self._config.idle_timeout / 3  # until the next :meth:`review_sessions`
-        return left > 0
+        """Return whether a call may still start on a two-way connection, which may be close to its idle timeout.
+
+        If the connection may time out before the next :meth:`review_sessions`, it becomes *dormant*: ``is_open`` is
+        cleared, so that each new call comes here first.
+        """
+        seconds_left = session.link.usable_for(now)
+        session.is_open = seconds_left > self._config.idle_timeout / 3
+        return seconds_left > 0
 
     def review_sessions(self) -> None:
         """Find connections that may end soon, and duplicates; to be called three times per idle timeout."""
@@ -351,15 +375,16 @@ class Dialler:
                 self._prefer_shared(key, now)
 
     def _prefer_shared(self, key: DialKey, now: float) -> None:
-        """Among several connections with a node, select the one on which it calls this node."""
+        """If there are several connections with a node, switch new calls to the one that both nodes prefer."""
         current = self._current.get(key)
-        found = None if self._shared is None or current is None else self._shared.find(key, now)
-        if isinstance(found, ServerSession):
-            found = found.reverse
-            if found is None and current is not None and current.was_open:
-                del self._current[key]  # the next call finds the other one, and opens its session
-        if found is not None:
-            self._current[key] = found
+        preferred = None if self._shared is None or current is None else self._shared.find(key, now)
+        if isinstance(preferred, ServerSession):  # The other node has dialled it.
+            preferred = preferred.reverse
+            if preferred is None and current is not None and current.was_open:
+                # This side has not called on it yet. The next call finds the connection, and creates the session.
+                del self._current[key]
+        if preferred is not None:
+            self._current[key] = preferred
 
     def register(self, session: ClientSession | ServerSession) -> None:
         """Register a connection with another node after both sides have sent HELLO."""
@@ -380,6 +405,7 @@ class Dialler:
         return session
 
     def forget_link(self, session: Session) -> None:
+        """Stop offering the connection of a session for calls to the other node."""
         if self._shared is not None:
             self._shared.remove(session.link)
 
@@ -462,12 +488,16 @@ class Dialler:
     ) -> ClientSession:
         """Return the connection, after one dial if there is none; ``limit`` is the caller's ``connect_timeout``."""
         self._expire_dial(key)
+
+        # Join the open connection or the dial in progress. Without either, wait for the end of the pause and dial.
         session = self._open_session(key) or self._current.get(key)
         if session is None or (session.is_draining and not even_draining):
-            left = self.redialling.pause(key, trio.current_time())
-            if left and pause is not Pause.IGNORE:
-                await trio.sleep(left)
+            pause_left = self.redialling.pause(key, trio.current_time())
+            if pause_left and pause is not Pause.IGNORE:
+                await trio.sleep(pause_left)
             session = await self._dial(key, limit, even_draining=even_draining)
+
+        # Wait until the connection can carry the call.
         if is_early and isinstance(session, EarlyClientSession):
             await session.wait_early()
             if session.is_early:
@@ -492,6 +522,7 @@ class Dialler:
         return session
 
     async def _dial(self, key: DialKey, limit: trio.CancelScope, *, even_draining: bool) -> ClientSession:
+        """Resolve the address and begin a handshake. Return its session without waiting until that is open."""
         try:
             resolved = await self._resolve_for_dial(key, limit)
         finally:
@@ -510,6 +541,7 @@ class Dialler:
         may_have_moved = self._names.is_looking_up(parse_address(key[0])[0])
         if (is_long or may_have_moved) and self._nursery is not None:
             dialled.spares = trio.CancelScope(deadline=dialled.dialled_at + self._config.connect_timeout)
+            # An empty context, so that the task does not inherit the context variables of this caller.
             contextvars.Context().run(self._nursery.start_soon, self._start_spares, dialled, dialled.spares, resolved)
         return dialled
 
@@ -528,6 +560,7 @@ class Dialler:
         return dialled
 
     def _start_handshake(self, dialled: DialledSession, resolved: Address) -> None:
+        """Send the first packet of a session's handshake, from a new port if the current port seems stale."""
         if self._may_rebind and self._is_port_stale():
             self._n_handshakes = 0
             self._pump.rebind()
@@ -569,6 +602,7 @@ class Dialler:
             self._on_two_way(dialled, hello)
 
     def _opened(self, dialled: DialledSession) -> None:
+        """End the other handshakes of a dial, because this handshake has opened its connection."""
         if dialled.spares is not None:
             dialled.spares.cancel()
         if dialled.first is not None:
@@ -578,6 +612,7 @@ class Dialler:
         self.register(dialled)
 
     def _ended(self, dialled: DialledSession) -> None:
+        """Forget a connection that has ended. If it never opened, record a failed dial."""
         self._forget(dialled)
         if dialled.is_answered:
             self._n_handshakes = 0
@@ -602,12 +637,13 @@ class Dialler:
 
     @enable_ki_protection
     async def _start_spares(self, first: DialledSession, scope: trio.CancelScope, address: Address) -> None:
-        """Start spare handshakes while the first handshake of a dial is unanswered."""
+        """Start spare handshakes while the first handshake of a dial is unanswered, until ``scope`` is cancelled."""
         key = first.key
         host, port = parse_address(key[0])
         spare: DialledSession | None = None
         with scope:
             for turn in itertools.count(self.redialling.failures(key) + 1):
+                # The next spare starts after the interval, or as soon as the host name gets a new address.
                 with trio.move_on_after(SPARE_INTERVAL) as interval:
                     address = (await self._names.wait_moved(host, address[0]), port)
                 if interval.cancelled_caught:
@@ -638,7 +674,7 @@ class Dialler:
     # --- addresses
 
     async def _resolve_for_dial(self, key: DialKey, limit: trio.CancelScope) -> Address:
-        """Return the address for the next dial; without one, the dial has failed."""
+        """Return the IP address and port for the next dial; otherwise record a failed dial and raise Unavailable."""
         host, _ = parse_address(key[0])
         failures = self.redialling.failures(key)
         try:
@@ -653,7 +689,7 @@ class Dialler:
             raise unknown from error
 
     async def _resolve(self, key: DialKey, turn: int) -> Address:
-        """Return the address for the handshake that follows ``turn`` failed ones, or raise ``OSError``."""
+        """Return the address for a handshake after ``turn`` failed handshakes, or raise ``OSError``."""
         host, port = parse_address(key[0])
         if trio.current_time() < self._routed_until.get(host, 0.0):
             return host, port
@@ -665,7 +701,7 @@ class Dialler:
     # --- giving up
 
     def _supersede(self, key: DialKey, session: ClientSession) -> None:
-        """Replace a connection whose server is draining; its calls continue."""
+        """Stop using a session for new calls to a key. The calls that run on it continue."""
         if self._current.get(key) is session:
             del self._current[key]
 
@@ -689,7 +725,10 @@ class Dialler:
                 session.close(CLOSE_PEER_FAILED, message)
 
     def abandon_dials(self, until: float) -> None:
-        """Make the dials up to a time begin again; a handshake cannot change its address (RFC 9000, section 9)."""
+        """Restart the dials that began up to the time ``until``, because the port's address has changed.
+
+        A handshake cannot move to another address (RFC 9000, section 9).
+        """
         for session in self.sessions():
             if isinstance(session, DialledSession) and not session.was_open and session.dialled_at <= until:
                 self._supersede(session.key, session)
@@ -711,7 +750,11 @@ class Dialler:
         return True
 
     def dial_soon(self, key: DialKey, on_end: Callable[[], None]) -> bool:
-        """Connect in the background; return False instead if the address is avoided, or its server drains."""
+        """Connect in the background, and call ``on_end`` when the dial has succeeded or failed.
+
+        Returns False, and does nothing, if a dial is pointless: the address is avoided, or it has an open connection
+        already, whose server may be draining.
+        """
         if self._nursery is None or self._open_session(key) is not None or self.avoids(*key):
             return False
         contextvars.Context().run(self._nursery.start_soon, self._dial_in_background, key, on_end)
@@ -725,6 +768,7 @@ class Dialler:
 
     @enable_ki_protection
     async def _redial(self, key: DialKey) -> None:
+        """Dial an unreachable address once more after its pause, unless it has become reachable meanwhile."""
         try:
             await trio.sleep(self.redialling.pause(key, trio.current_time()))
             if key in self.redialling.unreachable:

@@ -1,15 +1,21 @@
-"""The dialling side of a connection that sends calls before the server's HELLO, if an earlier connection knows it.
+"""The dialling side of a connection that sends calls before the server's HELLO has arrived.
+
+A call needs the server's HELLO, which lists the numbers of its methods and its limits. Waiting for the handshake and
+then for HELLO costs two round trips. A client that has been connected to the same server process before can save them:
+it *assumes* that the server's HELLO will be the same as last time. Calls that are sent on that assumption are *early*.
 
 The rules of this file:
 
-* The ticket of an earlier connection is stored with the server's HELLO from then. Based on it, calls can go out in the
-  very first packets (RFC 8446, 2.3). Early data can be replayed, so only calls that may run twice are sent early.
-* Without a ticket, these calls go out with the end of the handshake, if the server's certificate shows that it is the
-  same process as before. They may overtake this side's HELLO; a server that holds them until then says so in its own.
-  If both are nodes, TWO_WAY goes out with HELLO, so that the other one can call back on the same connection at once.
-* The server's new HELLO must promise the same. It does, because a restarted server accepts none of the old tickets, and
-  has another certificate.
-* The server has not processed early data that it rejects: the callers are told so, and call again as usual.
+* The TLS session ticket of an earlier connection is stored together with the server's HELLO. With a ticket, calls go
+  out in the very first packets (0-RTT; RFC 8446, 2.3). An attacker can replay such data, so only calls that may run
+  twice are sent early.
+* Without a ticket, early calls go out with the end of the handshake, if the server's certificate shows that the server
+  is the same process as before. These calls may overtake this side's HELLO, so they are sent only to a server that has
+  announced ``holds_calls``: it keeps such calls until HELLO arrives. If both sides are nodes, a TWO_WAY frame goes out
+  with HELLO, so that the other node can immediately call back on the same connection.
+* The server's new HELLO must promise the same methods and limits as the assumed HELLO. It always does, because a
+  restarted server accepts none of the old tickets, and has another certificate.
+* A server that rejects early data has not processed it. The callers get :class:`EarlyDataLost`, and call again.
 """
 
 from __future__ import annotations
@@ -29,7 +35,10 @@ from .client_session import ClientSession, LargeCall
 
 
 class EarlyDataLost(Unavailable):
-    """An early call will get no response; call again. It may have run if a later handshake has replaced its own."""
+    """An early call will get no response, and should be sent again.
+
+    The call may have run if a later handshake has replaced the handshake that carried it.
+    """
 
 
 class EarlyClientSession(ClientSession):
@@ -38,7 +47,9 @@ class EarlyClientSession(ClientSession):
     def __init__(self, pump: PortPump, config: RpcConfig, hello: Hello, *, on_end: Callable[[], object]) -> None:
         super().__init__(pump, config, hello, on_end=on_end)
         self._assumed: Hello | None = None
+        """The server's HELLO from an earlier connection, if calls are being sent on the strength of it."""
         self._decided = trio.Event()
+        """Set when the connection has become early, open or closed."""
         self.may_assume: bool = True
         """Whether calls may be sent before the server's HELLO at all."""
 
@@ -53,12 +64,13 @@ class EarlyClientSession(ClientSession):
             await self._decided.wait()
 
     async def _call_with_parts(self, call: LargeCall, layout: Layout) -> bytes:
-        if self.is_early:  # or all calls that have waited for the connection would be sent whole
+        # Parts cannot be shared before the handshake is complete, so every waiting call would be sent whole.
+        if self.is_early:
             raise EarlyDataLost("a long request waits for the handshake", never_ran=True)
         return await super()._call_with_parts(call, layout)
 
     def link_early(self, link: QuicLink) -> None:
-        """Start with the HELLO of the last connection."""
+        """Begin to send 0-RTT data, with the server's HELLO from the last connection."""
         self._link = link
         if isinstance(link.remembered, Hello):
             super().on_ready()
@@ -98,7 +110,7 @@ class EarlyClientSession(ClientSession):
                 self._decided.set()
 
     def allow_calls_back(self, hello: Hello) -> None:
-        """Allow the server to call on this connection as well, if its HELLO, now or earlier, shows that it may."""
+        """Allow the server to call on this connection too, if its HELLO shows that it may; see ``DialledSession``."""
 
     def on_hello(self, hello: Hello) -> None:
         """Wake all callers, and remember the server's HELLO for the next connection."""
@@ -122,6 +134,7 @@ class EarlyClientSession(ClientSession):
 
 
 def _promises(hello: Hello) -> tuple[object, ...]:
+    """Return the fields of a HELLO on which early calls rely."""
     return (
         hello.boot_id,
         hello.services,

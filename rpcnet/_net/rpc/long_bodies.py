@@ -1,11 +1,15 @@
-"""Messages that are too long to be passed to QUIC at once, and the memory that they take at the receiver.
+"""Sends messages that are too long to be passed to QUIC in one piece, and limits their memory at the receiver.
+
+QUIC copies what it is given, and keeps the copy until the peer acknowledges it. A message is *long* if it exceeds the
+*watermark* (``send_watermark_bytes``), which is how much may be unacknowledged on a connection. Each session sends its
+long messages through :class:`LongBodies`.
 
 The rules of this file:
 
-* A long message is passed on in pieces, as the peer acknowledges earlier ones. It takes no second copy of its memory
-  here, and other calls do not wait behind it.
-* Long messages follow each other, so the peer assembles only one at a time.
-* If others wait for room as well, the two take turns.
+* A long message is passed to QUIC in pieces, as the peer acknowledges earlier pieces. So the message is never in memory
+  twice, and other calls do not wait behind it.
+* Long messages are sent one after another, so that the peer assembles only one at a time.
+* If shorter messages wait for room as well (``send_queue.py``), they and the long messages take turns.
 """
 
 from __future__ import annotations
@@ -18,7 +22,7 @@ from rpcnet.errors import ProtocolError
 
 _PIECE_BYTES = 256 << 10
 _SHORT_BYTES = 4 << 20
-"""Older servers send answers up to this size side by side, so only what is above it is limited together."""
+"""Older servers send answers up to this size concurrently, so only the bytes of an answer beyond this size count."""
 _MAX_INCOMPLETE = 4
 """How many times ``max_request_bytes`` the incomplete answers of one server may take; it sends long ones in turn."""
 
@@ -36,7 +40,9 @@ class LongBodies:
         self._watermark = watermark
         self._piece = min(_PIECE_BYTES, watermark // 4)
         self._waiting: dict[int, tuple[Iterator[bytes], int]] = {}
+        """The remaining pieces and the full size of each message, by stream id, oldest first."""
         self._had_turn = False
+        """Whether the last room went to the long messages, so that the next room goes to the other senders."""
         self.size: int = 0
         """The total size of the messages, including those that are partly passed on."""
 
@@ -62,7 +68,7 @@ class LongBodies:
         yield from (body if isinstance(body, Parts) else Parts([body])).pieces(self._piece)
 
     def feed(self, link: QuicLink, *, others_wait: bool, limit: int = 0) -> None:
-        """Pass on what fits; called whenever the peer has acknowledged something.
+        """Pass as many pieces to QUIC as fit; called whenever the peer has acknowledged something.
 
         Args:
             link: the connection.
@@ -73,8 +79,10 @@ class LongBodies:
             self._had_turn = False
             return
         self._had_turn = True
-        most = max(self._watermark, limit) - (0 if others_wait else self._piece)
-        while self._waiting and link.buffered_bytes <= most:
+        # Normally, stay below the limit, so that a short message can be sent without waiting. If other senders wait
+        # already, this is the turn of the long messages, which may use all the room.
+        most_buffered = max(self._watermark, limit) - (0 if others_wait else self._piece)
+        while self._waiting and link.buffered_bytes <= most_buffered:
             stream_id, (pieces, _) = next(iter(self._waiting.items()))
             piece = next(pieces, None)
             if piece is None:
@@ -101,7 +109,7 @@ class IncompleteAnswers:
     """Limits the memory for answers that one server has begun to send.
 
     Args:
-        max_request_bytes: the setting.
+        max_request_bytes: this side's setting of that name, from which the limit is derived.
     """
 
     __slots__ = ("_limit", "_size")
@@ -111,7 +119,7 @@ class IncompleteAnswers:
         self._size = 0
 
     def change(self, before: int, size: int) -> None:
-        """Count the bytes of one answer, which has grown or is complete.
+        """Record that the incomplete part of one answer has changed from ``before`` to ``size`` bytes.
 
         Raises:
             ProtocolError: the long answers take too much.

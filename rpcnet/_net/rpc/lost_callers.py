@@ -10,10 +10,10 @@ The rules of this file:
   been silent for longer. A caller that runs and reaches the server is never overdue, even if its address changes.
 * The port of an overdue caller is *probed* with an empty datagram. Silence alone ends nothing here, because a paused
   process keeps its port and its calls.
-* Reports count only for an overdue caller. As at a client, the first report causes a ping, and the reports must
-  continue for a while. Any packet of the caller, from any address, cancels them.
+* Reports count only for an overdue caller. The first report causes a ping, and the reports must then continue for a
+  while. Any packet of the caller, from any address, cancels the reports. (``LivenessCheck`` does the same for servers.)
 * Datagrams to a lost host of the same subnet wait for ARP, and occupy the send buffer that all connections share. So
-  the probes are limited, and a caller without a report gets no ping, which QUIC would repeat.
+  the probes are limited, and a caller without a report gets no ping, because QUIC would retransmit the ping.
 * Nothing here runs for each call, and nothing has a timer: the task that measures the load calls ``check``.
 """
 
@@ -35,14 +35,17 @@ from .session import CLOSE_PEER_FAILED
 
 _CHECK_INTERVAL = 0.5
 _MAX_PROBES = 16
-"""Per check, for callers without a report. While ARP waits 3 s, they occupy a sixth of Linux's usual send buffer."""
+"""How many callers without a report each check probes. While ARP waits 3 s, these probes occupy a sixth of Linux's
+usual send buffer."""
 _MARGIN = 1.0
 """Seconds by which the ping of a running caller may be late."""
 _UNANNOUNCED_SILENCE = 10.0
-"""Versions up to 0.9.0 announce no silence. Behind a relay, they wait this long for a new tunnel by default."""
+"""The silence that is assumed for versions up to 0.9.0, which announce none. Behind a relay, those versions wait this
+many seconds for a new tunnel by default."""
 _REPORT_LIFETIME = 3.0
 """Seconds after which a report that no other report has confirmed is stale. Linux sends one report per second."""
 _ROUNDING = 1e-5
+"""Seconds by which two computations of the same time may differ."""
 
 
 @attrs.define(eq=False)
@@ -50,7 +53,7 @@ class _Overdue:
     """A caller that has been silent for longer than it announced."""
 
     silent_since: float
-    """The start of its idle timeout. After the ping, only a packet of the caller moves it."""
+    """When the connection's idle timeout began. After this side's ping, only a packet of the caller restarts it."""
     probed_at: float = -math.inf
     reported_at: float = -math.inf
     """When the first of the recent reports arrived."""
@@ -84,7 +87,8 @@ class LostCallers:
         reported = [session for session, overdue in self._overdue.items() if overdue.has_recent_report(now)]
         unreported = [session for session, overdue in self._overdue.items() if not overdue.has_recent_report(now)]
         in_turn = heapq.nsmallest(_MAX_PROBES, unreported, key=lambda session: self._overdue[session].probed_at)
-        # A host limits its reports, and answers the first probes. A confirmation is worth more than a first report.
+        # A host limits the rate of its reports, and answers the first probes. Confirming a report is worth more than
+        # getting a first report, so the reported callers come first.
         for session in reported + in_turn:
             self._overdue[session].probed_at = now
             self._port.send([(b"", session.link.address)])

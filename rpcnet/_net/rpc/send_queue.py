@@ -1,13 +1,18 @@
 """Decides when the senders on one connection may pass their messages to QUIC.
 
+QUIC buffers whatever it is given until the peer acknowledges it. Without a limit, a fast sender would fill the memory,
+and every other call would wait behind its data. So each session has a :class:`SendQueue`, in which the *senders* wait:
+the values of streaming calls, and large requests.
+
 The rules of this file:
 
-* A sender waits while more than the limit is unacknowledged. The limit is the watermark, or twice the bytes in flight
-  on a path that holds more than that, up to a fixed bound.
-* Waiting senders take turns. Whenever acknowledgements make room, the first one sends, even if a sender that did not
-  have to wait has used the room meanwhile.
-* Streams keep the connection at its limit for as long as they last. So between two turns, calls may overtake them with
-  up to a quarter of the watermark.
+* A sender waits while the unacknowledged bytes exceed the limit. The limit is normally the *watermark*
+  (``send_watermark_bytes``). A fast, long path holds more than that, so there the limit grows to twice the bytes in
+  flight, up to a fixed bound.
+* Waiting senders take turns. Whenever acknowledgements make room, the first sender in line sends, even if a sender that
+  did not have to wait has used the room meanwhile.
+* Streaming calls keep the connection at its limit for as long as they last, which would delay every new request. So
+  between two turns, requests may overtake the waiting senders, with up to a quarter of the watermark.
 """
 
 from __future__ import annotations
@@ -32,10 +37,15 @@ class SendQueue:
         self._watermark = watermark
         self._highest = min(watermark + growth, watermark * MAX_GROWTH_FACTOR)
         self._first = trio.StrictFIFOLock()
+        """Held by the first sender in line. The other senders wait for this lock."""
         self._capacity = trio.lowlevel.ParkingLot()
+        """Where the first sender waits for acknowledgements."""
         self._waiting = 0
+        """The number of all waiting senders."""
         self._calls = 0
+        """How many of the waiting senders are requests. A request does not overtake another request."""
         self._overtaken = 0
+        """The bytes of the requests that have overtaken since the last turn."""
         self._is_closed = False
 
     def __len__(self) -> int:

@@ -1,28 +1,30 @@
-"""The serving side of a connection: accepts calls, queues them and sends the answers.
+"""The serving side of a connection: receives calls, queues them and sends the answers.
+
+A :class:`ServerSession` turns the frames of one connection into :class:`IncomingCall` objects, and hands them to the
+*sink*, which is the call queue of the port. The code that runs the handlers later calls ``answer`` or ``refuse``.
+
+A small call arrives on a *lane*, a long-lived QUIC stream that many calls share. A large or streaming call has a stream
+of its own. A call is *in flight* from its arrival until it has ended here. The *watermark* is the setting
+``send_watermark_bytes``: how much output may be unacknowledged before senders have to wait.
 
 The rules of this file:
 
 * A call is passed on undecoded; the RPC server interprets it.
-* An answer returns on the stream of its call. If it is too large for a lane, it gets its own stream.
-* CANCEL, and a reset or stop of a call's own stream, cancel the handler. The call counts as in flight until the handler
-  has ended; an ERROR on the lane, or the end of the call's stream, then tells callers that wait for it.
-* While the unacknowledged bytes exceed the watermark, new requests wait, and still count as in flight. So a client that
-  reads nothing makes this side buffer at most the watermark and one answer per call in flight.
-* Answers longer than the watermark wait here and are sent in turn. While they take more than ``max_request_bytes``, new
-  requests wait as well.
-* Large requests count by their bytes, from the first one until the call has ended; a client that respects the limits in
-  HELLO never reaches that bound. QUIC limits the number of streams, including silent ones.
-* A client that is a node may also accept calls on the same connection, and announces when it starts and stops.
+* An answer returns on the stream of its call. An answer that is too large for a lane gets its own stream.
+* A CANCEL frame, or a reset or stop of a call's own stream, cancels the handler. The call stays in flight until the
+  handler has ended. An ERROR on the lane, or the end of the call's stream, then tells a caller that waits for that.
+* While the unacknowledged output exceeds the watermark, new requests are held back, and still count as in flight. So a
+  client that reads nothing makes this side buffer at most the watermark and one answer per call in flight.
+* Answers that are longer than the watermark wait here, and are sent one after another (``long_bodies.py``). While they
+  take more than ``max_request_bytes``, new requests are held back as well.
+* The bytes of large requests are limited too. They count from the first byte until the call has ended. A client that
+  respects the limits in this side's HELLO never reaches that bound. QUIC itself limits the number of streams.
+* A client that is a node may also accept calls on the same connection; see ``two_way.py``.
 
-One connection carries the calls of both nodes, whichever side has dialled it:
-
-* A call's streams belong to its caller: the caller opens bidirectional streams, and the server those that carry one
-  large result. So the number of a stream shows which side's calls it carries.
-* Each direction has its own session, with its own lanes, limits and GOAWAY. Both share one exchange of HELLO and the
-  QUIC connection, and end with it. The sessions for calls of the side that was dialled begin with its first call,
-  because most connections never carry one.
-* The dialling side allows calls in the other direction with TWO_WAY, once it knows the other side: from its HELLO, or
-  already from that of an earlier connection.
+A method may have *slots*, which limit how many of its calls run concurrently. Waiting calls then stay at the client,
+which reports them with DEMAND; the server answers with OFFER when it has room. A *loose* call may be returned to its
+caller if there is no room after all. A *tentative* call is uploaded ahead of time, and starts only after both sides
+have sent CONFIRM. This file only carries those frames; ``_core/scheduling/`` makes the decisions.
 """
 
 from __future__ import annotations
@@ -93,28 +95,33 @@ _CALLS = _LOOSE_CALLS | {CALL, CALL_WITH_METADATA, CALL_WITH_KEY}
 _WITH_METADATA = _CALLS - {CALL, LOOSE_CALL, int(FrameKind.TENTATIVE_CALL)}
 _LANE, _CONTROL = StreamKind.LANE, StreamKind.CONTROL  # see ``session.py``
 _CONTROL_STREAM = 0
+"""The id of the first stream that a QUIC client opens."""
 _MAX_OVERTAKING = 64 << 10
+"""How many bytes may arrive on other streams before HELLO."""
 _MAX_LANES = 64
 _MAX_STATES = 4
+"""How many exchanges of the membership state a peer may have open."""
 _MAX_LOAD = 0xFFFF
+"""Each result reports the number of calls in progress, in a field of 16 bits."""
 _MAX_UNREAD_OFFERS = 1 << 16
 _UPLOAD_PAUSE = 1.0
+"""Seconds without a new byte after which an incomplete request no longer counts as arriving."""
 _CANCELLED = encode_error(CallCancelled("given up by the caller"))
 _BACK = (1, 2)
 """The last two bits of a stream's number (RFC 9000, 2.1), if it belongs to a call of the side that was dialled."""
 
 
 class Binding(enum.Enum):
-    """How a call that has not started stands to the slots of its method."""
+    """Whether a call that has not started is committed to this node, and what it waits for."""
 
     BOUND = enum.auto()
-    """It stays at this node."""
+    """The call stays at this node."""
     LOOSE = enum.auto()
-    """It may be returned to its caller."""
+    """The call may be returned to its caller if its method has no free slot."""
     QUEUED = enum.auto()
-    """It stays, and waits because of ``max_running_handlers``."""
+    """The call stays at this node, and waits because of ``max_running_handlers``."""
     GRANTED = enum.auto()
-    """It was held, and now has a slot."""
+    """The call has waited for a slot, and now has one."""
 
 
 BOUND, LOOSE = Binding.BOUND, Binding.LOOSE
@@ -173,7 +180,7 @@ class IncomingCall:
     own_stream: bool = False
     """Whether the stream is only for this call."""
     size: int = 0
-    """The bytes that it counts for, if it has its own stream."""
+    """The bytes that the call takes of the connection's ``max_request_bytes``; 0 for a call on a lane."""
     metadata: bytes = b""
     note: Note = Note(stays=True)
     affinity: Affinity | None = None
@@ -188,7 +195,7 @@ class IncomingCall:
     """Whether it arrived before the handshake was complete."""
     stream: CallStream | None = None
     forwarded: ForwardedResponse | None = None
-    """Its cancelled stream to a worker process, whose handler may go on after the answer."""
+    """The call's cancelled stream to a worker process, whose handler may go on after the answer."""
     final_error: StatusError | None = None
     """An error that no handler here has raised, and that is sent unchanged if the call ends with it."""
     failed_in: Context | None = None
@@ -196,7 +203,7 @@ class IncomingCall:
     code: int = 0
     """The digest of the code in the worker process that has returned its result."""
     trace_id: int = 0
-    """That of its span, for the log."""
+    """The trace id of the call's span, for the log."""
     log_id: str | None = None
     """The call id that ``rpcnet calls`` has shown, under which a failure is logged."""
     may_have_run: bool = False
@@ -209,9 +216,9 @@ class IncomingCall:
     started_at: float | None = None
     """When its handler started; only reliable if it is measured."""
     timeout: float | None = None
-    """That of its method, once it determines the deadline."""
+    """The timeout of the call's method, if that timeout has determined the deadline."""
     is_answered: bool = False
-    """Whether that timeout has ended it for its session, although its handler may go on."""
+    """Whether the session has already answered because the method's timeout passed. The handler may still run."""
 
     def __init__(self, session: CallSession, stream_id: int, call_id: int, number: int, body: bytes) -> None:
         self.session: CallSession = session
@@ -246,7 +253,7 @@ class StateRequest:
 
 
 class CallSink(Protocol):
-    """Runs handlers."""
+    """Takes the calls that have arrived, so that their handlers run; see ``CallQueue`` in ``endpoint.py``."""
 
     in_progress: int
     """The number of calls that the node is processing, including the one that is being answered."""
@@ -255,7 +262,7 @@ class CallSink(Protocol):
     waiting: deque[IncomingCall]
     """Calls that have arrived and not started."""
     on_demand: Callable[[ServerSession, int, Demand], None] | None
-    """Takes the demand of a caller for a method; raises ProtocolError if that has no slots."""
+    """Takes the demand of a caller for a method; raises ProtocolError if the method has no slots."""
     on_confirm: Callable[[IncomingCall], None] | None
     """Takes a tentative call that its caller has confirmed."""
 
@@ -268,7 +275,17 @@ StateSink = Callable[[StateRequest], None]
 
 
 class ServerSession(Session):
-    """The serving side of one connection: the side that was dialled or, on a two-way connection, also the other one."""
+    """Receives the calls of the peer on one connection.
+
+    Args:
+        pump: the pump of the connection's port.
+        config: limits.
+        hello: this side's HELLO.
+        calls: takes the calls that arrive.
+        states: answers the peer's exchanges of the membership state.
+        on_end: called when the connection has ended.
+        on_two_way: called when the client allows calls in the other direction; None if this side never makes any.
+    """
 
     __slots__ = (  # Python 3.11 finds the attributes of an object much more slowly if its dict has more than 30
         "_demands",
@@ -314,33 +331,39 @@ class ServerSession(Session):
         self._sink = calls
         self._state_sink = states
         self._states: set[int] = set()
+        """The ids of the streams whose state exchange is not answered yet."""
         self._on_end = on_end
         self._incoming: IncomingCalls[IncomingCall] = IncomingCalls(config.max_calls_per_connection)
         self._own_streams: dict[int, IncomingCall] = {}
         self._request_bytes = 0
         self._kept_parts = KeptParts(pump, hello)
         self._short = 0
+        """The largest result that fits on a lane; 0 until the client's limits are known."""
         self._long_results: dict[int, tuple[int, IncomingCall]] = {}
+        """The stream id and the call of each long result that is being sent, by call id, so that CANCEL can stop it."""
         self.began_early: bool = False
         """Whether it received data before the handshake was complete."""
         self.is_two_way: bool = False
         """Whether the client accepts calls on this connection as well."""
         self.is_client_draining: bool = False
-        """Whether it has said that it accepts no new ones."""
+        """Whether the client has said that it accepts no new calls."""
         self.reverse: ReverseClientSession | None = None
-        """Calls the client; None before the first call."""
+        """The session through which this side calls the client; None before the first such call."""
         self._overtaking: list[tuple[int, bytes, bool]] = []
+        """The ``(stream id, data, end)`` that arrived before HELLO, which is on another stream."""
         self._lane_count = 0
         self._demands: dict[int, int] = {}
-        """The lane of the latest demand for each method."""
+        """The lane on which the latest DEMAND arrived, by method number."""
         self.results: dict[int, Sent] = {}
-        """The latest large result of each of those methods."""
+        """The transfer of the latest large result, by the number of a method with a demand."""
         self.arrivals: dict[int, Arrivals] = {}
         self.distance: Distance = Distance()
         self._unread_offers = 0
+        """How many offers in a row were written while the client was behind with reading."""
         self._implied_note = IncomingCall.note
         self._watermark = config.send_watermark_bytes
         self._held: deque[Callable[[], None]] = deque()
+        """One function for each request that is held back, which passes the request to its sink."""
 
     @property
     def calls_in_flight(self) -> int:
@@ -374,7 +397,9 @@ class ServerSession(Session):
     def is_uploading(self) -> bool:
         """Whether a large request is arriving."""
         since = trio.current_time() - _UPLOAD_PAUSE
-        return any(each.counted and each.call_id is None and each.since > since for each in self._streams.values())
+        return any(
+            stream.counted and stream.call_id is None and stream.since > since for stream in self._streams.values()
+        )
 
     def send_offer(self, number: int, offer: Offer) -> None:
         """Answer the client's demand for a method."""
@@ -388,7 +413,8 @@ class ServerSession(Session):
             self.write(self._demands[call.number], encode_frame(FrameKind.CONFIRM, call.call_id, call.number))
 
     def _on_confirm(self, call: IncomingCall | None) -> None:
-        if call is not None and call.is_tentative and self._sink.on_confirm is not None:  # it may have been returned
+        # The call is None if it has been returned to its caller meanwhile.
+        if call is not None and call.is_tentative and self._sink.on_confirm is not None:
             self._sink.on_confirm(call)
 
     def _on_demand(self, lane: int, frame: Frame) -> None:
@@ -410,13 +436,14 @@ class ServerSession(Session):
         size = len(body)
         call_id = call.call_id
         is_short = size <= self._short and self._closed is None
-        if is_short and not (call.own_stream or call.is_cancelled):  # as most answers
+        if is_short and not (call.own_stream or call.is_cancelled):
+            # The fast path, for most answers. It does the same as `_send`, with fewer function calls.
             del self._incoming[call_id]
             if (load := self._sink.in_progress) > _MAX_LOAD:  # min() is slower
                 load = _MAX_LOAD
             frame = pack_head(size, RESULT, call_id, load, call.code or self._sink.code) + body
             parts = self._output.get(call.stream_id)
-            if parts is not None:
+            if parts is not None:  # Other answers on this lane already wait for the next flush.
                 parts.append(frame)
                 return
             pump = self._pump
@@ -438,6 +465,7 @@ class ServerSession(Session):
     def refuse(self, call: IncomingCall, error: StatusError) -> None:
         """Send the error that a call ended with."""
         body = encode_error(error, self.message_limit)
+        # The outcome tells the client whether it may safely send the call again: 0 if the handler may have run.
         outcome = RETURNED if error.never_ran and isinstance(error, Returned) else int(error.never_ran)
         head = encode_head(FrameKind.ERROR, call.call_id, error.status, outcome, len(body))
         self._send(call, head, body)
@@ -453,6 +481,7 @@ class ServerSession(Session):
             self.write(call.stream_id, encode_frame(FrameKind.ERROR, call.call_id, Status.CANCELLED, 0, _CANCELLED))
 
     def open_stream(self, call: IncomingCall, window: int) -> CallStream:
+        """Accept a streaming call, allow the client to send ``window`` bytes, and return the call's stream."""
         credit = 0 if self.peer_hello is None else self.peer_hello.stream_window_bytes
         call.stream = CallStream(
             self, call.stream_id, call.call_id, credit=credit, window=window, watermark=self._watermark
@@ -469,6 +498,7 @@ class ServerSession(Session):
         return call.stream
 
     def _end(self, call: IncomingCall) -> None:
+        """Stop counting a call as in flight, and release what it holds."""
         self._incoming.end(call.call_id)
         if call.own_stream:
             self._own_streams.pop(call.stream_id, None)
@@ -478,6 +508,7 @@ class ServerSession(Session):
             call.stream.abort()
 
     def _send(self, call: IncomingCall, head: bytes, body: bytes) -> None:
+        """End a call, and send its answer on the call's own stream, on its lane, or on a new RESULT stream."""
         if call.is_cancelled or self._closed is not None:
             self.forget(call)
             return
@@ -493,6 +524,7 @@ class ServerSession(Session):
             self.with_stream(lambda stream_id: self._send_large(stream_id, call, head, body), unidirectional=True)
 
     def _send_large(self, stream_id: int, call: IncomingCall, head: bytes, body: bytes) -> None:
+        """Send an answer that is too large for its lane on a RESULT stream that has just been opened."""
         self._end(call)
         if call.is_cancelled:  # while the answer waited for its stream
             self.link.reset(stream_id, STREAM_CANCELLED)
@@ -500,6 +532,7 @@ class ServerSession(Session):
         else:
             self.write_last(stream_id, bytes([StreamKind.RESULT]) + head, body)
             if self._long:
+                # Forget the results that have been sent meanwhile, and remember this one if it is still being sent.
                 self._long_results = {
                     call_id: found for call_id, found in self._long_results.items() if found[0] in self._long
                 }
@@ -555,7 +588,8 @@ class ServerSession(Session):
         self._short = min(self._config.lane_limit_bytes, self.message_limit)
 
     def on_control(self, frame: Frame) -> None:
-        """Handle the client's announcement that it accepts calls as well, or no more of them."""
+        """Handle TWO_WAY, with which the client accepts calls too, and GOAWAY, with which it stops accepting them."""
+        # TWO_WAY is valid only once, and only after the handshake.
         on_two_way = None if self.is_two_way or self.link.is_early else self._on_two_way
         if frame.kind == FrameKind.TWO_WAY and on_two_way is not None:
             self.is_two_way = True
@@ -581,7 +615,10 @@ class ServerSession(Session):
                 raise ProtocolError(f"more than {_MAX_LANES} LANE streams")
 
     def count_partial(self, stream: InboundStream, size: int) -> None:
-        """Count the bytes of an incomplete request; the values of streams are limited one by one."""
+        """Count the bytes of an incomplete request, and raise ProtocolError if all requests together take too much.
+
+        The values of a streaming call are not counted here, because the credit of their stream limits them.
+        """
         if stream.call_stream is not None:
             self._request_bytes -= stream.counted
             size = 0
@@ -601,7 +638,7 @@ class ServerSession(Session):
         try:
             for fields in frames:
                 if fields[0] not in _CALLS:
-                    if accepted:  # The frame may be about one of them.
+                    if accepted:  # The frame may refer to one of these calls, so the sink must have them first.
                         self._sink.accept(accepted)
                         accepted = []
                     self._on_other_than_call(lane, stream, as_frame(fields))
@@ -609,12 +646,12 @@ class ServerSession(Session):
                     continue
                 call = self._call_of(lane, fields, now)
                 has_room = not is_full and len(incoming) < incoming.limit
-                if has_room and incoming.setdefault(call.call_id, call) is call:
+                if has_room and incoming.setdefault(call.call_id, call) is call:  # Its id was free.
                     accepted.append(call)
                 else:
-                    self._accept(call)  # That holds it back, refuses it, or reports that its id is in use.
+                    self._accept(call)  # This holds the call back, refuses it, or reports that its id is in use.
         finally:
-            if accepted:  # They count as in flight, even if a later frame is invalid.
+            if accepted:  # These calls are in flight now, even if a later frame is invalid.
                 self._sink.accept(accepted)
 
     def _on_other_than_call(self, lane: int, stream: InboundStream, frame: Frame) -> None:
@@ -671,6 +708,7 @@ class ServerSession(Session):
             raise refuse_unexpected(frame, stream.kind.name.lower())
 
     def _spliced_call(self, stream_id: int, frame: Frame) -> IncomingCall:
+        """Return the call in a SPLICED_CALL frame, whose body refers to parts that were uploaded earlier."""
         kind, references, rest = split_references(frame.body)
         if kind not in _CALLS:
             raise ProtocolError(f"SPLICED_CALL frame: kind {kind} is not a call")
@@ -722,6 +760,7 @@ class ServerSession(Session):
         return call
 
     def _accept(self, call: IncomingCall) -> None:
+        """Pass a call to the sink, hold it back until the client has read more answers, or refuse it at a limit."""
         config = self._config
         if not self._incoming.begin(call.call_id, call):
             limit = config.max_calls_per_connection
@@ -732,6 +771,7 @@ class ServerSession(Session):
         if call.own_stream:
             self._own_streams[call.stream_id] = call
             self._request_bytes += call.size
+        # A single request may exceed the limit, as long as it is the only one.
         if call.size and self._request_bytes > max(config.max_request_bytes, call.size):
             self._end(call)
             self._refuse_unaccepted(
@@ -761,12 +801,13 @@ class ServerSession(Session):
             self.write(call.stream_id, frame)
 
     def _is_full(self) -> bool:
-        """Return whether new requests have to wait: behind others, or until the client has read more answers."""
+        """Return whether new requests are held back: behind earlier ones, or until the client has read more answers."""
         if self._link is None or self._held:
             return True
         return self._has_backlog(self._link)
 
     def _has_backlog(self, link: QuicLink) -> bool:
+        """Return whether too much output is unacknowledged, or too many bytes of long answers wait."""
         is_full = link.buffered_at_most > self._watermark and self.senders.is_full(link)
         return is_full or self._long.size > self._config.max_request_bytes
 
@@ -775,7 +816,7 @@ class ServerSession(Session):
         self._held.append(accept)
 
     def link_progress(self, link: QuicLink) -> None:
-        """Resume requests that were held back as well, as far as the client has acknowledged output."""
+        """Also release the requests that were held back, as far as the client has acknowledged output."""
         super().link_progress(link)
         while self._held and not self._has_backlog(link):
             self._held.popleft()()
@@ -820,7 +861,7 @@ class ServerSession(Session):
             call.cancel()
             if call.stream is not None:
                 call.stream.fail(Unavailable(f"connection with {self.peer_name} ended: {reason.message}"))
-        for number in self._demands:
+        for number in self._demands:  # Withdraw each demand, and decline all offers that are still open.
             if self._sink.on_demand is not None:
                 self._sink.on_demand(self, number, Demand(0, declined=MAX_OFFERS))
         self._on_end(self)

@@ -1,16 +1,28 @@
-"""What both ends of a connection have in common: streams of frames over a QUIC link.
+"""What both ends of a connection have in common: streams of frames over a QUIC connection.
+
+:class:`Session` is the base class of ``ClientSession``, which makes calls, and ``ServerSession``, which receives them.
+The QUIC connection below a session is its *link*. The link reports events through the ``link_*`` methods; the session
+cuts the bytes into frames, and passes the frames to the ``on_*`` methods of its subclass.
+
+The first byte of each stream says what kind of stream it is:
+
+* The *control stream* carries HELLO, in which each side describes its identity, limits and services.
+* A *lane* is a long-lived stream that carries many small calls and their answers, so that they need no stream each.
+* A CALL stream carries one large or streaming call, a RESULT stream one large answer to a call on a lane, and a STATE
+  stream one exchange of the membership state. These streams are temporary.
 
 The rules of this file:
 
-* The dialling side opens the control stream and sends HELLO first; the other side answers with its own. Any other
-  frame before HELLO is a protocol error, except in early data; see ``server_session.py``.
-* Output collects per stream until the pump flushes. A stream that violates the protocol closes its connection, with the
-  frame's name in the reason; other connections are not affected.
-* All input takes one route: ``link_data`` cuts it into frames. Those of a lane go to ``on_lane`` together, so that a
-  burst of calls or results shares its checks. Those of other streams are handled one by one.
+* The dialling side opens the control stream and sends HELLO first; the other side answers with its own HELLO. Any other
+  frame before HELLO is a protocol error, except for calls that have overtaken HELLO; see ``server_session.py``.
+* Output collects per stream until the port's pump (``pump.py``) flushes it, so that small frames share packets.
+* A stream that violates the protocol closes its connection, with the frame's name in the reason. Other connections are
+  not affected.
+* All input takes one route: ``link_data`` cuts it into frames. The frames of a lane go to ``on_lane`` together, so that
+  a burst of calls or results shares its checks. The frames of other streams are handled one by one.
 * Control streams and lanes last as long as the connection. A peer that ends, resets or stops one ends the connection.
-* When one half of a stream is over and nothing will follow on the other, the other half is reset, so that the stream
-  leaves no state behind.
+* A QUIC stream has two halves, one for each direction. When one half is over and nothing will follow on the other half,
+  the other half is reset, so that the stream leaves no state behind.
 """
 
 from __future__ import annotations
@@ -57,6 +69,7 @@ STREAM_DONE = 0x111
 MAX_STATE_BYTES = 32 << 20
 """The largest full-state exchange, in bytes: about 200,000 members."""
 _MAX_CANCELLED = 1024
+"""How many abandoned streams a session remembers, in order to ignore their late data."""
 _MAX_STALLS = 3
 _CREDIT = FrameKind.CREDIT
 _CONTROL = StreamKind.CONTROL  # in Python 3.11, looking up a member of an enum takes as long as calling a function
@@ -112,6 +125,7 @@ class Session(ABC):
     def __init__(self, pump: PortPump, config: RpcConfig, hello: Hello) -> None:
         self._pump = pump
         self.next_flush: float = float("-inf")
+        """The earliest time at which a streaming call flushes by itself again; see :meth:`CallStream.flush`."""
         self._config = config
         self._hello = hello
         self._link: QuicLink | None = None
@@ -119,17 +133,23 @@ class Session(ABC):
         self._streams: dict[int, InboundStream] = {}
         self._split = frame_splitter()
         self._silent: dict[int, float] = {}
+        """The streams that the peer has opened without sending a byte, and since when."""
         self._abandoned_streams: dict[int, None] = {}
+        """The peer's streams that :meth:`expire_streams` has cancelled, oldest first."""
         self._output: dict[int, list[bytes]] = {}
+        """What has been written since the last flush, by stream id."""
         self._queued = False
+        """Whether this session is registered with the pump for the next flush."""
         self._long = LongBodies(config.send_watermark_bytes)
         self._throughput = Throughput()
         self._all_sent = trio.Event()
         self._all_sent.set()
         self._unopened: deque[tuple[Callable[[int], None], bool]] = deque()
+        """The arguments of the calls of :meth:`with_stream` that wait until the peer allows another stream."""
         self._last_progress = 0
         self._stalls = 0
         self._control = -1
+        """The id of the control stream; -1 until it is open."""
         self.senders: SendQueue = SendQueue(config.send_watermark_bytes, config.window_growth_bytes)
         """The senders that wait on the connection."""
         self.growth: GrowthBudget = GrowthBudget(config.window_growth_bytes)
@@ -141,7 +161,7 @@ class Session(ABC):
         self.heard_at: float = float("-inf")
         """When data of the verified peer last arrived, in Trio time."""
         self.failure: Exception | None = None
-        """The reason, if this side closed the connection."""
+        """The peer's violation of the protocol, if this side has closed the connection because of one."""
 
     @property
     def peer_name(self) -> str | None:
@@ -150,7 +170,7 @@ class Session(ABC):
 
     @property
     def far_end(self) -> Address | None:
-        """The peer's address, if this side has dialled or verified it."""
+        """The peer's address if this side has dialled it or has verified the peer; otherwise None."""
         link = self._link
         return None if link is None or (link.dial_key is None and link.proof is None) else link.address
 
@@ -175,7 +195,7 @@ class Session(ABC):
 
     @property
     def progress(self) -> int:
-        """Grows whenever the peer acknowledges data."""
+        """A counter that grows whenever the peer acknowledges data."""
         return 0 if self._link is None else self._link.progress
 
     @property
@@ -211,7 +231,7 @@ class Session(ABC):
             parts.append(data)
 
     def take_only_output(self) -> tuple[QuicLink, int, bytes] | None:
-        """Return the queued output, with its stream; None if it is long or for several streams."""
+        """Remove and return the output as ``(link, stream id, data)``; None if it is long or for several streams."""
         output = self._output
         link = self._link
         if len(output) != 1 or link is None or self._closed is not None:
@@ -236,7 +256,7 @@ class Session(ABC):
         for stream_id, parts in output.items():
             if len(parts) == 1:
                 send(stream_id, parts[0])
-            elif len(parts[-1]) > LARGE_BYTES:
+            elif len(parts[-1]) > LARGE_BYTES:  # Joining would copy a large part.
                 for part in parts:
                     send(stream_id, part)
             else:
@@ -260,7 +280,10 @@ class Session(ABC):
         self.link.send(stream_id, last, end=True)
 
     def with_stream(self, use: Callable[[int], None], *, unidirectional: bool = False) -> None:
-        """Open a stream and use it, immediately or when the peer allows another one; requests keep their order."""
+        """Open a stream and call ``use`` with its id: immediately, or as soon as the peer allows another stream.
+
+        Callers that have to wait are served in order.
+        """
         if not self._unopened:
             try:
                 stream_id = self.link.open_stream(unidirectional=unidirectional)
@@ -273,6 +296,7 @@ class Session(ABC):
         self._unopened.append((use, unidirectional))
 
     def _open_streams(self) -> None:
+        """Serve the waiting calls of :meth:`with_stream`, as far as the peer allows more streams."""
         while self._unopened and self._closed is None:
             use, unidirectional = self._unopened[0]
             try:
@@ -283,7 +307,7 @@ class Session(ABC):
             use(stream_id)
 
     async def wait_sent(self, max_silence: float) -> None:
-        """Wait until the peer has acknowledged all output, or nothing for a while. A checkpoint if it waits.
+        """Wait until the peer has acknowledged all output, or has stopped acknowledging. A checkpoint if it waits.
 
         Args:
             max_silence: seconds to wait for a peer that acknowledges nothing.
@@ -314,7 +338,8 @@ class Session(ABC):
     @property
     def throughput(self) -> Throughput:
         """How fast the peer acknowledges output, as of now."""
-        unsent = self.unsent_bytes if self._closed is None else 0  # first, because it updates the other
+        # This comes first, because reading `buffered_bytes` also brings `acknowledged_bytes` up to date.
+        unsent = self.unsent_bytes if self._closed is None else 0
         self._throughput.update(self.link.acknowledged_bytes, unsent, self._pump.clock.current_time())
         return self._throughput
 
@@ -361,6 +386,7 @@ class Session(ABC):
         self.on_ready()
 
     def link_data(self, link: QuicLink, stream_id: int, data: bytes, end: bool) -> None:  # noqa: FBT001
+        """Cut the bytes that have arrived on a stream into frames, and handle the frames."""
         if self.failure is not None or self._closed is not None:
             return
         self.heard_at = self._pump.now
@@ -373,7 +399,9 @@ class Session(ABC):
                 data = data[1:]  # The first byte was the kind of the stream.
             reader = stream.reader
             frames = reader.cut(data)
-            if reader.buffered_bytes != stream.counted:  # before a complete request is counted
+            # Update the count of incomplete bytes before handling the frames. Otherwise a request that has just become
+            # complete would be counted twice.
+            if reader.buffered_bytes != stream.counted:
                 self.count_partial(stream, reader.buffered_bytes)
                 link.frame_grew_at = stream.since
             if stream.kind is _LANE:
@@ -384,7 +412,7 @@ class Session(ABC):
                 self._end_stream(stream_id, stream)
         except InvalidHeader as error:
             if stream is not None and stream.kind is _LANE:
-                # The frames before it belong to other calls, whose results are good.
+                # The frames before the invalid header belong to other calls, and are still valid.
                 with suppress(ProtocolError):
                     self.on_lane(stream_id, stream, error.preceding)
             self.fail(ProtocolError(str(error)))  # The session keeps its failure, which must not keep the frames.
@@ -399,11 +427,14 @@ class Session(ABC):
             self._long.feed(link, others_wait=bool(self.senders), limit=self.senders.limit(link))
         self.senders.serve(link)
         self._report_all_sent()
+        # The attribute is cheap to check. The property updates the measurement, which may end it.
         is_measuring = self._throughput.is_busy and self.throughput.is_busy
+        # The link reports progress only once per request, so ask again while anything still waits.
         if is_measuring or self._unopened or self._long or self.senders or not self._all_sent.is_set():
             link.awaits_progress = True
 
     def link_reset(self, link: QuicLink, stream_id: int, code: int) -> None:
+        """Handle that the peer will send nothing more on a stream (RESET_STREAM)."""
         if self.failure is not None or self._closed is not None:
             return
         stream = self._streams.get(stream_id)
@@ -414,6 +445,7 @@ class Session(ABC):
         self.on_stream_reset(stream_id, stream)
 
     def link_stopped(self, link: QuicLink, stream_id: int, code: int) -> None:
+        """Handle that the peer wants nothing more on a stream (STOP_SENDING)."""
         if self.failure is not None or self._closed is not None:
             return
         self._output.pop(stream_id, None)
@@ -484,6 +516,7 @@ class Session(ABC):
             self._silent[stream_id] = trio.current_time()
 
     def _begin_stream(self, stream_id: int, first_byte: int) -> InboundStream:
+        """Check a stream that the peer has opened, and start reading its frames."""
         self._silent.pop(stream_id, None)
         try:
             kind = StreamKind(first_byte)
@@ -509,9 +542,10 @@ class Session(ABC):
         return stream
 
     def expire_streams(self, timeout: float) -> None:
-        """Cancel the peer's streams that have been silent for a while after being opened or beginning a frame.
+        """Cancel the peer's streams that have been silent for ``timeout`` seconds after being opened or in a frame.
 
-        The peer sends long messages in turn, so any stream may wait while one of them is arriving.
+        Nothing is cancelled while a frame grows on any stream of the connection: the peer sends long messages one after
+        another, so the other streams may simply be waiting for their turn.
         """
         before = trio.current_time() - timeout
         if self._link is None or self._link.frame_grew_at >= before:
@@ -526,9 +560,10 @@ class Session(ABC):
             self._abandon_stream(stream_id)
 
     def expect_progress(self) -> None:
-        """Close the connection if output waited without any acknowledgement in this and the last three calls.
+        """Close the connection if this check and the three before it found output waiting and nothing acknowledged.
 
-        QUIC times out silent peers. This is for peers that keep sending but acknowledge nothing.
+        The endpoint calls this periodically. QUIC times out silent peers by itself. This check is for peers that keep
+        sending but acknowledge nothing.
         """
         is_stalled = self.progress == self._last_progress and self.link.buffered_bytes > 0
         self._stalls = self._stalls + 1 if is_stalled else 0
@@ -537,6 +572,7 @@ class Session(ABC):
             self.close(CLOSE_PEER_FAILED, "the peer takes nothing of what is sent")
 
     def _abandon_stream(self, stream_id: int) -> None:
+        """Cancel both halves of a stream of the peer that has stalled."""
         stream = self._streams.get(stream_id)
         if stream is not None and stream.kind is StreamKind.LANE:
             self.fail(ProtocolError("LANE stream: a frame was begun and not completed"))
@@ -557,7 +593,7 @@ class Session(ABC):
         return waits_for_first or not stream.reader.is_between_frames
 
     def count_partial(self, stream: InboundStream, size: int) -> None:
-        """Count the bytes of a stream's incomplete frame."""
+        """Record that a stream has ``size`` bytes of an incomplete frame. Subclasses limit the sum of all streams."""
         stream.counted = size
         stream.since = trio.current_time()
 

@@ -1,11 +1,15 @@
 """The existing connections with other nodes, so that two nodes need only one.
 
+A connection (a *link*) between two nodes carries the calls of both. Before the ``Dialler`` opens a connection, it asks
+:class:`SharedLinks` whether one exists, whichever node has opened (*dialled*) it.
+
 The rules of this file:
 
-* A connection leads to a node if its verified name, node id and boot id match this node's record. So a connection with
-  an earlier process of that name does not count, nor does one with a namesake.
-* If both nodes dial at the same moment, both choose the same connection: the latest one dialled by the node with the
-  lower name. The others get no new calls and end when they are idle.
+* A connection leads to a node only if its verified name, node id and boot id all match the membership record of that
+  node. So a connection with an earlier process of the node does not count, nor does a connection with another node
+  that has the same name.
+* If both nodes dial at the same moment, both must choose the same connection. They choose the latest connection that
+  the node with the lower name has dialled. The other connections get no new calls, and end when they are idle.
 * No call starts on a connection that is about to be closed as idle.
 """
 
@@ -34,6 +38,7 @@ class SharedLinks:
         self._name = name
         self._find_node = find_node
         self._links: dict[str, dict[QuicLink, ClientSession | ServerSession]] = {}
+        """The connections with each node, by its name, oldest first."""
 
     def is_with_other(self, link: QuicLink, hello: Hello) -> bool:
         """Return whether a connection leads to another node."""
@@ -70,9 +75,10 @@ class SharedLinks:
         return None
 
     def find(self, key: DialKey, now: float) -> ClientSession | ServerSession | None:
-        """Return an existing connection with the node at an address, and perhaps of a name, or None.
+        """Return a session of the preferred connection with a node, or None if there is no usable connection.
 
-        It is the serving session if the other node has dialled it.
+        The key is the node's address and, if known, its name. If the other node has dialled the connection, the result
+        is the ``ServerSession`` that receives its calls.
         """
         address = key[0]
         name = key[1] or self._name_at(address) or ""
@@ -85,6 +91,7 @@ class SharedLinks:
             for link, session in reversed(links.items())
             if link.usable_for(now) and _is_with(session.peer_hello, node)
         ]
+        # Of equally preferred connections, `max` returns the first, which is the latest.
         return max(fitting, key=self._is_preferred) if fitting else None
 
     def _is_preferred(self, session: ClientSession | ServerSession) -> bool:

@@ -1,16 +1,20 @@
-"""The values of a stream as an application reads and writes them, at both ends.
+"""Connects the iterators of an application to a streaming call, at the client and at the server.
+
+A ``CallStream`` carries encoded values. :class:`ReceivedValues` decodes them and presents them as an async iterator.
+:func:`send_values` takes values from any kind of iterable, encodes them and sends them.
 
 The rules of this file:
 
-* Reading and writing are checkpoints at least once every ``CHUNK`` values, so that a fast stream does not starve others
-  and one value does not cost a turn of the scheduler. Large values count more, so that some are sent, and credit is
-  granted for them, while others are processed.
-* The function that sends values closes their iterator, in the same task, however sending ended. The iterator has
-  ``CLOSE_TIMEOUT`` seconds to close, even if it is cancelled.
-* If an asyncio task yields the values, it encodes them and sends those that need not wait. Trio does the waiting.
-* Bulky values are encoded and decoded in a thread; see ``codec_threads.py``.
-* Plain iterators may block, so they run in a thread. Only the elements of a list or another builtin collection are
-  read directly. An open binary file is sent in blocks, not in lines.
+* A Trio checkpoint for each value would cost more than the value, but without checkpoints a fast stream would starve
+  other tasks. So reading and writing are checkpoints at least once every ``CHUNK`` values. Large values count more, so
+  that some values are sent, and credit is granted for them, while the next ones are processed.
+* The function that sends values also closes their iterator, in the same task, however sending has ended. The iterator
+  has ``CLOSE_TIMEOUT`` seconds to close, even if the task is cancelled.
+* If an asyncio task yields the values, that task encodes them, and sends the values that need not wait. Only the
+  waiting is left to Trio.
+* *Bulky* values, which have very many objects, are encoded and decoded in a thread; see ``codec_threads.py``.
+* Plain (not async) iterators may block, so they run in a thread. Only the elements of a list or another builtin
+  collection are read directly. An open binary file is sent in blocks, not in lines.
 """
 
 from __future__ import annotations
@@ -49,11 +53,11 @@ T = TypeVar("T")
 CHUNK = 64
 """Values that may be read or written between two checkpoints."""
 SMALL_BYTES = 4 << 10
-"""A value counts once more for each time that it contains so many bytes."""
+"""Towards ``CHUNK``, a value counts once, and once more for each ``SMALL_BYTES`` of its size."""
 _CHUNK_BYTES = 64 << 10
-"""Bytes of values that a thread gets at once, apart from the first and the last."""
+"""How many bytes of values a reading thread gets at a time, not counting the first and the last value."""
 TAKEN = object()
-"""Replaces a value that needs nothing more from Trio; see :func:`converting_at_source`."""
+"""Stands for a value that its producer has already sent; see :func:`converting_at_source`."""
 
 
 class Encode(Protocol):
@@ -84,8 +88,11 @@ class ReceivedValues(Generic[T]):
         self._decode = decode
         self._explain = explain
         self._failure: Exception | None = None
+        """An error that :meth:`chunk` has met, and raises in its next call."""
         self._bulky: bytes | None = None
+        """A bulky value that has been taken from the stream, and still has to be decoded in a thread."""
         self._left = CHUNK
+        """How many more values may be read before the next checkpoint."""
         self._thread = get_ident()
 
     def __aiter__(self) -> Self:
@@ -99,6 +106,7 @@ class ReceivedValues(Generic[T]):
         if get_ident() != self._thread:
             check_thread(self._thread)
         if self._left > 0:
+            # The fast path: a value has arrived, and can be decoded right here.
             body = self._stream.receive_nowait()
             if body is not None and (len(body) <= BULKY_BYTES or not self._defer(body)):
                 self._left -= 1 + len(body) // SMALL_BYTES
@@ -116,7 +124,10 @@ class ReceivedValues(Generic[T]):
             yield self._decode(body)
 
     def watch(self, on_change: Callable[[], object]) -> bool:
-        """Call a function when there is something to read, until :meth:`unwatch`; False if there is already."""
+        """Call a function when there is something to read, until :meth:`unwatch`.
+
+        Returns False, and does not watch, if there is something to read already.
+        """
         return self._bulky is None and self._stream.watch(on_change)
 
     def unwatch(self) -> None:
@@ -135,7 +146,7 @@ class ReceivedValues(Generic[T]):
         return None if body is None or (len(body) > BULKY_BYTES and self._defer(body)) else body
 
     def _defer(self, body: bytes) -> bool:
-        """Keep a bulky value for :meth:`_receive`; return whether it is one."""
+        """If a value is bulky, keep it for :meth:`_receive` and return True."""
         if not is_bulky(body):
             return False
         self._bulky = body
@@ -143,7 +154,7 @@ class ReceivedValues(Generic[T]):
         return True
 
     async def chunk(self) -> Sequence[T]:
-        """Return the values that have arrived, for a thread; wait for the first, and return none after the last."""
+        """Return several values, for a reader in a thread. Wait for the first; return an empty list at the end."""
         if self._failure is not None:
             raise without_traceback(self._failure)
         try:
@@ -178,7 +189,7 @@ class ReceivedValues(Generic[T]):
         try:
             return await decode_in_thread(self._decode, body)
         except trio.Cancelled:
-            self._bulky = body
+            self._bulky = body  # The next read decodes it again, so cancelling loses no value.
             self._left = 0
             raise
 
@@ -232,6 +243,7 @@ async def send_from_thread(
 
 
 async def _send_all(stream: CallStream, values: AsyncIterable[T], encode: Encode) -> None:
+    """Encode and send values until they end or the other side accepts no more, and close their iterator."""
     left = CHUNK
     clock = trio.lowlevel.current_clock().current_time
     flush_at = clock() + FLUSH_INTERVAL
@@ -252,7 +264,10 @@ async def _send_all(stream: CallStream, values: AsyncIterable[T], encode: Encode
 
 
 def _sender_without_waiting(stream: CallStream) -> Callable[[bytes], bool]:
-    """Return a function that sends a value, unless it has to wait or a checkpoint is due; it returns whether it did."""
+    """Return a function that tries to send a value, and returns whether it has.
+
+    The function does not send if it would have to wait, or if a checkpoint is due.
+    """
     left = CHUNK
 
     def send(body: bytes) -> bool:
@@ -267,16 +282,28 @@ def _sender_without_waiting(stream: CallStream) -> Callable[[bytes], bool]:
 
 
 class _Converted(NamedTuple):
+    """Marks a value that its producer has already converted."""
+
     outcome: Any
 
 
 def converting_at_source(
     values: object, convert: Callable[..., T], take: Callable[[T], bool] = lambda _: False
 ) -> Callable[..., T]:
-    """Return the function that converts the values of an iterable, like an :class:`Encode`.
+    """Arrange that the values of an iterable are converted as soon as they are yielded, if another task yields them.
 
-    If another task yields them, they could change before they get here. Then that task converts them already, and
-    offers each to ``take``. If that returns True, the iteration skips the value, which saves a change of tasks.
+    An iterable that is fed by another task, such as an asyncio generator, has the attribute ``on_yield``. Its values
+    could change on their way to the Trio task, so the producing task converts them itself.
+
+    Args:
+        values: the iterable.
+        convert: converts one value, with the signature of :class:`Encode`.
+        take: is offered each converted value in the producing task. If it returns True, the iteration skips the value,
+            which saves a task switch.
+
+    Returns:
+        The function to apply to each value that the iteration yields. It converts the values that are not converted
+        yet. For an ordinary iterable, it is ``convert`` itself.
     """
     if not hasattr(values, "on_yield"):
         return convert
@@ -285,7 +312,7 @@ def converting_at_source(
         try:
             outcome = convert(value, may_block=False)
         except Bulky:
-            return OuterCopy().of(value)
+            return OuterCopy().of(value)  # A thread converts the copy later.
         return TAKEN if take(outcome) else _Converted(outcome)
 
     values.on_yield = on_yield
