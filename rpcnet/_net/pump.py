@@ -56,6 +56,9 @@ DatagramSink = Callable[[bytes, Address, float], None]
 RefusalSink = Callable[[Address, float], None]
 """Takes an address at which nothing listens, and when that was read; must not raise."""
 
+# The first byte of a datagram. QUIC always sets its "fixed bit". Membership datagrams are sealed (encrypted), and
+# begin with a byte in a range that has this bit clear.
+_QUIC_FIXED_BIT = 0x40
 _SEALED_FIRST = 0x20
 _SEALED_LAST = 0x3F
 _LARGE_BLOCK = 8 << 20
@@ -63,7 +66,10 @@ _MIN_BURST = 4
 _MAX_BURST = 64
 """The number of datagrams in a burst adapts to the traffic, between ``_MIN_BURST`` and this number."""
 _MAX_DROPPED = 512
-_MAX_BEFORE_START = _MAX_STARTING = 1024
+"""How many dropped datagrams a burst may read in addition to its usual size."""
+_MAX_BEFORE_START = 1024
+"""How many QUIC datagrams a starting server keeps until it can process them."""
+_MAX_STARTING = 1024
 _MAX_KNOWN_CODE = 64
 _STARTING = b"\x1e"
 """The answer of a starting server to the first packet of a connection. Anyone can forge it; see docs/protocol.md."""
@@ -165,11 +171,16 @@ class PortPump(Corkable):
         self._unknown_sources = UnknownSourceLimiter(connected, quic.awaits)
         self._burst = _MIN_BURST
         self._is_crowded = False
-        self._read = self._dropped = self._flushes = 0
+        self._read = 0
+        self._dropped = 0
+        self._flushes = 0
         self._reader_taken = False
         self._parked_reader: trio.lowlevel.Task | None = None
         self._parked_flusher: trio.lowlevel.Task | None = None
-        self._expects_writers = self._waits_for_writers = False
+        self._expects_writers = False
+        """Whether :meth:`finish` should leave the flush to the flusher; see :meth:`expect_writers`."""
+        self._waits_for_writers = False
+        """Whether the flusher should wait one more turn before its next flush."""
         self._timer: DeadlineTimer | HostedPort = DeadlineTimer(quic.next_timer, self._on_timer)
         self._hosted: HostedPort | None = None
         self._serving = trio.CancelScope()  # Surrounds the tasks that serve the current socket; `rebind` cancels it.
@@ -263,15 +274,16 @@ class PortPump(Corkable):
         while True:
             await self._port.wait_readable()
             for _ in range(_MAX_BURST):
-                got = self._port.receive()
-                if got is None:
+                datagram = self._port.receive()
+                if datagram is None:
                     break
-                if got[0] and got[0][0] & 0x40:
-                    self._before_start.append(got)
-                    if len(got[0]) >= _FIRST_PACKET_BYTES:
-                        self._port.send([(_STARTING, got[1])])
+                data, source = datagram
+                if data and data[0] & _QUIC_FIXED_BIT:
+                    self._before_start.append(datagram)
+                    if len(data) >= _FIRST_PACKET_BYTES:
+                        self._port.send([(_STARTING, source)])
                 else:
-                    self._receive_other(*got)
+                    self._receive_other(data, source)
 
     def note_dial(self, address: Address) -> None:
         """Note that an address was dialled, so that it may report that its server is starting.
@@ -318,7 +330,9 @@ class PortPump(Corkable):
         self.now = now = self.clock.current_time()
         after: list[Callable[[], None]] = []
         self.after_reading = after
-        if self._quic.read_open(now) or self._is_crowded:
+        # The native engine reads the packets of open connections from the socket by itself.
+        has_other_datagrams = self._quic.read_open(now)
+        if has_other_datagrams or self._is_crowded:
             self._read_others(now)
         self._quic.settle(now)
         self.after_reading = None
@@ -329,24 +343,28 @@ class PortPump(Corkable):
                 self._on_refused(address, now)
 
     def _read_others(self, now: float) -> None:
-        receive, quic_receive, held = self._quic.reader(now), self._quic.receive, self._quic.held
-        is_crowded, admits = self._is_crowded, self._unknown_sources.admits
+        """Read the datagrams that the engine has not taken by itself, and route each one by its first byte."""
+        receive = self._quic.reader(now)
+        quic_receive = self._quic.receive
+        held = self._quic.held  # Datagrams that have left the socket already, so no later wake-up would announce them.
+        is_crowded = self._is_crowded
+        admits = self._unknown_sources.admits
         if is_crowded:
             self._unknown_sources.begin(now)
         count = 0
         limit = self._burst
-        most = self._burst + _MAX_DROPPED
+        highest_limit = self._burst + _MAX_DROPPED
         while count < limit or held:
-            got = receive()
-            if got is None:
+            datagram = receive()
+            if datagram is None:
                 break
             count += 1
-            data, source = got
+            data, source = datagram
             if is_crowded and not admits(source, data):
-                limit = min(limit + 1, most)
+                limit = min(limit + 1, highest_limit)  # A dropped datagram does not use up the burst.
                 continue
             first = data[0] if data else 0
-            if first & 0x40:
+            if first & _QUIC_FIXED_BIT:
                 quic_receive(data, source, now)
             elif _SEALED_FIRST <= first <= _SEALED_LAST:
                 payload = self._sealer.open(data)
@@ -370,9 +388,10 @@ class PortPump(Corkable):
             self._port.send([(answer, source)])
 
     def _adapt(self, count: int, limit: int) -> None:
-        """Raise the limit while more datagrams wait, and lower it when few do."""
-        self._is_crowded = count == limit >= _MAX_BURST
-        if count == limit:
+        """Adapt the size of the next burst, after ``count`` datagrams were read out of a possible ``limit``."""
+        was_full = count == limit
+        self._is_crowded = was_full and limit >= _MAX_BURST
+        if was_full:
             self._burst = min(_MAX_BURST, self._burst * 2)
         elif count < self._burst // 4:
             self._burst = max(_MIN_BURST, self._burst // 2)
@@ -432,12 +451,13 @@ class PortPump(Corkable):
         self._expects_writers = False
 
     def send_at_once(self, link: QuicLink, stream_id: int, data: bytes) -> bool:
-        """Write to a stream and send, if nothing else waits to be sent; otherwise return False and do nothing."""
-        if (
-            self._writers
-            or self._quic_dirty
-            or not self._quic.send_at_once(link, stream_id, data, self.clock.current_time())
-        ):
+        """Write to a stream and send immediately, if nothing else waits to be sent.
+
+        Returns whether the data was sent. If it was not, nothing has changed, and the caller must queue the data.
+        """
+        if self._writers or self._quic_dirty:
+            return False
+        if not self._quic.send_at_once(link, stream_id, data, self.clock.current_time()):
             return False
         self._flushes += 1
         if self._quic.next_due < self._timer.at:
@@ -451,13 +471,15 @@ class PortPump(Corkable):
         now = self.clock.current_time()
         if writers:
             self._writers = []
-            was_busy, self.busy = self.busy, True  # this flush sends what they write; the flusher need not wake
-            only = writers[0].take_only_output() if len(writers) == 1 and not self._quic_dirty else None
-            if only is None:
+            was_busy = self.busy
+            self.busy = True  # This flush sends what the writers write, so they need not wake the flusher.
+            # The output of a single stream, with nothing else to send, takes a fast path through the engine.
+            only_output = writers[0].take_only_output() if len(writers) == 1 and not self._quic_dirty else None
+            if only_output is None:
                 for writer in writers:
                     writer.write_out()
-            elif not quic.send_at_once(*only, now):
-                link, stream_id, data = only
+            elif not quic.send_at_once(*only_output, now):
+                link, stream_id, data = only_output
                 link.send(stream_id, data)
             self.busy = was_busy
         self._flushes += 1

@@ -21,19 +21,20 @@ class ByteSemaphore:
         self.size: int = size
         self._taken = 0
         self._waiting: deque[tuple[int, trio.Event]] = deque()
-        self._is_open = True
+        self._is_limited = True
 
     async def take(self, amount: int) -> None:
         """Take bytes, waiting in turn until enough are free. A checkpoint only if it waits."""
         if not self._waiting and self._fits(amount):
             self._taken += amount
             return
-        entry = (amount, trio.Event())
+        granted = trio.Event()
+        entry = (amount, granted)
         self._waiting.append(entry)
         try:
-            await entry[1].wait()
+            await granted.wait()
         except BaseException:
-            if entry[1].is_set():
+            if granted.is_set():  # The bytes were granted just before the cancellation.
                 self.release(amount)
             else:
                 self._waiting.remove(entry)
@@ -45,12 +46,12 @@ class ByteSemaphore:
         self._serve()
 
     def lift_limit(self) -> None:
-        """Grant every request from now on, because there is nothing left to protect."""
-        self._is_open = False
+        """Grant every request from now on. When the connection has ended, this lets the waiting calls fail."""
+        self._is_limited = False
         self._serve()
 
     def _fits(self, amount: int) -> bool:
-        return not self._is_open or self._taken == 0 or self._taken + amount <= self.size
+        return not self._is_limited or self._taken == 0 or self._taken + amount <= self.size
 
     def _serve(self) -> None:
         """Grant the waiting requests in their order, until one does not fit."""

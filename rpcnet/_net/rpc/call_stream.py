@@ -171,7 +171,9 @@ class CallStream:
             sends: whether this end sends values. If so, it waits for the other end only after its last value, or when
                 its credit is used up.
         """
-        return not (self._has_received or self._ended) and (not sends or not self.may_send or self._credit.is_spent)
+        if self._has_received or self._ended:
+            return False
+        return not sends or not self.may_send or self._credit.is_spent
 
     @property
     def unread_bytes(self) -> int:

@@ -162,7 +162,8 @@ class ClientSession(Session):
         self._on_end = on_end
         self._opened = trio.Event()
         self._calls: OutgoingCalls[PendingCall | CallStream] = OutgoingCalls()
-        self._cancelled, self._cancelled_streams = CancelledCalls(), CancelledCalls()
+        self._cancelled = CancelledCalls()
+        self._cancelled_streams = CancelledCalls()
         self.methods: Mapping[tuple[str, str], MethodEntry] = {}
         """The server's description of each method, by ``(service name, method name)``."""
         self.slots: dict[int, RemoteSlots] = {}
@@ -196,7 +197,8 @@ class ClientSession(Session):
         self._measured: PendingCall | None = None
         """The one call whose duration is being measured for the load estimator."""
         self._measured_since = 0.0
-        self._skip_count = self._to_skip = 0
+        self._skip_count = 0
+        self._to_skip = 0
         self._flush_after = 0
         """When this many calls are queued, they are sent without waiting for the next flush; 0 if all calls wait."""
 
@@ -240,10 +242,8 @@ class ClientSession(Session):
     def slots_of(self, method: MethodEntry) -> RemoteSlots | None:
         """Return the slots of a method at the server; None if it has announced none."""
         if method.slots is not None and method.number not in self.slots:
-            send, goes_early = (
-                partial(self._send_demand, method.number),
-                method.idempotent or method.shape is Shape.UNARY,
-            )
+            send = partial(self._send_demand, method.number)
+            goes_early = method.idempotent or method.shape is Shape.UNARY
             self.slots[method.number] = RemoteSlots(method.slots, send, self, goes_early=goes_early)
         return self.slots.get(method.number)
 
@@ -253,12 +253,15 @@ class ClientSession(Session):
             return 0
         layout = layout_of(body)
         parts = self._sent_parts
-        return len(body) - (0 if layout is None or parts is None else parts.confirmed_bytes(layout))
+        if layout is None or parts is None:
+            return len(body)
+        return len(body) - parts.confirmed_bytes(layout)
 
     def calls_that_fit(self, name: tuple[str, str], size: int) -> int:
         """Return how many requests of this size for a method fit into the server's ``max_request_bytes``, at most."""
         room = self._request_bytes.size
-        return room * self.methods[name].processes // min(max(size, 1), room)
+        counted_size = min(max(size, 1), room)
+        return room * self.methods[name].processes // counted_size
 
     def _send_demand(self, number: int, demand: Demand) -> None:
         self.path.on_demand(number, demand.wanted, self._pump.clock.current_time())
@@ -388,8 +391,11 @@ class ClientSession(Session):
         if server is None or not server.keeps_parts:
             return await self._call_counted(call, size)
         if size >= MAPPED_BYTES and not layout.borrowed_bytes:
-            await trio.lowlevel.checkpoint()  # tasks that were started with this one now encode their arguments
-        parts = self._sent_parts = self._sent_parts or SentParts(self._pump, server, self._send_keep)
+            # Let the tasks that were started with this one encode their arguments, which shows the parts that repeat.
+            await trio.lowlevel.checkpoint()
+        if self._sent_parts is None:
+            self._sent_parts = SentParts(self._pump, server, self._send_keep)
+        parts = self._sent_parts
         with parts.using(layout) as chosen:
             for _ in range(_MAX_UPLOADS if chosen else 0):
                 await self._upload(parts, chosen, even_draining=call.even_draining)
@@ -408,16 +414,19 @@ class ClientSession(Session):
         if all(sent.is_confirmed for sent in chosen.values()):
             return
         async with parts.uploading:
-            if not (missing := {part: sent for part, sent in chosen.items() if not sent.is_confirmed}):
+            missing = {part: sent for part, sent in chosen.items() if not sent.is_confirmed}
+            if not missing:
                 return
-            await self._request_bytes.take(size := sum(part.size for part in missing))
+            size = sum(part.size for part in missing)
+            await self._request_bytes.take(size)
             uploads: list[tuple[SentPart, PendingCall]] = []
             try:
                 parts.begin_uploads(missing.values())
                 for part, sent in missing.items():
                     await self._wait_to_send(part.size)
                     self._check_open(even_draining=even_draining)
-                    content, (high, low) = cast(bytes, Parts([part.content()])), divmod(sent.number, 1 << 32)
+                    content = cast(bytes, Parts([part.content()]))
+                    high, low = divmod(sent.number, 1 << 32)  # The number takes both numeric fields of the header.
                     uploads.append((sent, self._request(StreamKind.CALL, FrameKind.SHARE, high, low, content)))
                 for sent, upload in uploads:
                     await upload.wait()
@@ -634,7 +643,8 @@ class ClientSession(Session):
             if self.link.has_ended:  # the server closed the connection right after HELLO
                 return
             raise ProtocolError(f"HELLO frame: the server allows less than {self._config.lanes} lanes") from None
-        self._lane, self._next_lanes = self._lanes[-1], cycle(self._lanes)
+        self._lane = self._lanes[-1]
+        self._next_lanes = cycle(self._lanes)
 
     def on_control(self, frame: Frame) -> None:
         if frame.kind != FrameKind.GOAWAY:
@@ -655,7 +665,9 @@ class ClientSession(Session):
         """Wake the callers that these frames answer, and record the server's load from the last result."""
         calls = self._calls
         calls_before = len(calls)
-        load = noted_code = 0
+        load = 0
+        noted_code = 0
+        # In a RESULT, `a` is the server's number of calls in progress, and `b` is the digest of its application code.
         for kind, call_id, a, b, body in frames:
             if kind != RESULT:
                 self._on_other_than_result(stream, Frame(kind, call_id, a, b, body))
@@ -715,8 +727,10 @@ class ClientSession(Session):
         raise ProtocolError(f"{FrameKind(kind).name} frame on a {stream.kind.name} stream for a call on another")
 
     def _note_code(self, digest: int) -> None:
-        """Tell the running scatters which code has made a result, before that can end them."""
-        for watcher in tuple(self._pump.code_watchers) if digest else ():
+        """Tell the running scatters the digest of the code that has produced a result, before the result ends them."""
+        if not digest:
+            return
+        for watcher in tuple(self._pump.code_watchers):
             watcher(self, digest)
 
     def expire_streams(self, timeout: float) -> None:
@@ -746,7 +760,8 @@ class ClientSession(Session):
 
     def _on_own_stream(self, stream_id: int, stream: InboundStream, frame: Frame) -> None:
         """Handle a frame on a call's own stream, up to its answer."""
-        kind, call_stream = frame.kind, stream.call_stream
+        kind = frame.kind
+        call_stream = stream.call_stream
         if stream.call_id is None:
             raise ProtocolError(f"{FrameKind(kind).name} frame after the answer")
         if call_stream is not None and kind == FrameKind.ITEM:
@@ -759,9 +774,10 @@ class ClientSession(Session):
             return
         # Any other frame must be the answer, which ends the call.
         error = None
+        kind_of_success = FrameKind.STATE if stream.kind is StreamKind.STATE else FrameKind.RESULT
         if kind == FrameKind.ERROR:
             error = status_error_of(frame)
-        elif kind != (FrameKind.STATE if stream.kind is StreamKind.STATE else FrameKind.RESULT):
+        elif kind != kind_of_success:
             raise refuse_unexpected(frame, stream.kind.name.lower())
         waiter = self._calls.end(stream.call_id)
         stream.call_id = None

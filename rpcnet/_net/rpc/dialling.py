@@ -66,9 +66,10 @@ from rpcnet.errors import ResourceExhausted, RpcNetError, Unauthenticated, Unava
 
 from .client_session import ClientSession, error_of_end, unanswered
 from .early import EarlyClientSession
-from .server_session import ReverseClientSession, ServerSession
+from .server_session import ServerSession
 from .session import CLOSE_PEER_FAILED, Session
 from .shared_links import SharedLinks
+from .two_way import ReverseClientSession
 
 STARTING = "it is starting, and takes calls when its services have started"
 
@@ -203,10 +204,10 @@ class DialledSession(EarlyClientSession):
             return Unavailable(f"{_whom(self.key)} does not answer yet: {STARTING}", never_ran=never_ran)
         peer = self.peer_name or _whom(self.key)
         error = error_of_end(reason, self.failure, peer, never_ran=never_ran, explain=self._pump.explain)
-        if self.key[1] and reason is not None and _is_unanswered(reason):
-            return Unavailable(
-                f"{self.key[1]} does not answer: {error}", never_ran=never_ran
-            )  # it has only the address
+        name = self.key[1]
+        if name and reason is not None and _is_unanswered(reason):
+            # The message of a handshake timeout has only the address, so add the name.
+            return Unavailable(f"{name} does not answer: {error}", never_ran=never_ran)
         return error
 
     def expire(self) -> None:
@@ -345,10 +346,13 @@ class Dialler:
             return session
         if session is not None and (session.is_dormant or session.is_closed):
             del self._current[key]
-        found = None if self._shared is None else self._shared.find(key, now)
-        if found is None:
+
+        # This side has no usable connection of its own. The other node may have dialled one.
+        shared = None if self._shared is None else self._shared.find(key, now)
+        if shared is None:
             return None
-        self._current[key] = session = found if isinstance(found, ClientSession) else self._reverse_session(found, now)
+        session = shared if isinstance(shared, ClientSession) else self._reverse_session(shared, now)
+        self._current[key] = session
         self.redialling.succeeded(key)
         return session
 
@@ -397,7 +401,14 @@ class Dialler:
         """Return the session that calls a node on a connection that it has dialled."""
         session = server.reverse
         if session is None:
-            session = ReverseClientSession(server, self._pump, self._config, self._hello(), on_end=self._forget)
+            session = ReverseClientSession(
+                server,
+                self._pump,
+                self._config,
+                self._hello(),
+                is_draining=server.is_client_draining,
+                on_end=self._forget,
+            )
             server.reverse = session
             session.load_estimator = self.load_estimator
             self._sessions[session] = None
@@ -438,17 +449,17 @@ class Dialler:
         if self.is_closed:
             raise Unavailable(f"the {self._owner} has stopped", never_ran=True)
         timeout = self._config.connect_timeout
-        now = pause
+        next_pause = pause
         # Lookups stop the clock of the inner timeout, and the outer timeout limits their sum.
         with trio.move_on_after(timeout + LOOKUP_TIMEOUT), trio.move_on_after(timeout) as limit:
             while True:
                 try:
-                    return await self._try(key, now, limit, even_draining=even_draining, is_early=is_early)
+                    return await self._try(key, next_pause, limit, even_draining=even_draining, is_early=is_early)
                 except Unavailable:
                     is_busy = isinstance(self.redialling.error(key), ResourceExhausted)
                     if not (is_busy or pause is Pause.AGAIN) or self.is_closed:
                         raise
-                    now = Pause.ONCE if is_busy else pause
+                    next_pause = Pause.ONCE if is_busy else pause
         self._expire_dial(key)
         session = self._find(key, even_draining=even_draining)  # the other side may have dialled meanwhile
         if session is not None:
@@ -508,10 +519,12 @@ class Dialler:
             # The engine ends a silent handshake after ``idle_timeout``, even if the caller wants to wait longer.
             if isinstance(session, DialledSession) and (session.is_abandoned or session.has_idled_out):
                 return await self._try(key, pause, limit, even_draining=even_draining, is_early=is_early)
-            other = self._find(key, even_draining=even_draining)
-            if other is None:
+            other_session = self._find(key, even_draining=even_draining)
+            if other_session is None:
                 raise
-            return other  # the other side has dialled meanwhile
+            return other_session  # The other node has dialled this one meanwhile.
+
+        # A server that turns out to be draining counts as a failed dial.
         if session.is_draining and not even_draining:
             self._supersede(key, session)
             if not session.calls_in_flight:
@@ -527,15 +540,15 @@ class Dialler:
             resolved = await self._resolve_for_dial(key, limit)
         finally:
             self._on_dial()
-        before = self._open_session(key) or self._current.get(key)
-        if before is not None:
-            if even_draining or not before.is_draining:
-                return before  # another task has dialled meanwhile
-            self._supersede(key, before)
+        existing = self._open_session(key) or self._current.get(key)
+        if existing is not None:
+            if even_draining or not existing.is_draining:
+                return existing  # another task has dialled meanwhile
+            self._supersede(key, existing)
         dialled = self._new_session(key)
         self._current[key] = dialled
         # Send no early data after trouble with a server: it may be draining, and would reject call after call.
-        dialled.may_assume = before is None and key not in self.redialling.unreachable
+        dialled.may_assume = existing is None and key not in self.redialling.unreachable
         self._start_handshake(dialled, resolved)
         is_long = self._config.connect_timeout > SPARE_INTERVAL
         may_have_moved = self._names.is_looking_up(parse_address(key[0])[0])

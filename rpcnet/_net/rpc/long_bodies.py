@@ -93,10 +93,11 @@ class LongBodies:
 
     def drop(self, stream_id: int) -> bool:
         """Forget a message whose stream has ended; return whether some of it was still to be sent."""
-        found = self._waiting.pop(stream_id, None)
-        if found is None:
+        message = self._waiting.pop(stream_id, None)
+        if message is None:
             return False
-        self.size -= found[1]
+        _, size = message
+        self.size -= size
         return True
 
     def clear(self) -> None:

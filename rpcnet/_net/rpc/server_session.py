@@ -33,7 +33,6 @@ import enum
 import math
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from typing import Protocol, cast
@@ -86,14 +85,15 @@ from rpcnet.config import RpcConfig
 from rpcnet.errors import CallCancelled, ProtocolError, ResourceExhausted, Status, StatusError, Unavailable
 
 from .call_stream import CallStream
-from .client_session import ClientSession
 from .session import MAX_STATE_BYTES, STREAM_CANCELLED, STREAM_DONE, InboundStream, Session
 from .shared_arguments import KeptParts
+from .two_way import ReverseClientSession
 
 _LOOSE_CALLS = frozenset({LOOSE_CALL, int(FrameKind.LOOSE_CALL_WITH_METADATA), *TENTATIVE_CALLS})
 _CALLS = _LOOSE_CALLS | {CALL, CALL_WITH_METADATA, CALL_WITH_KEY}
 _WITH_METADATA = _CALLS - {CALL, LOOSE_CALL, int(FrameKind.TENTATIVE_CALL)}
-_LANE, _CONTROL = StreamKind.LANE, StreamKind.CONTROL  # see ``session.py``
+_LANE = StreamKind.LANE  # A global is much faster to look up than a member of an enum, in Python 3.11.
+_CONTROL = StreamKind.CONTROL
 _CONTROL_STREAM = 0
 """The id of the first stream that a QUIC client opens."""
 _MAX_OVERTAKING = 64 << 10
@@ -107,8 +107,6 @@ _MAX_UNREAD_OFFERS = 1 << 16
 _UPLOAD_PAUSE = 1.0
 """Seconds without a new byte after which an incomplete request no longer counts as arriving."""
 _CANCELLED = encode_error(CallCancelled("given up by the caller"))
-_BACK = (1, 2)
-"""The last two bits of a stream's number (RFC 9000, 2.1), if it belongs to a call of the side that was dialled."""
 
 
 class Binding(enum.Enum):
@@ -124,7 +122,8 @@ class Binding(enum.Enum):
     """The call has waited for a slot, and now has one."""
 
 
-BOUND, LOOSE = Binding.BOUND, Binding.LOOSE
+BOUND = Binding.BOUND
+LOOSE = Binding.LOOSE
 
 
 class ForwardedResponse(Protocol):
@@ -421,12 +420,13 @@ class ServerSession(Session):
         if self.link.is_early or self._unread_offers > _MAX_UNREAD_OFFERS:
             raise ProtocolError("DEMAND frame before the handshake is complete, or while the offers are not read")
         demand = decode_demand(frame)
+        number = frame.a
         if self._sink.on_demand is not None:
-            self._demands[frame.a] = lane
+            self._demands[number] = lane
             try:
-                self._sink.on_demand(self, frame.a, demand)
+                self._sink.on_demand(self, number, demand)
             except ProtocolError:
-                del self._demands[frame.a]
+                del self._demands[number]
                 raise
 
     # --- answers
@@ -534,7 +534,9 @@ class ServerSession(Session):
             if self._long:
                 # Forget the results that have been sent meanwhile, and remember this one if it is still being sent.
                 self._long_results = {
-                    call_id: found for call_id, found in self._long_results.items() if found[0] in self._long
+                    call_id: (result_stream, answered)
+                    for call_id, (result_stream, answered) in self._long_results.items()
+                    if result_stream in self._long
                 }
                 if stream_id in self._long:
                     self._long_results[call.call_id] = (stream_id, call)
@@ -688,14 +690,19 @@ class ServerSession(Session):
             self._on_sharing(stream_id, stream, frame)
 
     def _on_sharing(self, stream_id: int, stream: InboundStream, frame: Frame) -> None:
-        """Handle a frame about shared parts, which early data must not have; see ``shared_arguments.py``."""
-        kind = frame.kind if self._hello.keeps_parts and not self.link.is_early else None
+        """Handle a frame about shared parts: long arguments that are uploaded once for many calls.
+
+        See ``shared_arguments.py``. This is the last case of each dispatch, so it refuses any other frame.
+        """
+        may_share = self._hello.keeps_parts and not self.link.is_early
+        kind = frame.kind if may_share else None
         is_first = stream.kind is StreamKind.CALL and stream.call_id is None
         if kind == FrameKind.KEEP and stream.kind is _LANE:
             self._kept_parts.on_keep(bytes(frame.body))
         elif kind == FrameKind.SHARE and is_first:
             stream.call_id = frame.call_id
-            self._kept_parts.add(frame.a << 32 | frame.b, frame.body)
+            part_number = frame.a << 32 | frame.b
+            self._kept_parts.add(part_number, frame.body)
             self.write_last(stream_id, encode_frame(RESULT, frame.call_id))
         elif kind == FrameKind.SPLICED_CALL and is_first:
             stream.call_id = frame.call_id
@@ -717,10 +724,12 @@ class ServerSession(Session):
         check_offsets(references, len(call.body))
         kept = self._kept_parts.find(references)
         sizes = [len(part.memory) for _, part in kept]
-        if (size := own_bytes + sum(sizes)) > self._config.max_message_bytes:
+        size = own_bytes + sum(sizes)
+        if size > self._config.max_message_bytes:
             raise ProtocolError(f"SPLICED_CALL frame: with its parts it has {size} bytes, which is above the limit")
         call.body = cast(bytes, Spliced(call.body, kept))
-        call.own_stream, call.size = True, counted_bytes(size, sizes, self._hello, call.number)
+        call.own_stream = True
+        call.size = counted_bytes(size, sizes, self._hello, call.number)
         return call
 
     def _on_call_stream(self, call_stream: CallStream, frame: Frame) -> None:
@@ -794,7 +803,8 @@ class ServerSession(Session):
 
     def _refuse_unaccepted(self, call: IncomingCall, message: str) -> None:
         body = encode_error(ResourceExhausted(message))
-        frame = encode_frame(FrameKind.ERROR, call.call_id, ResourceExhausted.status, 1, body)
+        never_ran = 1
+        frame = encode_frame(FrameKind.ERROR, call.call_id, ResourceExhausted.status, never_ran, body)
         if call.own_stream:
             self.write_last(call.stream_id, frame)
         else:
@@ -865,117 +875,3 @@ class ServerSession(Session):
             if self._sink.on_demand is not None:
                 self._sink.on_demand(self, number, Demand(0, declined=MAX_OFFERS))
         self._on_end(self)
-
-
-class TwoWay:
-    """Passes events of a connection to the session whose calls they concern; the handler of its link.
-
-    Args:
-        forth: handles the calls of the side that dialled.
-        open_back: returns the session that handles those of the other side; called when it is first needed.
-    """
-
-    __slots__ = ("_back", "_forth", "_open_back")
-
-    def __init__(self, forth: Session, open_back: Callable[[], Session]) -> None:
-        self._forth = forth
-        self._open_back = open_back
-        self._back: Session | None = None
-
-    def open_back(self) -> Session:
-        """Return the session that handles the calls of the side that was dialled."""
-        if self._back is None:
-            self._back = self._open_back()
-        return self._back
-
-    def _of(self, stream_id: int) -> Session:
-        return self.open_back() if stream_id & 3 in _BACK else self._forth
-
-    def link_ready(self, link: QuicLink) -> None:
-        """Do nothing: the link was ready before the connection became two-way."""
-
-    def link_data(self, link: QuicLink, stream_id: int, data: bytes, end: bool) -> None:  # noqa: FBT001
-        (self._back or self.open_back() if stream_id & 3 in _BACK else self._forth).link_data(
-            link, stream_id, data, end
-        )
-
-    def link_reset(self, link: QuicLink, stream_id: int, code: int) -> None:
-        self._of(stream_id).link_reset(link, stream_id, code)
-
-    def link_stopped(self, link: QuicLink, stream_id: int, code: int) -> None:
-        self._of(stream_id).link_stopped(link, stream_id, code)
-
-    def link_progress(self, link: QuicLink) -> None:
-        self._forth.link_progress(link)
-        if self._back is not None:
-            self._back.link_progress(link)
-
-    def link_closed(self, link: QuicLink, reason: LinkClosed) -> None:
-        """Handle the end of the connection, which ends both directions."""
-        self._forth.link_closed(link, reason)
-        if self._back is not None:
-            self._back.link_closed(link, reason)
-
-
-class ReverseClientSession(ClientSession):
-    """The calls of the side that was dialled.
-
-    Args:
-        server: accepts the calls of the side that dialled.
-        pump: the pump of the port.
-        config: limits.
-        hello: this side's HELLO.
-        on_end: called when the connection has ended.
-    """
-
-    def __init__(
-        self,
-        server: ServerSession,
-        pump: PortPump,
-        config: RpcConfig,
-        hello: Hello,
-        *,
-        on_end: Callable[[ClientSession], object],
-    ) -> None:
-        super().__init__(pump, config, hello, on_end=lambda: on_end(self))
-        self.share(server, server.peer_hello)
-        if self.peer_hello is not None:
-            self.learn(self.peer_hello)
-        self.is_two_way = True
-        self.is_draining = server.is_client_draining
-        self.set_open()
-        handler = self.link.handler = TwoWay(server, lambda: self)
-        handler.open_back()
-
-    @property
-    def has_called(self) -> bool:
-        """Whether this side has made any calls."""
-        return bool(self._lanes)
-
-    async def call(
-        self, kind: FrameKind, number: int, body: bytes, timeout_ms: int, *, even_draining: bool = False
-    ) -> bytes:
-        """Call a unary method; see :class:`ClientSession`."""
-        self._prepare()
-        return await super().call(kind, number, body, timeout_ms, even_draining=even_draining)
-
-    async def open_call(
-        self, kind: FrameKind, number: int, body: bytes, timeout_ms: int, *, even_draining: bool = False
-    ) -> CallStream:
-        """Call a streaming method; see :class:`ClientSession`."""
-        self._prepare()
-        return await super().open_call(kind, number, body, timeout_ms, even_draining=even_draining)
-
-    def _send_demand(self, number: int, demand: Demand) -> None:
-        with suppress(Unavailable):  # the connection is closed
-            self._prepare()
-        super()._send_demand(number, demand)
-
-    def _prepare(self) -> None:
-        if self._lanes or not self.link.is_ready or self.peer_hello is None:
-            return  # if the connection is closing, the call waits for its end and fails
-        try:
-            self.open_lanes(self.peer_hello)
-        except ProtocolError as error:
-            self.fail(error)
-            raise Unavailable(str(error), never_ran=True) from None

@@ -63,7 +63,13 @@ from .long_bodies import LongBodies
 from .send_queue import SendQueue
 
 PROTOCOL_MIN = PROTOCOL_MAX = 1
-CLOSE_NORMAL, CLOSE_PROTOCOL_ERROR, CLOSE_VERSION_MISMATCH, CLOSE_GOING_AWAY, CLOSE_PEER_FAILED = range(0x100, 0x105)
+# The codes with which a session closes a connection.
+CLOSE_NORMAL = 0x100
+CLOSE_PROTOCOL_ERROR = 0x101
+CLOSE_VERSION_MISMATCH = 0x102
+CLOSE_GOING_AWAY = 0x103
+CLOSE_PEER_FAILED = 0x104
+# The codes with which a session resets or stops a stream.
 STREAM_CANCELLED = 0x110
 STREAM_DONE = 0x111
 MAX_STATE_BYTES = 32 << 20
@@ -71,6 +77,9 @@ MAX_STATE_BYTES = 32 << 20
 _MAX_CANCELLED = 1024
 """How many abandoned streams a session remembers, in order to ignore their late data."""
 _MAX_STALLS = 3
+# The two lowest bits of a stream id (RFC 9000, 2.1).
+_OPENED_BY_SERVER = 1
+_UNIDIRECTIONAL = 2
 _CREDIT = FrameKind.CREDIT
 _CONTROL = StreamKind.CONTROL  # in Python 3.11, looking up a member of an enum takes as long as calling a function
 _LANE = StreamKind.LANE
@@ -172,7 +181,9 @@ class Session(ABC):
     def far_end(self) -> Address | None:
         """The peer's address if this side has dialled it or has verified the peer; otherwise None."""
         link = self._link
-        return None if link is None or (link.dial_key is None and link.proof is None) else link.address
+        if link is None or (link.dial_key is None and link.proof is None):
+            return None
+        return link.address
 
     @property
     def link(self) -> QuicLink:
@@ -268,14 +279,14 @@ class Session(ABC):
 
     def write_last(self, stream_id: int, *parts: bytes) -> None:
         """Send bytes, without joining the parts into one copy, and close the sending half of a stream."""
-        self.write_out()
-        *first, last = parts
-        if self._long.takes(last):
+        self.write_out()  # Earlier output of the stream must come first.
+        *heads, body = parts
+        if self._long.takes(body):
             self.link.awaits_progress = True
-            self._long.add(self.link, stream_id, b"".join(first), last)
+            self._long.add(self.link, stream_id, b"".join(heads), body)
             return
-        *more, last = strings_of(last)
-        for part in first + more:
+        *pieces, last = strings_of(body)  # A body with arrays consists of several buffers.
+        for part in heads + pieces:
             self.link.send(stream_id, part)
         self.link.send(stream_id, last, end=True)
 
@@ -326,9 +337,9 @@ class Session(ABC):
     @property
     def has_unsent(self) -> bool:
         """Whether some output is not acknowledged yet."""
-        return bool(self._output or self._unopened or self._long) or (
-            self._link is not None and self._link.buffered_bytes > 0
-        )
+        if self._output or self._unopened or self._long:
+            return True
+        return self._link is not None and self._link.buffered_bytes > 0
 
     @property
     def unsent_bytes(self) -> int:
@@ -374,10 +385,20 @@ class Session(ABC):
         self._link = link
 
     def share(self, other: Session, hello: Hello | None) -> None:
-        """Start on the connection of another session, with a peer that has sent this HELLO, now or earlier."""
-        self._link, self._control, self._long = other.link, other._control, other._long
-        self.senders, self.growth, self._throughput = other.senders, other.growth, other._throughput
-        self.peer_hello, self.message_limit = hello, other.message_limit
+        """Join the connection of another session, in order to handle the calls of the opposite direction.
+
+        Args:
+            other: the session that already uses the connection. Both sessions share its limits for sending.
+            hello: the peer's HELLO, from this connection or an earlier one.
+        """
+        self._link = other.link
+        self._control = other._control
+        self._long = other._long
+        self.senders = other.senders
+        self.growth = other.growth
+        self._throughput = other._throughput
+        self.peer_hello = hello
+        self.message_limit = other.message_limit
 
     def link_ready(self, link: QuicLink) -> None:
         """Start, now that the peer is verified."""
@@ -477,8 +498,8 @@ class Session(ABC):
 
     def _meet_stream(self, stream_id: int, data: bytes, *, end: bool) -> InboundStream | None:
         """Begin to read a stream that is not known; return None if there is nothing to read."""
-        is_own = stream_id & 1 != self.link.is_client
-        if is_own:  # This side has cancelled it, and the data was already on its way.
+        is_own = stream_id & _OPENED_BY_SERVER != self.link.is_client
+        if is_own:  # This side has cancelled the stream, and the data was already on its way.
             if end:
                 self.on_stream_reset(stream_id, None)
             return None
@@ -525,8 +546,9 @@ class Session(ABC):
         if kind is not StreamKind.CONTROL and not self.message_limit:
             raise ProtocolError(f"{kind.name} stream before HELLO")
         self.check_stream(stream_id, kind)
-        if (kind is StreamKind.RESULT) != bool(stream_id & 2):
-            raise ProtocolError(f"{kind.name} stream that is {'uni' if stream_id & 2 else 'bi'}directional")
+        is_unidirectional = bool(stream_id & _UNIDIRECTIONAL)
+        if (kind is StreamKind.RESULT) != is_unidirectional:  # RESULT streams are the only unidirectional ones.
+            raise ProtocolError(f"{kind.name} stream that is {'uni' if is_unidirectional else 'bi'}directional")
         return self.expect(stream_id, kind)
 
     def expect(self, stream_id: int, kind: StreamKind) -> InboundStream:
@@ -551,11 +573,11 @@ class Session(ABC):
         if self._link is None or self._link.frame_grew_at >= before:
             return
         silent = [stream_id for stream_id, since in self._silent.items() if since < before]
-        stuck = [
-            stream_id
-            for stream_id, stream in self._streams.items()
-            if stream_id & 1 == self.link.is_client and stream.since < before and self.is_stuck(stream)
-        ]
+        stuck = []
+        for stream_id, stream in self._streams.items():
+            is_opened_by_peer = stream_id & _OPENED_BY_SERVER == self.link.is_client
+            if is_opened_by_peer and stream.since < before and self.is_stuck(stream):
+                stuck.append(stream_id)
         for stream_id in silent + stuck:
             self._abandon_stream(stream_id)
 

@@ -96,7 +96,8 @@ class SharedLinks:
 
     def _is_preferred(self, session: ClientSession | ServerSession) -> bool:
         """Return whether the node with the lower name has dialled a connection."""
-        return session.link.is_client == (self._name < (session.peer_name or ""))
+        has_lower_name = self._name < (session.peer_name or "")
+        return session.link.is_client == has_lower_name
 
 
 def _is_with(hello: Hello | None, node: NodeInfo) -> bool:

@@ -141,9 +141,13 @@ class ReceivedValues(Generic[T]):
         return is_complete and self._bulky is None and not stream.unread_bytes
 
     def _next_light(self) -> bytes | None:
-        """Return the next value if it has arrived and can be decoded in the event loop."""
-        body = self._stream.receive_nowait() if self._bulky is None else None
-        return None if body is None or (len(body) > BULKY_BYTES and self._defer(body)) else body
+        """Return the next value if it has arrived and is not bulky; otherwise return None."""
+        if self._bulky is not None:
+            return None
+        body = self._stream.receive_nowait()
+        if body is None or (len(body) > BULKY_BYTES and self._defer(body)):
+            return None
+        return body
 
     def _defer(self, body: bytes) -> bool:
         """If a value is bulky, keep it for :meth:`_receive` and return True."""

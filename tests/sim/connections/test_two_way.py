@@ -20,8 +20,9 @@ from rpcnet._core.membership.members import node_id_of
 from rpcnet._net.addresses import parse_address
 from rpcnet._net.endpoint import Endpoint
 from rpcnet._net.quic.endpoint import QuicLink
-from rpcnet._net.rpc.server_session import ReverseClientSession, ServerSession
+from rpcnet._net.rpc.server_session import ServerSession
 from rpcnet._net.rpc.session import CLOSE_NORMAL
+from rpcnet._net.rpc.two_way import ReverseClientSession
 from rpcnet.testing import SimulatedCluster, SimulatedNode, run
 
 IDLE = rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(idle_timeout=6))
