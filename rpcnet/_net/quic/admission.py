@@ -1,20 +1,32 @@
 """Limits on new connections, per address and in total, and on the cost of unverified peers.
 
+Anyone can send the first packet of a QUIC connection, with a forged source address, and each handshake costs memory and
+CPU time. A QUIC endpoint therefore asks its :class:`Admission` at each step of a connection that it accepts::
+
+    judge     for the first packet: admit it, ask for a token, or refuse it
+    begin     when the handshake starts; returns the connection's `Slot`
+    take      for each further datagram of the handshake
+    verify    when the peer's certificate has been verified: is there room for the connection?
+    end       when the connection has ended
+
+An address is *proved* when a token that was sent there has come back (Retry, RFC 9000, 8.1.2), or when the peer behind
+it has been verified.
+
 The rules of this file:
 
-* An address is proved when a token sent there came back (Retry, RFC 9000, 8.1.2), or when the peer behind it was
-  verified. Traffic from an unproved address never counts against that address, because it may be forged.
-* All unproved addresses together share a quarter of the handshakes, and may start as many per second as one proved
-  address. Beyond that, the server asks for a token, which costs no memory and a tenth of the work. So a flood from
-  forged addresses leaves room and time for real clients.
-* One proved address may also have a quarter of the handshakes.
-* Each handshake may receive an equal share of the total bytes, which bounds its memory.
+* Traffic from an unproved address never counts against that address, because the address may be forged.
+* All unproved addresses together share a quarter of the concurrent handshakes, and may start as many handshakes per
+  second as one proved address. Beyond that, the server asks for a token, which costs no memory and a tenth of the work.
+  So a flood from forged addresses leaves room and time for real clients.
+* Each proved address may also have at most a quarter of the concurrent handshakes.
+* Each handshake may receive an equal share of ``max_unauthenticated_bytes``, which bounds its memory.
 * IPv6 addresses count by their first 64 bits, which identify a site.
-* Rejected clients are told why. Without room for another connection, the handshake is completed first, so that the
-  reason is authenticated. Without room for another handshake, the first packet is answered with the reason, which costs
-  no memory. Packets above the rate limit are dropped, because the client repeats them and mostly gets in; after
-  1.2 seconds it gets the reason too.
-* Every message names the limit and its value.
+* A rejected client is told why, in a message that names the limit and its value:
+
+  * If there is no room for another connection, the handshake is completed first, so that the reason is authenticated.
+  * If there is no room for another handshake, the first packet is answered with the reason, which costs no memory.
+  * A first packet above the rate limit is dropped, because the client repeats it and then usually gets in. A client
+    that has tried for 1.2 seconds gets the reason too.
 """
 
 from __future__ import annotations
@@ -32,6 +44,7 @@ from rpcnet.config import RpcConfig
 _SHARE = 4
 _MAX_ORIGINS = _MAX_DELAYED = 4096
 _MAX_DELAY = 1.2  # clients repeat a first packet after 0.2, 0.6 and 1.4 seconds
+# The bits in the first byte of a packet that mark it as early data (0-RTT; RFC 9000, 17.2.3).
 _LONG_HEADER = 0x80
 _TYPE_MASK = 0x30
 _EARLY_TYPE = 0x10
@@ -52,13 +65,16 @@ class Verdict(enum.Enum):
 
 @attrs.define(eq=False)
 class _Allowance:
-    """A rate limit for handshakes: a burst may use the allowance of one second, and no more on average."""
+    """A token bucket that holds the tokens of one second. Its user subtracts from ``left``."""
 
     rate: float
+    """Tokens per second."""
     left: float
     at: float
+    """When ``left`` was last refilled."""
 
     def has_room(self, now: float) -> bool:
+        """Refill the bucket, and return whether it has a token."""
         self.left = min(self.rate, self.left + max(0.0, now - self.at) * self.rate)
         self.at = now
         return self.left >= 1.0
@@ -69,6 +85,7 @@ class _Origin:
     """The connections of one address."""
 
     proved: _Allowance
+    """Limits the rate of the handshakes for which the address was proved."""
     verified: int = 0
     """Connections of verified peers."""
     handshakes: int = 0
@@ -89,7 +106,7 @@ class Slot:
     is_verified: bool = False
     """Whether the peer is verified, and within the limits of its address."""
     reserved_for: str | None = None
-    """The name whose reserve it uses; it does not count towards the limits then."""
+    """The name whose reserved connections include this one. It does not count towards the limits then."""
     bytes_left: int = 0
     """Bytes of datagrams that are still accepted during the handshake."""
 
@@ -105,12 +122,16 @@ class Admission:
         self._config = config
         self._share = max(1, config.max_unauthenticated // _SHARE)
         self._bytes = config.max_unauthenticated_bytes // config.max_unauthenticated
+        """The bytes that one handshake may receive."""
         self._origins: OrderedDict[str, _Origin] = OrderedDict()
+        """The state of each address, least recently active first."""
         rate = config.max_handshakes_per_second
         self._unproved = 0
+        """The number of handshakes in progress whose address is not proved."""
         self._unproved_rate = _Allowance(rate, rate, 0.0)
         self._answers = _Allowance(rate, rate, 0.0)
         self._delayed_since: BoundedDict[bytes, float] = BoundedDict(_MAX_DELAYED)
+        """When the first packet with each connection id was first dropped by the rate limit."""
         self._verified = 0
         self.reserved: dict[str, int] = {}
         """How many more connections the peers with a name may have beyond the limits."""
@@ -141,9 +162,10 @@ class Admission:
                 return self._refuse(f"a quarter of {limit} is reached by this address")
             if not origin.proved.has_room(now):
                 limit = f"RpcConfig.max_handshakes_per_second = {config.max_handshakes_per_second:g}"
-                self._refuse(f"{limit} is reached by this address")
+                self._refuse(f"{limit} is reached by this address")  # Only records the reason.
                 return Verdict.DELAY
             return Verdict.ADMIT
+        # The address may be forged, so it is never refused. At any limit, it has to prove itself first.
         if self._unproved >= self._share or not self._unproved_rate.has_room(now):
             return Verdict.RETRY
         is_full = origin is not None and origin.slots >= config.max_connections_per_address
@@ -207,7 +229,7 @@ class Admission:
         return slot.is_verified
 
     def has_slot(self, slot: Slot) -> bool:
-        """Return whether there is room for another connection with a verified peer from this address."""
+        """Return whether the limits allow another verified connection from a slot's address; if not, set ``reason``."""
         config = self._config
         if self._verified >= config.max_connections:
             self._refuse(f"RpcConfig.max_connections = {config.max_connections} is reached")
@@ -256,7 +278,7 @@ class Admission:
 
 
 def block_of(host: str) -> str:
-    """Return the address under which the limits count an IP address."""
+    """Return the key under which the limits count an IP address: an IPv4 address itself, or the /64 of an IPv6 one."""
     if ":" not in host:
         return host
     return str(ipaddress.ip_address(int(ipaddress.IPv6Address(host.partition("%")[0])) >> 64 << 64))

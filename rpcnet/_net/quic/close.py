@@ -1,11 +1,16 @@
 """How a QUIC connection ended: translates the engine's codes into reasons that an owner can act on.
 
+An *engine* (an implementation of QUIC) reports the end of a connection as :class:`Ended`, with a numeric code. The
+*owner* of the connection, or *link*, is a session. It gets a :class:`LinkClosed`, from which it makes the errors of its
+calls. QUIC has two separate sets of codes: its own transport errors, and the codes of the application.
+
 The rules of this file:
 
-* Codes below 0x100 belong to this layer, higher ones to the owner of the link.
+* Application codes below 0x100 belong to this layer, and higher codes to the owner of the link.
 * Failed authentication is distinct from other failures, because retrying cannot help.
-* During the handshake, QUIC replaces the application's code and message by APPLICATION_ERROR (RFC 9000, 10.2.3).
-* Messages from peers are clipped, and unprintable characters replaced, before people see them.
+* During the handshake, QUIC hides the application's code and message, and sends the transport error APPLICATION_ERROR
+  instead (RFC 9000, 10.2.3). That is a deliberate close, and not a violation of the protocol.
+* A peer's message is clipped, and its unprintable characters are replaced, before people see it.
 """
 
 from __future__ import annotations
@@ -87,6 +92,7 @@ _IDENTITY_ALERTS = frozenset(
         *("certificate_unknown", "unknown_ca", "access_denied", "decrypt_error", "certificate_required"),
     }
 )
+"""The alerts that mean that one side's certificate or signature was not accepted."""
 
 
 class CloseKind(enum.Enum):
@@ -151,7 +157,8 @@ def describe_end(ended: Ended, peer: str, *, was_ready: bool, had_backlog: bool)
         kind = CloseKind.IDLE if ended.message == IDLE_MESSAGE and not had_backlog else CloseKind.LOST
     elif not ended.is_application and ended.code and not is_hidden:
         kind = CloseKind.PROTOCOL
-    message = "".join(c if c.isprintable() else "?" for c in ended.message[:_MAX_MESSAGE_BYTES])
+
+    message = "".join(char if char.isprintable() else "?" for char in ended.message[:_MAX_MESSAGE_BYTES])
     if not message and is_hidden:
         message = "closed during the handshake"
     elif not message:

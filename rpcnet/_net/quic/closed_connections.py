@@ -1,12 +1,14 @@
 """The final datagrams of connections that this side closed, for peers that have not received them.
 
+A peer that was unreachable while this side closed their connection keeps sending when it is back, and would wait for an
+answer until the idle timeout. RFC 9000, 10.2.1, lets the closing side repeat its close for as long as it keeps state.
+A QUIC endpoint keeps that state here: only the datagrams of the close, and the connection ids that lead to them.
+
 The rules of this file:
 
-* A peer that was unreachable during the close keeps sending when it is back, and would wait for an answer until the
-  idle timeout. RFC 9000, 10.2.1, lets the closing end answer for as long as it keeps state; this file keeps only the
-  datagrams of the close, and the connection ids that lead to them.
-* The datagrams are kept for the idle timeout, after which the other end has closed the connection as well, and repeated
-  a bounded number of times. Only those for verified peers are kept, up to a limit; the oldest are dropped first.
+* The datagrams are kept for the idle timeout, after which the peer has closed the connection by itself.
+* The datagrams of one connection are repeated only a few times.
+* The endpoint stores datagrams only for verified peers. Their number is limited, and the oldest are dropped first.
 """
 
 from __future__ import annotations
@@ -24,6 +26,8 @@ _REPEATED = 8
 
 @attrs.define(eq=False)
 class _ClosePackets:
+    """The final datagrams of one connection, until when they are kept, and how often they may still be repeated."""
+
     datagrams: Sequence[tuple[bytes, Address]]
     until: float
     left: int = _REPEATED
@@ -33,7 +37,7 @@ class ClosedConnections:
     """The final datagrams by connection id.
 
     Args:
-        seconds: how long to keep each.
+        seconds: how long to keep the datagrams of a connection.
     """
 
     def __init__(self, seconds: float) -> None:
@@ -49,8 +53,8 @@ class ClosedConnections:
         while self._by_id and next(iter(self._by_id.values())).until <= now:
             self._by_id.popitem(last=False)
         close_packets = _ClosePackets(datagrams, now + self._seconds)
-        for one in ids:
-            self._by_id[one] = close_packets
+        for connection_id in ids:
+            self._by_id[connection_id] = close_packets
         while len(self._by_id) > _MAX_IDS:
             self._by_id.popitem(last=False)
 

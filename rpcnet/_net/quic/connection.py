@@ -1,10 +1,15 @@
-"""What an endpoint and its links need of one QUIC connection, whichever engine drives it.
+"""What an endpoint and its links need from one QUIC connection, whichever engine implements it.
+
+An *engine* is an implementation of QUIC: aioquic (``python_engine/``) or the native one (``native_endpoint.py``).
+:class:`Connection` is the interface that both provide. A *ticket* is a TLS session ticket, with which two peers that
+have been connected before can reconnect without certificates. *Early data* (0-RTT) is sent with a ticket, before the
+handshake is complete.
 
 The rules of this file:
 
-* A connection does no I/O and has no clock: it gets the time and datagrams, and returns datagrams.
-* Nothing that it receives may be used before its peer is verified (``link.py``): the engines only check that the
-  peer holds the key of its certificate.
+* A connection does no I/O and has no clock: it is given the time and datagrams, and returns datagrams.
+* Nothing that a connection receives may be used before its peer is verified (``link.py``). The engines only check that
+  the peer holds the key of its certificate, and not whether the certificate is trusted.
 """
 
 from __future__ import annotations
@@ -45,7 +50,7 @@ class SessionTicket(Protocol):
 
     @property
     def ticket(self) -> bytes:
-        """The other side's name for the ticket."""
+        """The opaque bytes by which the client names the ticket to the server."""
         ...
 
     @property
@@ -60,7 +65,7 @@ class Connection(Protocol):
     ended: Ended | None
     """Set once, when nothing more can be sent or received."""
     allows_streams: bool
-    """Set whenever the peer allows more streams; the reader resets it."""
+    """Set whenever the peer allows more streams; the link clears it when it has reported that."""
 
     # --- the handshake
 
@@ -68,7 +73,7 @@ class Connection(Protocol):
     def peer_chain(self) -> list[bytes]:
         """The certificate whose key the peer holds, and the rest of its chain, as DER; unverified.
 
-        If a ticket replaced them, those behind the ticket, or none.
+        If a ticket has replaced the certificates, the list has the certificates behind the ticket, or is empty.
         """
         ...
 
@@ -122,7 +127,7 @@ class Connection(Protocol):
 
     @property
     def paced_until(self) -> float | None:
-        """The time of the next burst, if it can come within the same flush; None otherwise."""
+        """When the pacer allows the next burst, if that may be within the same flush; None otherwise."""
         ...
 
     def get_timer(self) -> float | None:

@@ -1,21 +1,32 @@
 """All QUIC connections of one UDP port: dialled and accepted, verified on both sides, driven without waiting.
 
+A :class:`QuicEndpoint` has no task. The port's pump (``pump.py``) drives it in *turns* of three steps::
+
+    receive(datagram)   for each datagram: the engine decrypts it and queues events; the link is now *touched*
+    settle()            passes the events of the touched links to their handlers, which may write; a link with
+                        something to send is *dirty*
+    flush()             sends the packets of the dirty links
+
+A *link* is one connection (``link.py``), and its *handler* is the session that gets its events. An *engine* is an
+implementation of QUIC. Each engine has a subclass, which knows how datagrams find their connection and how events
+arrive. A peer is *verified* when its certificate has been checked; ``link.proof`` is None until then.
+
 The rules of this file:
 
-* ``receive`` takes datagrams, ``settle`` passes their events to the handlers, and ``flush`` sends. Nothing happens in
-  between: the caller decides when a turn is over.
-* A handler gets no events from an unverified peer, except, if it dialled, the end of the connection. An accepted
-  connection gets its handler after verification.
+* Nothing happens between the three steps, so the pump decides how much work shares one flush.
+* A handler gets no events from an unverified peer. An accepted connection gets its handler only after verification, and
+  the handler of a dialled connection may hear only of its end.
+* The exception is *early data*, which arrives with a session ticket before the handshake is complete, and which an
+  attacker can replay. It goes to handlers that support it. For other handlers, it waits for the end of the handshake,
+  which an attacker cannot reach with replayed packets.
 * An error in the engine or in a handler ends only the link that caused it. An error in ``link_closed`` is raised,
-  though: tasks that wait for the link would wait forever.
-* Every link ends with exactly one ``link_closed``. After closing a link, this side repeats its last datagram to a peer
-  that keeps sending (RFC 9000, 10.2.1), because it may have been lost; to a verified peer, for a long time.
-* A peer may open 128 streams of each direction, enough for the permanent ones, and after verification one more for each
-  call in flight: one frame can open all of them, and each costs more than a KiB.
-* A link's timer is read only if no earlier one is due within a millisecond.
-* Data that arrives with a ticket before the handshake is complete goes to handlers that support early data. For others
-  it waits for the end of the handshake, which an attacker cannot reach with replayed packets.
-* What differs between the engines is in the subclasses: how datagrams find their connection, and how events arrive.
+  though, because tasks that wait for the link would otherwise wait forever.
+* Every link ends with exactly one ``link_closed``. The datagram that closes a link may be lost, so this side repeats it
+  to a peer that keeps sending (RFC 9000, 10.2.1). For a verified peer, it does so for a long time; see
+  ``closed_connections.py``.
+* A peer may open 128 streams of each direction, which is enough for the permanent streams. Only after verification does
+  it get one more for each call in flight, because one frame can open all allowed streams, and each costs over a KiB.
+* To save work, the engine is not asked for a link's next timer if that link wakes within a millisecond anyway.
 """
 
 from __future__ import annotations
@@ -80,13 +91,14 @@ __all__ = [
 ]
 
 SOON = 0.001
-"""An earlier timer is not worth setting if the next one is due within so many seconds."""
+"""If a link's timer is due within this many seconds, it is not worth moving it to an earlier time."""
 _SHORTEST_SLEEP = 0.0001
 _MAX_CLOSE_REPEATS = 8
 _CLOSE_TIMER_STEP = 0.05
-"""Closed links are forgotten in steps of so many seconds, so that many of them share one timer."""
+"""Closed links are forgotten at multiples of this many seconds, so that many of them share one wake-up."""
 _LOG_INTERVAL = 10.0
-_INTERNAL_ERROR = 0x01
+"""The least number of seconds between two log records with the same format string."""
+_INTERNAL_ERROR = 0x01  # RFC 9000, 20.1
 _NO_ROOM = "no connection for %s: %s"
 
 log = logging.getLogger("rpcnet.quic")
@@ -110,10 +122,10 @@ class QuicEndpoint(ABC):
         identity: proves this node's identity and verifies that of others.
         config: limits and timeouts.
         accept: returns the handler of a connection that another node opened, after verification.
-        accept_early: the same for a peer that sends before the handshake is complete, and is identified by a ticket;
-            None without support for early data.
+        accept_early: like ``accept``, for a peer that is identified by a ticket and sends before the handshake is
+            complete; None without support for early data.
         clock: returns the time on the scale of the ``now`` arguments, for output that takes several bursts.
-        machine: tells this machine from others; see ``resets.py``.
+        machine: distinguishes this machine from others; see ``resets.py``.
     """
 
     engine: str
@@ -133,7 +145,7 @@ class QuicEndpoint(ABC):
         self.on_dirty: Callable[[], None] | None = None
         """Called when the first link has something to send, so that the pump flushes."""
         self.held: deque[tuple[bytes, Address]] = deque()
-        """Datagrams that :meth:`read_open` has left for :meth:`reader`."""
+        """Datagrams that :meth:`read_open` has read but not processed. :meth:`reader` returns them first."""
         self.read_directly: int = 0
         """Datagrams that :meth:`read_open` has processed."""
         self.next_due: float = NEVER
@@ -147,6 +159,7 @@ class QuicEndpoint(ABC):
         self._admission = Admission(config)
         self._links: dict[QuicLink, None] = {}
         self._routes: dict[bytes, QuicLink] = {}
+        """The link for each connection id. With the native engine, only links that have ended are in here."""
         self._touched: list[QuicLink] = []
         self._dirty: list[QuicLink] = []
         self._timers = Timers[QuicLink]()
@@ -154,6 +167,7 @@ class QuicEndpoint(ABC):
         self._resets = StatelessResets(identity.security.reset_key(f"{machine} {port.local_address}"))
         self._is_closed = False
         self._log_at: dict[str, float] = {}
+        """When each format string may be logged again."""
         self._count = EndpointCounters()
 
     # --- methods for the owner
@@ -174,8 +188,8 @@ class QuicEndpoint(ABC):
             handler: receives the callbacks.
             expected_name: the name that the peer must prove; None for any member of the cluster.
             now: the current time.
-            early: the same handler, if it can start before the handshake is complete. If there is a ticket for the peer
-                that allows it, ``link_early`` is called before this method returns.
+            early: ``handler`` again, if it can start before the handshake is complete. If there is a ticket for the
+                peer that allows early data, ``link_early`` is called before this method returns.
         """
         host = _plain(address[0])
         key: DialKey = (host, address[1], expected_name)
@@ -236,14 +250,14 @@ class QuicEndpoint(ABC):
                 try:
                     self._settle(link, now)
                 except Exception:
-                    if link.closed is not None:
+                    if link.closed is not None:  # The error comes from `link_closed`.
                         raise
                     self._end_unhandled(link)
 
     def flush(self, now: float) -> int:
         """Send all pending output; return how many datagrams the port accepted.
 
-        Links that close come last: nobody waits for them, and a peer can answer the others meanwhile.
+        Links that are closing come last. Nobody waits for them, and the peers of the other links can answer meanwhile.
         """
         dirty = self._dirty
         if not dirty:
@@ -271,7 +285,7 @@ class QuicEndpoint(ABC):
             link.wake_at = NEVER
             if link.closed is None:
                 self._wake(link, now)
-            else:
+            else:  # The closing period is over. From now on, only the datagrams of the close are kept.
                 if link.proof is not None:
                     self._closed_connections.keep(link.cids, link.close_packets, now)
                 self._forget(link)
@@ -301,12 +315,17 @@ class QuicEndpoint(ABC):
     # --- input
 
     def _touch(self, link: QuicLink) -> None:
+        """Note that a link has events for :meth:`settle`."""
         if not link.touched:
             link.touched = True
             self._touched.append(link)
 
     def _answer_unknown(self, connection_id: bytes, reset: bytes | None, source: Address, now: float) -> None:
-        """Tell the sender of a datagram with a short header that its connection is over, if it was one of this port."""
+        """Answer a datagram with a short header whose connection does not exist, if it once existed at this port.
+
+        The answer is the close of that connection if it is still known. Otherwise it is ``reset``, the stateless reset
+        for a connection of an earlier process, if there is one.
+        """
         self._count.unknown_connection += 1
         if again := self._closed_connections.again(connection_id, now):
             self._port.send(again)
@@ -315,7 +334,11 @@ class QuicEndpoint(ABC):
             self._port.send([(reset, source)])
 
     def _refuse_connection(self, data: bytes, source: Address, now: float, *, is_delayed: bool) -> None:
-        """Tell a rejected client which limit it has reached; if retrying may help, only after a while."""
+        """Tell a rejected client which limit it has reached.
+
+        With ``is_delayed``, the client will probably get in when it repeats its packet. It is then told only after it
+        has tried for a while.
+        """
         reason = self._admission.reason
         self._warn(_NO_ROOM, format_address(source), reason)
         if is_delayed and not self._admission.has_waited(data[6 : 6 + data[5]], now):
@@ -327,7 +350,7 @@ class QuicEndpoint(ABC):
     def _add_accepted(
         self, make_engine: Callable[[QuicLink], Connection], source: Address, now: float, *, is_proved: bool
     ) -> QuicLink:
-        """Return the link of a connection that another node opens."""
+        """Create the link for a connection that a peer opens. ``is_proved`` says that its address passed a Retry."""
         link = QuicLink(make_engine, None, self._mark_dirty, deadline=now + self._config.connect_timeout)
         self._links[link] = None
         link.slot = self._admission.begin(source, now, is_proved=is_proved)
@@ -337,7 +360,7 @@ class QuicEndpoint(ABC):
 
     @abstractmethod
     def _settle(self, link: QuicLink, now: float) -> None:
-        """Handle all events of a link's connection, and see to its next flush or timer."""
+        """Handle all events of a link's connection. Then schedule its next flush, or set its timer."""
 
     @abstractmethod
     def _deliver_event(self, link: QuicLink, handler: LinkHandler, event: Any) -> None:
@@ -351,11 +374,15 @@ class QuicEndpoint(ABC):
         link.close(CLOSE_INTERNAL_ERROR, "internal error")
 
     def reserve_connections(self, name: str, count: int) -> None:
-        """Accept so many connections of the peers with a name beyond the limits."""
+        """Accept ``count`` connections beyond the limits from peers that prove this name."""
         self._admission.reserved[name] = count
 
     def _begin_early(self, link: QuicLink, event: object) -> None:
-        """Handle the first event of a link whose peer sends before the handshake is complete."""
+        """Handle an event of a link that has no handler yet, because its peer sends before the handshake is complete.
+
+        If early data can be accepted, the link gets its handler now. Otherwise this event and all later events are held
+        until the handshake is complete.
+        """
         has_slot = link.slot is None or self._admission.has_slot(link.slot)
         name = self._early_name(link) if has_slot and not link.held else None
         if self._accept_early is None or name is None:
@@ -369,13 +396,14 @@ class QuicEndpoint(ABC):
         self._deliver_event(link, handler, event)
 
     def _early_name(self, link: QuicLink) -> str | None:
-        """Return the name behind the ticket that came with early data; None if it does not prove one any more."""
+        """Return the peer's name according to its ticket; None if the certificates behind that are no longer valid."""
         try:
             return self._identity.prove(link).name
         except Exception:  # noqa: BLE001 - the end of the handshake reports why
             return None
 
     def _authenticate(self, link: QuicLink) -> None:
+        """Verify the peer at the end of the handshake. Then either start the link's handler, or close the link."""
         try:
             proof = self._identity.prove(link)
         except Exception as error:  # noqa: BLE001 - any peer that cannot be verified is rejected
@@ -399,6 +427,7 @@ class QuicEndpoint(ABC):
         self._finish_early_data(link)
 
     def _finish_early_data(self, link: QuicLink) -> None:
+        """Tell the handler of a verified link that it is ready, and deliver the events that were held until now."""
         if link.early_handler is not None and link.engine.lost_early:
             self._count.early_lost += 1
             link.early_handler.link_early_lost(link)
@@ -412,10 +441,12 @@ class QuicEndpoint(ABC):
                 self._deliver_event(link, link.handler, event)
 
     def _refuse(self, link: QuicLink, why: str) -> None:
+        """Close a link whose peer could not be verified."""
         self._close_unused(link, why, CLOSE_UNAUTHENTICATED, CloseKind.UNAUTHENTICATED)
         self._warn("refused %s: %s", format_address(link.address), why)
 
     def _close_unused(self, link: QuicLink, why: str, code: int, kind: CloseKind) -> None:
+        """Close a link that never became ready. Its next flush sends the close, and no data."""
         link.reason = LinkClosed(code, why, by_peer=False, kind=kind)
         link.closing = (code, why)
 
@@ -426,7 +457,7 @@ class QuicEndpoint(ABC):
         return False
 
     def _flush_soon(self, link: QuicLink, now: float) -> None:
-        """Flush a link with the others; during the handshake at once, because nobody can add anything."""
+        """Flush a link together with the others. During the handshake, flush it now: no handler can add any data."""
         if link.proof is None:
             self._flush(link, now)
         else:
@@ -439,12 +470,14 @@ class QuicEndpoint(ABC):
             self.on_dirty()
 
     def _flush(self, link: QuicLink, now: float) -> int:
+        """Send a link's output and perhaps its close; return how many datagrams the port has accepted."""
         if link.touched and link.proof is None and link.closing is None:
-            return 0  # its input may have completed the handshake; ``settle`` verifies the peer first, and flushes
+            return 0  # Its input may have completed the handshake. `settle` verifies the peer first, and then flushes.
         engine = link.engine
         sent = 0
         try:
             if engine.ended is None:
+                # A link that closes sends its remaining data once. A link that has failed (`reason`) sends no more.
                 if link.reason is None and (link.closing is None or engine.unacknowledged_bytes):
                     sent = self._send_paced(engine, now)
                 if link.closing is not None and engine.ended is None:
@@ -461,6 +494,7 @@ class QuicEndpoint(ABC):
         return sent
 
     def _send_paced(self, engine: Connection, now: float) -> int:
+        """Send bursts until the pacer asks for a real pause; return how many datagrams the port has accepted."""
         send = self._port.send
         datagrams = engine.datagrams_to_send(now)
         sent = 0
@@ -483,11 +517,13 @@ class QuicEndpoint(ABC):
     # --- timers
 
     def _arm(self, link: QuicLink, now: float) -> None:
+        """Set a link's timer to the time that its engine asks for."""
         at = link.engine.get_timer()
         if at is not None:
             self._wake_by(link, at, now)
 
     def _wake_by(self, link: QuicLink, at: float, now: float) -> None:
+        """Make sure that a link is woken by the time ``at``, or by the deadline of its handshake."""
         if link.proof is None:
             at = min(at, link.deadline)
         at = max(at, now + _SHORTEST_SLEEP)
@@ -500,6 +536,7 @@ class QuicEndpoint(ABC):
         self._timers.set(link, at)
 
     def _wake(self, link: QuicLink, now: float) -> None:
+        """Handle the timer of an open link: the deadline of its handshake, its idle timeout, or the engine's timer."""
         engine = link.engine
         if link.proof is None and link.closing is None and now >= link.deadline:
             self._time_out(link)
@@ -527,6 +564,7 @@ class QuicEndpoint(ABC):
     # --- the end
 
     def _break(self, link: QuicLink) -> None:
+        """End a link silently, because its engine has raised the exception that is being handled."""
         self._count.engine_errors += 1
         self._warn("the QUIC engine failed on a connection with %s", format_address(link.address), with_traceback=True)
         if link.engine.ended is None:
@@ -536,6 +574,7 @@ class QuicEndpoint(ABC):
             )
 
     def _finish(self, link: QuicLink, ended: Ended) -> None:
+        """Remove a link whose connection has ended, and tell its handler why."""
         was_verified = link.proof is not None
         reason = link.reason or describe_end(
             ended,
@@ -550,6 +589,7 @@ class QuicEndpoint(ABC):
             else:
                 self._count.handshakes_failed += 1
         if link.close_packets:
+            # Keep the link's ids for the closing period, so that the close can be repeated; see `on_timer`.
             link.close_repeats_left = _MAX_CLOSE_REPEATS
             at = link.engine.get_timer() or link.deadline
             self._set_timer(link, math.ceil(at / _CLOSE_TIMER_STEP) * _CLOSE_TIMER_STEP)
@@ -571,6 +611,8 @@ class QuicEndpoint(ABC):
             self._unroute(link, cid)
 
     def _route_to(self, link: QuicLink) -> Callable[[bytes], None]:
+        """Return a function with which an engine registers the connection ids of a link."""
+
         def route(cid: bytes) -> None:
             if cid not in self._routes:
                 self._routes[cid] = link
@@ -586,6 +628,7 @@ class QuicEndpoint(ABC):
         self._log(logging.WARNING, message, *args, with_traceback=with_traceback)
 
     def _log(self, level: int, message: str, *args: object, with_traceback: bool) -> None:
+        """Log a message, unless the same format string was logged recently. Strangers must not fill the log."""
         now = self._clock()
         if now >= self._log_at.get(message, -NEVER):
             self._log_at[message] = now + _LOG_INTERVAL

@@ -1,20 +1,24 @@
-"""The choice between the QUIC engines, which speak the same protocol.
+"""Chooses between the two QUIC engines, and creates endpoints on the chosen engine.
+
+An *engine* is an implementation of QUIC. The native engine, in Rust, is fast but needs to be compiled. aioquic, in
+Python, is always there. Both speak the same protocol, so one cluster may mix them.
 
 The rules of this file:
 
 * The native engine, the module ``_native`` that ``hatch_build.py`` builds, is used if it exists, and aioquic otherwise.
   ``RPCNET_ENGINE`` overrides this: ``aioquic`` or ``native``.
-* Simulations use aioquic unless ``RPCNET_ENGINE`` is set: the same seed gives another run with the other engine.
-* An installed engine that does not load, or has another version, is reported once, and aioquic is used.
-* A missing engine is reported once, when a port has moved so much data that it matters.
-* The native engine includes the native codec. With aioquic, only the Python codec is used, except in simulations.
-* aioquic is imported only if it is used.
-* One cluster may mix engines.
+* Simulations use aioquic unless ``RPCNET_ENGINE`` is set. The same seed gives a different run with the other engine, so
+  a simulation must not depend on what is installed.
+* If the native engine is installed but does not load, or has the wrong version, that is logged once, and aioquic is
+  used.
+* If the native engine is not installed, that is logged once, when a port has moved so much data that it matters.
+* The native module also contains the native codec. With aioquic, only the Python codec is used, except in simulations.
+* aioquic is slow to import, so it is imported only if it is used.
 
-Both pass the same tests. The native engine differs in this:
+Both engines pass the same tests. The native engine differs from aioquic in these points:
 
-* A peer may open 80 bidirectional and 16 unidirectional streams at first, and more as it uses them, up to the same
-  limit, but at least 147.
+* A peer may open 80 bidirectional and 16 unidirectional streams at first, and more as it uses them. The final limit is
+  the same as with aioquic, but at least 147.
 * It waits longer for late packets on paths that reorder them, and can use BBR; aioquic always uses its own loss-based
   congestion control.
 * Early data is limited to six datagrams; the rest follows with the end of the handshake.
@@ -51,7 +55,7 @@ from .link import EarlyLinkHandler, EndpointIdentity, LinkHandler, QuicLink
 _VARIABLE = "RPCNET_ENGINE"
 _MODULE = "rpcnet._net.quic._native"
 _VERSION = "0.5.1"
-"""The version of the native engine that rpcnet needs; the last part, which counts additions, may be higher."""
+"""The version of the native engine that rpcnet needs. Its last number counts additions, and may also be higher."""
 _NOT_BUILT = "was not built"
 _REASON = Path(__file__).with_name("_native_missing.txt")
 """Where the build records why it made no engine."""
@@ -95,7 +99,7 @@ def _installed_codec() -> Engine | None:
 
 
 def frame_splitter() -> Splitter:
-    """Return the native twin of ``split_frames`` where the native codec is used, and otherwise the original."""
+    """Return the native implementation of ``split_frames`` if the native codec is used, and else the Python one."""
     return split_frames if read_variable(_VARIABLE) == "aioquic" else _installed_splitter()
 
 
@@ -182,11 +186,11 @@ def open_endpoint(
         config: limits and timeouts.
         accept: returns the handler of a connection that another node opened, after verification.
         wall_clock: returns seconds since 1970, for the validity of certificates.
-        accept_early: the same for a peer that sends before the handshake is complete, and is identified by a ticket;
-            None without support for early data.
+        accept_early: like ``accept``, for a peer that is identified by a ticket and sends before the handshake is
+            complete; None without support for early data.
         clock: returns the time on the scale of the ``now`` arguments, for output that takes several bursts.
         token_bytes: returns random bytes.
-        machine: tells this machine from others; see ``resets.py``.
+        machine: distinguishes this machine from others; see ``resets.py``.
         engine: ``aioquic`` or ``native``; None for :func:`engine_name`.
 
     Raises:
@@ -201,8 +205,10 @@ def open_endpoint(
 
     from .native_endpoint import NativeEndpoint, configure_native  # noqa: PLC0415 - needs the optional module
 
-    proved = EndpointIdentity(security, name, config, clock=clock, wall_clock=wall_clock, configure=configure_native)
+    native_identity = EndpointIdentity(
+        security, name, config, clock=clock, wall_clock=wall_clock, configure=configure_native
+    )
     seed = token_bytes(_SEED_BYTES)
     return NativeEndpoint(
-        port, proved, config, accept, accept_early=accept_early, clock=clock, machine=machine, seed=seed
+        port, native_identity, config, accept, accept_early=accept_early, clock=clock, machine=machine, seed=seed
     )

@@ -1,24 +1,31 @@
-"""One QUIC connection as its owner sees it: streams, a verified peer, and exactly one end.
+"""One QUIC connection as its owner sees it, and the verification of the peer at its other end.
 
-The rules of this file:
+A :class:`QuicLink` wraps the connection of an *engine* (aioquic or the native implementation of QUIC). Its *owner* is
+the session that makes or receives calls on it, and its *endpoint* (``endpoint.py``) moves its packets. A *ticket* is a
+TLS session ticket: a secret from an earlier connection, which replaces the certificates in the next handshake, and
+allows *early data* before that handshake is complete.
 
-* The endpoint drives its links. The owner writes, resets and closes, and learns everything else from callbacks.
-* Writing never waits and has no limit here: the owner checks ``buffered_bytes`` and pauses.
-* After the end, every method does nothing, so that the owner need not check first.
-* Before the handshake is complete, a link carries data only if a ticket identifies the peer and the owner has an early
-  handler: received data may be a replay, and sent data may be lost entirely.
+The rules for a link:
 
-``EndpointIdentity`` proves who an endpoint is and verifies its peers, with certificates or tickets:
+* The owner writes, resets and closes. It learns everything else from the callbacks of its :class:`LinkHandler`.
+* Writing never waits and has no limit here, so the owner must check ``buffered_bytes`` and pause.
+* After the end of the link, every method does nothing, so that the owner need not check first.
+* Before the handshake is complete, a link carries data only if a ticket identifies the peer and the owner has an
+  :class:`EarlyLinkHandler`. Received early data may be a replay, and sent early data may be lost entirely.
 
-* A peer's identity comes from the TLS state of its own connection: the certificates that it has shown there, or those
-  behind the ticket that TLS has accepted. Either way they are verified, against the authorities that are trusted now.
-* A new connection uses the current credentials. When keys, certificates or authorities have changed, all tickets are
-  invalid, so that a peer that is no longer trusted cannot reconnect with one.
-* A ticket is used only for the address and name that it was obtained for, and stands for the name verified then.
-* A server keeps its half of the tickets in memory. An unknown ticket, perhaps from before a restart, does no harm: the
-  certificates are exchanged as usual.
-* What is stored for a peer is valid for one process. That is the one that has given the ticket, or, with certificates
-  that each process makes for itself, the one that shows the same certificate.
+:class:`EndpointIdentity` holds the certificate and the tickets of an endpoint, and verifies its peers:
+
+* A peer's identity comes only from the TLS state of its own connection. That is either the certificates that the peer
+  has shown there, or the certificates behind the ticket that TLS has accepted. In both cases they are verified against
+  the authorities that are trusted now.
+* A new connection uses the current credentials. When keys, certificates or authorities change, all tickets become
+  invalid, so that a peer that is no longer trusted cannot reconnect with a ticket.
+* A client uses a ticket only for the address and name for which it has obtained the ticket.
+* A server keeps its half of each ticket in memory. An unknown ticket, perhaps from before a restart, does no harm: the
+  certificates are then exchanged as usual.
+* An owner can store a value for its next connection to the same peer (``remember``), such as the peer's HELLO. The
+  value is valid only for the same *process* of the peer. That process is recognized by its ticket or, if each process
+  makes a certificate of its own, by its certificate.
 """
 
 from __future__ import annotations
@@ -40,7 +47,8 @@ from .close import LinkClosed
 from .connection import Connection, SessionTicket
 from .tickets import Memory, Proof, Ticket, TicketStore
 
-_LAST_PART = 1 / 12  # of the idle timeout; it must be longer than a round trip
+_LAST_PART = 1 / 12
+"""The last fraction of the idle timeout, in which nothing new starts. It must be longer than a round trip."""
 NEVER = float("inf")
 """The time of a timer that is not set."""
 DialKey = tuple[str, int, str | None]
@@ -48,7 +56,7 @@ DialKey = tuple[str, int, str | None]
 
 _WINDOW_BYTES = 8 << 20
 _CLOCK_STEP = 60.0
-"""Seconds. A smaller correction of the clock is not worth a new certificate."""
+"""If the clock is set back by more than this many seconds, this side issues itself a new certificate."""
 C_co = TypeVar("C_co", covariant=True)
 
 
@@ -93,7 +101,7 @@ class LinkHandler(Protocol):
     def link_progress(self, link: QuicLink) -> None:
         """Handle a decrease of ``buffered_bytes``, or permission to open more streams, if ``link.awaits_progress``.
 
-        Set it again to hear of the next one.
+        The flag is cleared before this call. Set it again to be told of the next progress.
         """
         ...
 
@@ -123,7 +131,7 @@ class EarlyLinkHandler(LinkHandler, Protocol):
 
 
 class _LinkState:
-    """The attributes of a link that belong to its endpoint."""
+    """The attributes of a link that only its endpoint uses."""
 
     __slots__ = (
         "acked",
@@ -158,7 +166,7 @@ class _LinkState:
         self.closing: tuple[int, str] | None = None
         """Code and message of a close that has not been sent yet."""
         self.reason: LinkClosed | None = None
-        """The reason why this side closes the link, if it says more than the message to the peer."""
+        """Why this side has given up the handshake. The handler gets this instead of the engine's description."""
         self.close_packets: list[tuple[bytes, Address]] = []
         """The datagrams of this side's close, to be repeated."""
         self.close_repeats_left: int = 0
@@ -169,7 +177,7 @@ class _LinkState:
         self.acked: bool = False
         """Whether ``buffered_bytes`` must be recounted."""
         self.has_shrunk: bool = False
-        """Whether it has decreased since the last ``link_progress``."""
+        """Whether ``buffered_bytes`` has decreased since the last ``report_progress``."""
         self.wake_at: float = NEVER
         """The earliest timer that the endpoint has set for this link."""
         self.dial_key: DialKey | None = None
@@ -177,13 +185,13 @@ class _LinkState:
         self.ticket: Ticket | None = None
         """The ticket that the client presented."""
         self.new_ticket: SessionTicket | None = None
-        """The ticket that was sent to the peer and is not valid yet."""
+        """The ticket that was sent to the peer. It becomes valid only when the peer is verified."""
         self.proof: Proof | None = None
         """What the peer has proved; None during the handshake."""
         self.slot: Slot | None = None
         """The link's share of the limits on accepted connections; None if it was dialled."""
         self.memory: Memory = Memory()
-        """The data stored for the peer's process, and with the tickets that arrive on this link."""
+        """Holds the value of ``remember``. The peer's process and the tickets of this link share this object."""
         self.early_handler: EarlyLinkHandler | None = None
         """The handler of a dialled link, if it can start early."""
         self.held: list[object] = []
@@ -245,7 +253,7 @@ class QuicLink(_LinkState):
         self.frame_grew_at: float = -NEVER
         """When a session of either direction last received a part of a frame."""
         self.awaits_progress: bool = False
-        """Whether to call ``link_progress`` the next time."""
+        """Whether the handler wants a call of ``link_progress`` at the next progress."""
         self.engine: Connection = make_engine(self)
 
     def __repr__(self) -> str:
@@ -269,9 +277,9 @@ class QuicLink(_LinkState):
         return self.proof is not None and self.closing is None and self.closed is None
 
     def usable_for(self, now: float) -> float:
-        """Return for how many seconds something may still start without hearing from the peer; 0 if it may be too late.
+        """Return for how many more seconds a call may start on this link if the peer stays silent; 0 if none may.
 
-        Each end closes an idle link by its own clock, and the peer may do so a little earlier.
+        Each end closes an idle link by its own clock, and the peer may do so a little earlier than this side.
         """
         left = self.engine.idle_time_left(now)
         timeout = self.engine.idle_timeout
@@ -307,10 +315,10 @@ class QuicLink(_LinkState):
         self.count(self.engine.unacknowledged_bytes)
 
     def count(self, unacknowledged: int) -> None:
-        """Set :attr:`buffered_bytes`."""
+        """Set :attr:`buffered_bytes` to the engine's current count."""
         self.acked = False
         if unacknowledged < self._buffered:
-            self.has_shrunk = True  # reported to all callers, not only to the first one that checks
+            self.has_shrunk = True  # A flag, because whoever happens to recount is not the only one who must know.
             self.acknowledged_bytes += self._buffered - unacknowledged
         self._buffered = unacknowledged
 
@@ -320,7 +328,7 @@ class QuicLink(_LinkState):
 
     @property
     def buffered_at_most(self) -> int:
-        """The last count of :attr:`buffered_bytes`, plus everything sent since."""
+        """An upper bound of :attr:`buffered_bytes` that needs no recount: its last count, plus everything since."""
         return self._buffered
 
     def report_progress(self) -> None:
@@ -418,13 +426,13 @@ class Configure(Protocol[C_co]):
 
 @attrs.frozen
 class _Process:
-    """A process whose certificates were verified. Nobody else has the same ones."""
+    """A peer whose certificates were verified. It is cached only if each process has certificates of its own."""
 
     proof: Proof
     begins: float
     """The time, in seconds since 1970, from which its certificates are valid."""
     memory: Memory
-    """The data stored for it."""
+    """Holds what the owners of links have stored for this process."""
 
 
 class EndpointIdentity(Generic[C_co]):
@@ -463,8 +471,11 @@ class EndpointIdentity(Generic[C_co]):
         self._configure = configure
         self._configurations: dict[tuple[bool, int], C_co] = {}
         self._obtained: TicketStore[DialKey] = TicketStore(config.max_tickets)
+        """The tickets that servers have given to this endpoint."""
         self._given: TicketStore[bytes] = TicketStore(config.max_resumable_peers)
+        """This endpoint's half of the tickets that it has given to clients."""
         self._processes: BoundedDict[tuple[bytes, ...], _Process] = BoundedDict(config.max_tickets)
+        """The peers that were verified recently, by their chain of certificates."""
 
     def configuration(self, *, is_client: bool, max_datagram_bytes: int) -> C_co:
         """Return the engine's settings for a new connection.
@@ -475,7 +486,7 @@ class EndpointIdentity(Generic[C_co]):
         """
         wall_now = self.wall_clock()
         generation = self.security.refresh(self._clock(), wall_now)
-        if generation != self.generation:
+        if generation != self.generation:  # Keys, certificates or authorities have changed.
             self.generation = generation
             self.credentials = None
             self._obtained.clear()
@@ -502,7 +513,7 @@ class EndpointIdentity(Generic[C_co]):
         return configuration
 
     def prove(self, link: QuicLink) -> Proof:
-        """Return the identity of a link's peer, and recall the data stored for its process.
+        """Verify a link's peer and return its identity. On a dialled link, also recall the value stored for the peer.
 
         Call it after the handshake, or when TLS has accepted early data.
 
@@ -514,15 +525,16 @@ class EndpointIdentity(Generic[C_co]):
         if not shown and ticket is not None:  # aioquic does not keep the certificates behind a ticket
             shown = ticket.proof.chain
         process = self._verify(shown)
-        if link.is_client:
+        if link.is_client:  # The memory of the ticket applies only if the ticket came from these very certificates.
             link.memory = ticket.memory if ticket is not None and ticket.proof.chain == shown else process.memory
         return process.proof
 
     def _verify(self, shown: tuple[bytes, ...]) -> _Process:
+        """Verify a chain of certificates, unless it is cached and still valid; raise SecurityError if it fails."""
         now = self.wall_clock()
         process = self._processes.get(shown)
         if process is None or not process.begins <= now < process.proof.expires_at:
-            certificates = [parse_certificate(one) for one in shown]
+            certificates = [parse_certificate(der) for der in shown]
             name = self.security.verify(certificates[0] if shown else None, certificates[1:], now)
             begins, ends = zip(*map(validity_of, certificates), strict=True)
             process = _Process(Proof(name, min(ends), shown), max(begins), process.memory if process else Memory())
@@ -535,7 +547,8 @@ class EndpointIdentity(Generic[C_co]):
     def ticket_for(self, key: DialKey) -> Ticket | None:
         """Remove and return the ticket for a peer that this side is about to dial, if there is one.
 
-        The peer can read early data before :meth:`prove` is called, so it must still be trusted.
+        The peer can read early data before :meth:`prove` is called. So the ticket is only used if the certificates
+        behind it are still trusted.
         """
         ticket = self._obtained.take(key, self._clock(), self.wall_clock()) if self._config.resumption else None
         if ticket is not None:
@@ -553,13 +566,14 @@ class EndpointIdentity(Generic[C_co]):
         return None if link.ticket is None else link.ticket.session
 
     def give(self, session: SessionTicket, proof: Proof) -> None:
-        """Accept a ticket from now on that was sent on an accepted link, because its peer is verified."""
+        """Make the ticket that was sent on an accepted link valid, now that the link's peer is verified."""
         self._given.put(session.ticket, self._ticket(session, proof, Memory()))
 
     def keeper(self, link: QuicLink) -> Callable[[SessionTicket], None] | None:
-        """Return the function that stores the tickets of a link: the sent one if it was accepted, else received ones.
+        """Return the function to which the engine passes the tickets of a link; None if tickets are switched off.
 
-        Tickets from a peer that has not proved its identity are dropped.
+        On an accepted link, the function holds the sent ticket until :meth:`give`. On a dialled link, it stores each
+        received ticket for the next dial, but only if the peer has proved its identity.
         """
 
         def keep(session: SessionTicket) -> None:

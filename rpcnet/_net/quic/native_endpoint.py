@@ -1,16 +1,23 @@
-"""The endpoint on the native engine, ``_native``: quinn-proto and rustls (``engine/``).
+"""The QUIC endpoint on the native engine: the Rust module ``_native``, with quinn-proto and rustls (``engine/``).
+
+``endpoint.py`` has what both engines share, and describes a *turn*: read datagrams, pass their events on, and flush. A
+*link* is the Python object for one connection. The engine knows each connection by a number.
 
 The rules of this file:
 
-* On Linux, the engine reads and writes a real socket itself: one call reads for a turn, and one sends what a connection
-  has to send. Python gets only datagrams that belong to no open connection, or come from a new address of its peer.
-* The native engine finds the connection of each datagram, and splits and joins streams. Python decides about new
-  connections, verifies the peer, and passes events on.
-* A connection that has ended is released immediately. Its ids then lead to its close packet, as with the other engine.
-* The engine checks that a peer holds the key of its certificate. With a ticket, it returns the certificates that the
-  ticket stands for, and these are verified again. A server accepts a ticket only after verifying its peer.
-* Other threads can run while the engine waits for a signature from Python, and it takes no calls meanwhile. So what
-  handlers in threads may ask for, such as a peer's address, is kept in Python.
+* The engine finds the connection of each datagram, and splits and joins streams. Python decides about new connections,
+  verifies the peer, and passes events on.
+* On Linux, a real port *lends* its socket to the engine, which then reads and writes the socket itself. One call of the
+  engine reads for a whole turn, and one call sends all output of a connection. Python sees only the datagrams that
+  belong to no open connection, or that come from a new address of a connection's peer.
+* A connection that has ended is released in the engine immediately. Python then keeps its connection ids, in order to
+  repeat its close packet to a peer that still sends.
+* The engine only checks that a peer holds the key of its certificate; Python verifies the certificate. With a session
+  ticket, the engine returns the certificates that the ticket stands for, and these are verified again. The tickets that
+  a server has sent become valid only after it has verified their peer.
+* A panic in the engine arrives as ``RuntimeError``. It ends only the connection or drops the datagram that caused it.
+* While the engine waits for a signature from Python, other threads can run, but the engine accepts no calls. So
+  whatever a handler in a thread may ask for, such as a peer's address, is kept in Python.
 """
 
 from __future__ import annotations
@@ -42,6 +49,7 @@ _MAX_DIRECT = 256
 """After so many datagrams of open connections, a turn ends, and their events are handled."""
 _INITIAL_BITS = 0x30  # all zero in the first packets of a connection
 _NO_CONNECTION = (1 << 64) - 1
+"""A number that no connection of the engine has, for a link whose connection could not be created."""
 
 
 @attrs.frozen
@@ -79,7 +87,7 @@ class NativeConnection(native.Connection):
     address: Address
     """The peer's address; see :meth:`follow_peer`."""
     route: Callable[[bytes], None]
-    """Called with every connection id that still leads here when the connection ends."""
+    """Registers a connection id with the endpoint; see :meth:`keep_routes`."""
     paced_until: None = None
     """The engine sends what the pacer allows, and sets its timer for the rest."""
 
@@ -87,7 +95,7 @@ class NativeConnection(native.Connection):
         return self.address
 
     def follow_peer(self) -> None:
-        """Take over the engine's address of the peer, after a datagram from another one."""
+        """Copy the peer's address from the engine, after a datagram has come from a different address."""
         self.address = super().get_peer_address() or self.address
 
     def close(self, error_code: int, frame_type: int | None, reason_phrase: str) -> None:
@@ -109,7 +117,7 @@ class NativeConnection(native.Connection):
         return self.datagrams_to_send(now)
 
     def keep_routes(self) -> None:
-        """Let the endpoint answer on this connection's ids from now on."""
+        """Register this connection's ids with the endpoint, which answers on them once the connection has ended."""
         for connection_id in self.connection_ids:
             self.route(connection_id)
 
@@ -143,19 +151,24 @@ class NativeEndpoint(QuicEndpoint):
         self._probe_bytes: BoundedDict[str, tuple[int, float]] = BoundedDict(_MAX_ROUTES)
         self._probing = self._port if isinstance(self._port, ProbingPort) else None
         self._lender: SocketPort | None = None
+        """The port, if it has lent its socket to the engine."""
         can_use_socket = hasattr(self._native, "use_socket")  # only on Linux
         if can_use_socket and isinstance(self._port, SocketPort):
             self._port.lend_socket(self._native)
             self._lender = self._port
         self._left = 0
+        """How many more datagrams the engine may read in this turn; 0 once the socket is empty."""
 
     # --- new connections
 
     def _use(self, settings: NativeSettings, address: Address) -> dict[str, float]:
+        """Bring the engine's credentials and tickets up to date; return its settings for a connection to an address."""
         credentials = settings.credentials
         if credentials is not self._credentials:
             self._credentials = credentials
-            chain = [one.public_bytes(Encoding.DER) for one in (credentials.certificate, *credentials.chain)]
+            chain = [
+                certificate.public_bytes(Encoding.DER) for certificate in (credentials.certificate, *credentials.chain)
+            ]
             key = credentials.private_key
             self._native.set_credentials(chain, credentials.key_bytes(), lambda message: sign(key, message)[1])
         if self._generation != self._identity.generation:
@@ -165,7 +178,7 @@ class NativeEndpoint(QuicEndpoint):
         return {**settings.limits, "uses_bbr": uses_bbr, "max_probe_bytes": self._max_probe_bytes(address[0])}
 
     def _max_probe_bytes(self, host: str) -> int:
-        """Return the largest datagram to probe a host with; cached for a second."""
+        """Return the largest size that path MTU discovery may try for a host, or 0; cached for a second."""
         if self._probing is None:
             return 0
         now = self._clock()
@@ -207,7 +220,7 @@ class NativeEndpoint(QuicEndpoint):
         return super().reader(now) if self._lender is None else partial(self._next_datagram, self._lender, now)
 
     def _next_datagram(self, port: SocketPort, now: float) -> tuple[bytes, Address] | None:
-        """Process datagrams of open connections until another one arrives, and return that."""
+        """Return the next datagram that the engine leaves to Python; None when the turn is over."""
         while not self.held:
             if self._left <= 0:
                 return None
@@ -225,7 +238,7 @@ class NativeEndpoint(QuicEndpoint):
         for number in got.connections:
             link = self._by_number[number]
             link.acked = True
-            if not link.touched:
+            if not link.touched:  # This repeats `_touch`, to save a function call.
                 link.touched = True
                 self._touched.append(link)
         self.read_directly += taken
@@ -284,6 +297,7 @@ class NativeEndpoint(QuicEndpoint):
         return number is not None and self._by_number[number].proof is None
 
     def _judge(self, incoming: native.Incoming, data: bytes, source: Address, now: float) -> None:
+        """Handle the first packet of a connection: admit it, ask the client to prove its address, or refuse it."""
         verdict = Verdict.REFUSE
         if not self._is_closed:
             verdict = self._admission.judge(source, now, is_proved=incoming.is_proved)
@@ -303,17 +317,18 @@ class NativeEndpoint(QuicEndpoint):
                 self._refuse_connection(data, source, now, is_delayed=verdict is Verdict.DELAY)
 
     def _begin(self, incoming: native.Incoming, source: Address, now: float) -> None:
+        """Begin the handshake of a connection that was admitted."""
         max_bytes = self._port.max_datagram_bytes(source[0])
         settings = self._identity.configuration(is_client=False, max_datagram_bytes=max_bytes)
         accepted = self._native.accept(
             incoming,
             self._use(settings, source),
-            self._config.max_unauthenticated_bytes // self._config.max_unauthenticated,
+            self._config.max_unauthenticated_bytes // self._config.max_unauthenticated,  # Its allowance of bytes.
             self._config.resumption,
             self._config.early_data,
             self._identity.wall_clock(),
         )
-        if not isinstance(accepted, int):
+        if not isinstance(accepted, int):  # The engine has rejected the packet, perhaps with an answer.
             self._count.garbage += 1
             if accepted is not None:
                 self._port.send([(accepted, source)])
@@ -328,6 +343,8 @@ class NativeEndpoint(QuicEndpoint):
     def _settle(self, link: QuicLink, now: float) -> None:
         connection: Any = link.engine  # without a cast, which would be a call for every turn
         is_verified = link.proof is not None
+
+        # Take the events from the engine, and deliver them.
         try:
             poll: native.Poll = connection.poll()
         except RuntimeError:
@@ -345,11 +362,13 @@ class NativeEndpoint(QuicEndpoint):
             for event in poll.events:
                 handler = link.handler
                 if type(event) is native.StreamData and is_verified and link.closing is None and handler is not None:
-                    handler.link_data(link, event.stream_id, event.data, event.is_end)
+                    handler.link_data(link, event.stream_id, event.data, event.is_end)  # The fast path of `_handle`.
                 else:
                     self._handle(link, connection, event)
             if closed is not None:
                 self._on_closed(link, connection)
+
+        # End the link, or else report its progress and schedule what it does next.
         if connection.ended is not None:
             self._finish(link, connection.ended)
             return
@@ -364,8 +383,9 @@ class NativeEndpoint(QuicEndpoint):
             self._wake_by(link, timer, now)
 
     def _handle(self, link: QuicLink, connection: NativeConnection, event: native.Event) -> None:
+        """Handle any event of the engine."""
         if isinstance(event, native.Connected):
-            connection.lift_allowance()
+            connection.lift_allowance()  # The limit on the bytes of a handshake no longer applies.
             if link.closing is None:  # it may have been cancelled just before
                 self._authenticate(link)
             if link.proof is not None:
@@ -382,6 +402,7 @@ class NativeEndpoint(QuicEndpoint):
             self._begin_early(link, event)
 
     def _on_closed(self, link: QuicLink, connection: NativeConnection) -> None:
+        """Handle that the engine reports the end of a connection, and send its close if the engine has closed it."""
         connection.keep_routes()
         if connection.ended is not None and not connection.ended.by_peer and not connection.ended.is_silent:
             link.close_packets = connection.datagrams_to_send(self._clock())
@@ -422,7 +443,8 @@ class NativeEndpoint(QuicEndpoint):
         if port is None:
             return super()._send_paced(engine, now)
         sent = 0
-        # With the time of the turn, the pacer allows full bursts; as time passes, it would allow single datagrams.
+        # Each burst uses the time of the turn, with which the pacer allows full bursts. With the current time, it would
+        # allow single datagrams as time passes.
         while (burst := connection.next_burst(now)) is not None:
             data = burst.data
             size = burst.segment_bytes

@@ -1,11 +1,15 @@
-"""Tells a client that its connection is refused, without creating one (RFC 9000, 5.2.2).
+"""Tells a client that its connection is refused, without creating the connection (RFC 9000, 5.2.2).
+
+A server that is at one of its limits (``admission.py``) must not spend memory on another client, but the client should
+learn why it is refused. So this file builds the one packet that is needed by hand: an Initial packet with a
+CONNECTION_CLOSE frame. That takes a small part of QUIC's packet protection (RFC 9001, 5).
 
 The rules of this file:
 
-* Both engines use it, so it does not import aioquic, which a process with the native engine does without.
-* Nothing here uses memory after the call, or raises for invalid input from the network.
-* Only a packet that decrypts is answered. Anyone can derive its keys from it (RFC 9001, 5.2), so this only proves that
-  the sender speaks QUIC.
+* Both engines use this file, so it does not import aioquic, which a process with the native engine never loads.
+* Nothing here keeps memory after the call, or raises for invalid input from the network.
+* Only a packet that decrypts is answered. Anyone can derive the keys of an Initial packet from its header (RFC 9001,
+  5.2), so this only proves that the sender speaks QUIC.
 """
 
 from __future__ import annotations
@@ -20,8 +24,9 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from .connection import CID_BYTES, VERSION
 
-_SALT = bytes.fromhex("38762cf7f55934b34d179ae6a4c80cadccbb7f0a")
+_SALT = bytes.fromhex("38762cf7f55934b34d179ae6a4c80cadccbb7f0a")  # RFC 9001, 5.2
 _INITIAL = 0xC0
+"""The upper four bits of the first byte of an Initial packet. The lower four bits are protected."""
 _MAX_CID_BYTES = 20
 _MAX_NUMBER_BYTES = 4
 _SAMPLE_BYTES = _TAG_BYTES = 16
@@ -38,6 +43,7 @@ def refusal(data: bytes, reason: str) -> bytes | None:
     """
     if data[:1] == b"" or data[0] & 0xF0 != _INITIAL or data[1:5] != VERSION.to_bytes(4):
         return None
+    # Parse the client's packet (RFC 9000, 17.2.2), and check that it decrypts.
     stream = io.BytesIO(data)
     try:
         _read(stream, 5)
@@ -47,9 +53,11 @@ def refusal(data: bytes, reason: str) -> bytes | None:
         _Keys(destination, b"client in").open(data[: stream.tell() - len(rest)], rest)
     except (ValueError, InvalidTag):
         return None
-    words = reason.encode()
-    frame = _CONNECTION_REFUSED + _varint(len(words)) + words
-    ids = b"".join(bytes([len(one)]) + one for one in (source, os.urandom(CID_BYTES)))
+
+    # Build the answer. It goes to the client's source id, and comes from a random id.
+    reason_bytes = reason.encode()
+    frame = _CONNECTION_REFUSED + _varint(len(reason_bytes)) + reason_bytes
+    ids = b"".join(bytes([len(connection_id)]) + connection_id for connection_id in (source, os.urandom(CID_BYTES)))
     header = bytes([_INITIAL]) + data[1:5] + ids + b"\0" + _varint(1 + len(frame) + _TAG_BYTES)  # without a token
     return _Keys(destination, b"server in").seal_first(header, frame)
 
@@ -64,16 +72,16 @@ class _Keys:
         self._header_key = _expand(secret, b"quic hp", 16)
 
     def open(self, header: bytes, rest: bytes) -> bytes:
-        """Return the frames of a packet, given its parts before and from its number."""
+        """Decrypt a packet and return its frames. ``header`` ends before the packet number, where ``rest`` begins."""
         mask = self._mask(rest)
         first = header[0] ^ mask[0] & 0x0F
-        size = (first & 0x03) + 1
-        number = bytes(one ^ other for one, other in zip(rest[:size], mask[1:], strict=False))
+        size = (first & 0x03) + 1  # of the packet number
+        number = bytes(byte ^ mask_byte for byte, mask_byte in zip(rest[:size], mask[1:], strict=False))
         nonce = (int.from_bytes(self._iv) ^ int.from_bytes(number)).to_bytes(len(self._iv))
         return self._aead.decrypt(nonce, rest[size:], bytes([first]) + header[1:] + number)
 
     def seal_first(self, header: bytes, frames: bytes) -> bytes:
-        """Return the packet with the number 0, which takes one byte."""
+        """Encrypt frames, and return them as the packet with the number 0, whose number takes one byte."""
         sealed = self._aead.encrypt(self._iv, frames, header + b"\0")
         mask = self._mask(b"\0" + sealed)
         return bytes([header[0] ^ mask[0] & 0x0F]) + header[1:] + mask[1:2] + sealed
@@ -107,6 +115,7 @@ def _read_id(stream: io.BytesIO) -> bytes:
 
 
 def _read_varint(stream: io.BytesIO) -> int:
+    """Read a variable-length integer, whose first two bits give its length (RFC 9000, 16)."""
     (first,) = _read(stream, 1)
     return int.from_bytes(bytes([first & 0x3F]) + _read(stream, (1 << (first >> 6)) - 1))
 

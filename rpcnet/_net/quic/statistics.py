@@ -1,4 +1,7 @@
-"""The counters of an endpoint."""
+"""The counters of a QUIC endpoint, which has all connections of one UDP port.
+
+A *link* is one QUIC connection. The endpoint updates :class:`EndpointCounters`, and hands out frozen copies.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +72,10 @@ class EndpointCounters:
     def snapshot(
         self, engine: str, *, read_directly: int, links: int, accepted: int, handshaking: int
     ) -> EndpointStatistics:
-        """Return the current counters, with the engine's name, the datagrams that it has read itself, and the links."""
+        """Return the current counters, together with the values that the endpoint keeps elsewhere.
+
+        ``read_directly`` is the number of datagrams that the native engine has read from the socket by itself.
+        """
         counts = attrs.asdict(self, recurse=False)
         counts["datagrams"] += read_directly
         return EndpointStatistics(engine=engine, links=links, accepted=accepted, handshaking=handshaking, **counts)

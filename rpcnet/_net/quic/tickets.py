@@ -1,12 +1,17 @@
 """Session tickets, which let two nodes reconnect without exchanging certificates.
 
+After a handshake, the server gives the client a *ticket* (RFC 8446, 4.6.1): a secret that both sides keep. In the next
+handshake, knowing the secret proves each side's identity, and the client can send *early data* with its first packet.
+``EndpointIdentity`` in ``link.py`` has one store for the tickets that it has received, and one for those it has given.
+
 The rules of this file:
 
-* A ticket stands for the certificates that the peer showed last, and they are verified again whenever it is used. So it
-  becomes invalid when they expire or lose their trust, however often the ticket was exchanged for a new one.
-* A ticket is used once. So early data sent with it is processed at most once per ticket (RFC 8446, 8.1), and observers
-  cannot use it to link two connections of a node (RFC 8446, C.4).
-* A store is bounded: the oldest ticket is dropped first. It is cleared when keys or authorities change.
+* A ticket stands for the certificates that the peer showed last, and these certificates are verified again whenever the
+  ticket is used. So a ticket becomes invalid when they expire or are no longer trusted, however often it was exchanged
+  for a new ticket.
+* A ticket is used only once. So early data that is sent with it is processed at most once (RFC 8446, 8.1), and
+  observers cannot use the ticket to link two connections of a node (RFC 8446, C.4).
+* A store is bounded: the oldest ticket is dropped first. A store is cleared when keys or authorities change.
 """
 
 from __future__ import annotations
@@ -28,14 +33,14 @@ class Proof:
 
     name: str
     expires_at: float
-    """The time, in seconds since 1970, until which this holds without seeing the certificates again."""
+    """When the first of the certificates expires, in seconds since 1970."""
     chain: tuple[bytes, ...] = attrs.field(default=(), repr=False)
     """The certificates, as DER, the peer's own first."""
 
 
 @attrs.define(eq=False)
 class Memory:
-    """A value that the owner of a connection stores for the next one to the same peer."""
+    """Holds a value that the owner of a connection stores for its next connection to the same peer."""
 
     value: object = None
 
@@ -45,7 +50,7 @@ class Ticket:
     """A ticket with the identity that it stands for."""
 
     session: SessionTicket = attrs.field(repr=False)
-    """The engine's part: the secret, and the other side's name for the ticket."""
+    """The QUIC engine's part: the secret, and the bytes by which the client names the ticket."""
     proof: Proof
     """The peer that the ticket came from, or was given to."""
     expires_at: float
@@ -55,7 +60,7 @@ class Ticket:
 
 
 class TicketStore(Generic[K]):
-    """Tickets by the peer that they are for, or by their name.
+    """A bounded store of tickets. A client's key is the address and name of a server; a server's is the ticket's name.
 
     Args:
         size: the maximum number of tickets.

@@ -1,8 +1,9 @@
-"""The endpoint on aioquic: finds the connection of each datagram, and admits new ones.
+"""The QUIC endpoint on aioquic: finds the connection of each datagram, and admits new connections.
 
-The rules of this file:
-
-* Invalid datagrams are counted and cost no memory: a connection is created only after an authentic first packet.
+``../endpoint.py`` has what this endpoint shares with the native one, and describes how it is driven. aioquic only knows
+single connections (:class:`Engine`), so this file routes each datagram to a connection (a *link*) by the connection id
+in its header. Invalid datagrams are counted and cost no memory: a connection is created only for a first packet that
+decrypts, and that ``../admission.py`` allows.
 """
 
 from __future__ import annotations
@@ -73,6 +74,7 @@ class AioquicEndpoint(QuicEndpoint):
 
     def _receive_unknown(self, data: bytes, source: Address, now: float) -> None:
         """Handle a datagram with a short header and an unknown id, which may be a stateless reset."""
+        # A reset ends with a token. The token of each dialled link is in the routes, as if it were a connection id.
         token = data[1:][-TOKEN_BYTES:]
         link = self._routes.get(token)
         if link is not None and link.closed is None and link.address == source:
@@ -91,6 +93,7 @@ class AioquicEndpoint(QuicEndpoint):
         return link.slot is None or self._admission.has_room(link.slot, data)
 
     def _feed(self, link: QuicLink, data: bytes, source: Address, now: float) -> None:
+        """Pass a datagram to the connection of its link, unless the link has ended or its handshake is too long."""
         if link.closed is not None:
             self._count.datagrams += 1
             self._repeat_close(link)
@@ -122,6 +125,7 @@ class AioquicEndpoint(QuicEndpoint):
             self._judge(cid, data, source, now)
 
     def _judge(self, cid: bytes, data: bytes, source: Address, now: float) -> None:
+        """Admit the first packet of a connection, ask the client to prove its address with a token, or refuse it."""
         original = self._tokens.original_destination(data, source, now)
         is_proved = original is not None
         verdict = self._admission.judge(source, now, is_proved=is_proved)
@@ -142,6 +146,11 @@ class AioquicEndpoint(QuicEndpoint):
             self._refuse_connection(data, source, now, is_delayed=verdict is Verdict.DELAY)
 
     def _begin(self, cid: bytes, data: bytes, source: Address, now: float, original: bytes | None) -> None:
+        """Create the connection for a first packet that was admitted.
+
+        ``cid`` is the destination id of the packet. If the client has returned a token, ``cid`` is the id that this
+        side sent with the token, and ``original`` is the id that the client had chosen before.
+        """
         max_bytes = self._port.max_datagram_bytes(source[0])
         configuration = self._identity.configuration(is_client=False, max_datagram_bytes=max_bytes)
         link = self._add_accepted(
@@ -197,7 +206,7 @@ class AioquicEndpoint(QuicEndpoint):
             elif isinstance(event, HandshakeCompleted):
                 if link.closing is None:  # it may have been cancelled just before
                     self._authenticate(link)
-                if engine.reset_token:  # only a client has one by now
+                if engine.reset_token:  # Only a client has a token by now; see `_receive_unknown`.
                     self._route_to(link)(engine.reset_token)
             elif isinstance(event, ConnectionIdRetired):
                 self._unroute(link, event.connection_id)

@@ -1,17 +1,27 @@
-"""The QUIC engine: aioquic, and the few private parts of it that rpcnet needs.
+"""One QUIC connection on aioquic, with the interface that the rest of rpcnet needs (``../connection.py``).
+
+In this directory, *the engine* means aioquic's own code. :class:`Engine` is the last of a chain of subclasses::
+
+    QuicConnection         aioquic
+    ReceivingConnection    adds a fast path for receiving (``fast_receive.py``)
+    FastConnection         adds a fast path for sending (``fast.py``)
+    Engine                 adds client certificates, tickets, stateless resets and rpcnet's interface
+
+A *ticket* is a TLS session ticket from an earlier connection. *Early data* (0-RTT) is sent with a ticket, before the
+handshake is complete.
 
 The rules of this file:
 
 * aioquic, including its private names, is used only here, in the files of the fast paths (``fast*.py``) and in
   ``first_packets.py``. Their tests fail if one of the private names changes its meaning.
-* A private switch requests client certificates, and the engine only checks that the peer holds their key (RFC 8446,
-  4.4.3). It does not check server certificates either (``CERT_NONE``). So nothing that a connection receives may be
-  used before :attr:`Engine.peer_chain` has been verified.
-* An unverified peer can make a connection buffer 32 KiB of handshake per direction, instead of the engine's 512.
+* A private switch makes aioquic request client certificates, but it only checks that the peer holds their key (RFC
+  8446, 4.4.3). It does not check server certificates either (``CERT_NONE``). So nothing that a connection receives may
+  be used before :attr:`Engine.peer_chain` has been verified.
+* An unverified peer can make a connection buffer only 32 KiB of handshake data, instead of aioquic's 512 KiB.
 * With a ticket, the peer presents no certificate: knowing the ticket's secret proves its identity. If a server does not
   know a ticket, it asks for the certificate as usual.
 * If the server rejects early data, the data is dropped with its streams, as if nothing had been sent (RFC 9001, 4.6.2).
-  It is not sent again here, because it may have been meant for the previous server process.
+  The data is not sent again here, because it may have been meant for the previous server process.
 
 aioquic 1.7 to 1.10 are supported. Where they differ:
 
@@ -140,7 +150,7 @@ class Engine(FastConnection):
         self.ended: Ended | None = None
         """Set once, when nothing more can be sent or received."""
         self.allows_streams: bool = False
-        """Set whenever the peer allows more streams; the reader resets it."""
+        """Set whenever the peer allows more streams; the link clears it when it has reported that."""
         self.lost_early: bool = False
         """Set when the peer has rejected early data."""
         self._route = route
@@ -156,7 +166,7 @@ class Engine(FastConnection):
         """The certificate whose key the peer holds, and the rest of its chain, as DER; unverified."""
         certificate = self.tls._peer_certificate
         chain = self.tls._peer_certificate_chain
-        return [] if certificate is None else [one.public_bytes(Encoding.DER) for one in (certificate, *chain)]
+        return [] if certificate is None else [member.public_bytes(Encoding.DER) for member in (certificate, *chain)]
 
     @property
     def is_resumed(self) -> bool:
@@ -222,7 +232,7 @@ class Engine(FastConnection):
         """Open a stream and return its id; None if the peer allows no more at the moment."""
         stream_id = self.get_next_available_stream_id(is_unidirectional=unidirectional)
         limit = self._remote_max_streams_uni if unidirectional else self._remote_max_streams_bidi
-        if stream_id // 4 >= limit:
+        if stream_id // 4 >= limit:  # The two lowest bits of an id are its type, and the rest counts the streams.
             return None
         self.send_stream_data(stream_id, b"")
         return stream_id
@@ -263,6 +273,7 @@ class Engine(FastConnection):
     # --- changes to the engine's behaviour
 
     def _initialize(self, peer_cid: bytes) -> None:
+        """Set up TLS for a handshake, with rpcnet's changes to aioquic's defaults."""
         for space in self._spaces.values():  # a client starts again when a server asks for a token
             self._lose(space)
         super()._initialize(peer_cid)
@@ -273,12 +284,14 @@ class Engine(FastConnection):
             self.tls._max_early_data = None
 
     def _lose(self, space: QuicPacketSpace) -> None:
+        """Treat all packets in flight in a packet number space as lost, without shrinking the congestion window."""
         sent = tuple(space.sent_packets.values())
         self._loss._on_packets_lost(congestion_event=False, now=0.0, packets=sent, space=space)
 
     def _update_traffic_key(
         self, direction: tls.Direction, epoch: tls.Epoch, cipher_suite: tls.CipherSuite, secret: bytes
     ) -> None:
+        """Install a new key. At two of these moments, TLS has just decided about early data or about the ticket."""
         if self._is_client and direction is tls.Direction.ENCRYPT and epoch is tls.Epoch.ONE_RTT:
             self.lost_early = self.can_send_early and not self.tls.early_data_accepted
             if self.lost_early:
@@ -289,6 +302,7 @@ class Engine(FastConnection):
         super()._update_traffic_key(direction, epoch, cipher_suite, secret)
 
     def _forget_streams(self) -> None:
+        """Return to the state before any stream was opened, because the server has rejected the early data."""
         self._lose(self._spaces[tls.Epoch.ONE_RTT])
         self._renew_streams()
         self._streams_blocked_bidi.clear()
@@ -310,7 +324,7 @@ class Engine(FastConnection):
             self._route(connection_id)
 
     def _renew_ids(self, unsent: list[QuicConnectionId]) -> None:
-        """Replace random ids and tokens by those that a later process recognizes."""
+        """Replace aioquic's random ids and tokens with ids for which a later process can send a stateless reset."""
         if self._resets is not None:
             for issued in unsent:
                 issued.cid = self._resets.new_id()
@@ -318,6 +332,7 @@ class Engine(FastConnection):
                     issued.stateless_reset_token = self._resets.token_of(issued.cid)
 
     def _handle_crypto_frame(self, context: QuicReceiveContext, frame_type: int, buf: Buffer) -> None:
+        """Limit the size of the handshake, before aioquic buffers the frame."""
         start = buf.tell()
         end = buf.pull_uint_var() + buf.pull_uint_var()
         if end > _MAX_HANDSHAKE_BYTES:

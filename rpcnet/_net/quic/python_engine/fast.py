@@ -1,18 +1,21 @@
-"""A QUIC connection that is cheap per packet and per stream: aioquic's, with fast paths for the common case.
+"""The sending fast path: builds the packets of an established connection with less work than aioquic does.
+
+aioquic (*the engine*, or *the inherited code*) checks every kind of frame and every stream for each packet. Nearly all
+packets contain only an acknowledgement and stream data, so :class:`FastConnection` builds these packets itself. It
+works on the engine's own state, so either code can build the next packet. The packets are standard QUIC.
 
 The rules of this file:
 
-* The sending fast path is for packets that contain an acknowledgement and stream data, on the one validated path of an
-  established connection. If anything else has to be sent, or keys have to change, the inherited code writes the whole
-  flush, including streams, with the same objects.
-* A flush visits only streams with output. Their order follows from the order in which they got it, see
-  ``fast_streams.py``.
-* Every packet is registered when it is sealed; the congestion window and the pacer apply as in the inherited code.
-* A side that only receives requests an acknowledgement of its acknowledgements now and then, so that neither side keeps
-  an endless list of them (RFC 9000, 13.2.4).
-* Keys protect no more packets than RFC 9001, 6.6, allows. The next change starts at least three probe timeouts after
-  the peer acknowledged a packet with the current keys (6.5). Until then the previous keys are kept.
-* Everything stays interoperable: both directions use standard QUIC.
+* The fast path is used only on the one validated network path of an established connection. If anything else has to be
+  sent, or keys have to change, the inherited code writes the whole flush, including its stream data.
+* A flush visits only the streams that have output, in the order that ``fast_streams.py`` describes.
+* Every packet is registered for loss detection when it is encrypted. The congestion window and the pacer apply as in
+  the inherited code.
+* A packet with only an acknowledgement is not itself acknowledged. So a side that only receives adds a PING now and
+  then, which lets both sides shorten their lists of packets (RFC 9000, 13.2.4).
+* One set of keys protects no more packets than RFC 9001, 6.6, allows. The next change of keys starts at least three
+  probe timeouts after the peer has acknowledged a packet with the current keys (6.5). Until then, the previous keys are
+  kept for late packets.
 """
 
 # ruff: noqa: SLF001 - this file knows the private names of the engine
@@ -40,13 +43,13 @@ from .fast_receive import Established, ReceivingConnection
 from .fast_recovery import SentPacket, write_acknowledgement
 from .fast_streams import GRANTS_BY_DELIVERY, Stream
 
-_HEADER_BYTES = 3  # and the connection id
+_HEADER_BYTES = 3  # The first byte and the packet number, without the connection id.
 _LEAST_ROOM = 48
 """Bytes that must be free in a packet for another frame; the longest frame header is 19."""
 _PING = b"\x01"
 _STREAM, _FIN, _OFFSET = 0x0A, 0x01, 0x04  # always with a length
 _KINDS = [bytes((_STREAM | flags,)) for flags in range(8)]
-_LENGTH_BYTES = 0x4000
+_LENGTH_BYTES = 0x4000  # Marks a variable-length integer as having two bytes.
 _UNACKNOWLEDGED_PACKETS = 32
 """Packets after which a side that only acknowledges requests an acknowledgement."""
 
@@ -67,8 +70,9 @@ class FastConnection(ReceivingConnection):
     packets_per_key = 1 << 22
     """Packets after which the keys change; AES-GCM allows twice as many (RFC 9001, 6.6)."""
     _has_new_ids = True
+    """Whether connection ids may still have to be sent to the peer."""
     _keys_since = 0
-    """The first packet with the current keys."""
+    """The number of the first packet that was sent with the current keys."""
     _check_keys_from = 0
     """The packet number from which the keys may need attention."""
     _former_keys_until: float | None = None
@@ -112,9 +116,10 @@ class FastConnection(ReceivingConnection):
         )
 
     def _open_windows(self) -> None:
-        """Renew the initial windows before the engine does, which would double them up to 16 times.
+        """Grant more credit wherever half of a receive window is used, and keep each window at its initial size.
 
-        So a peer's credit never exceeds the limit of bytes out of order.
+        This runs before the engine does the same, because the engine would also grow the windows up to 16-fold. With
+        fixed windows, a peer's credit never exceeds the limit of bytes that may wait out of order.
         """
         data = self._local_max_data
         window = self._local_max_data_window
@@ -153,7 +158,11 @@ class FastConnection(ReceivingConnection):
         return datagrams
 
     def _send_slow(self, now: float) -> list[tuple[bytes, NetworkAddress]]:
-        """Send with the engine's code; it pads handshake datagrams to the full size, so this is the smallest then."""
+        """Send with the engine's code.
+
+        The engine pads the datagrams of a handshake to the full size. So until the handshake is confirmed, that size is
+        set to the smallest that QUIC allows.
+        """
         if self._handshake_confirmed:
             return super().datagrams_to_send(now)
         full = self._max_datagram_size
@@ -164,7 +173,10 @@ class FastConnection(ReceivingConnection):
             self._max_datagram_size = full
 
     def _write_application(self, builder: QuicPacketBuilder, network_path: QuicNetworkPath, now: float) -> None:
-        """Lend the engine the streams with output. Between two probes of one flush, a loss can add further ones."""
+        """Let the engine write its packets, with a queue that has only the streams with output.
+
+        The queue is built anew for each call, because a loss between two probes of one flush can add streams.
+        """
         if GRANTS_BY_DELIVERY:
             self._open_windows()
         engine: Any = self
@@ -188,6 +200,7 @@ class FastConnection(ReceivingConnection):
         space = self._spaces[tls.Epoch.ONE_RTT]
         if keys._update_key_requested or not self._handshake_confirmed:
             return keys._update_key_requested
+        # After a change: wait until the peer has acknowledged the new keys, and then for three probe timeouts.
         if keys.former is not None:
             if self._former_keys_until is None:
                 if space.largest_acked_packet >= self._keys_since:
@@ -197,6 +210,7 @@ class FastConnection(ReceivingConnection):
             if now < self._former_keys_until:
                 return False
             keys.former = None
+        # The previous keys are gone, so the next change may start as soon as it is due.
         self._check_keys_from = self._keys_since + self.packets_per_key
         if self._packet_number >= self._check_keys_from:
             keys.update_key()
@@ -214,15 +228,16 @@ class FastConnection(ReceivingConnection):
         space = established.space
         loss = self._loss
         if space.loss_time is None and space.ack_eliciting_in_flight:
+            # The probe timeout doubles with each unanswered probe, but only up to a limit.
             probe_timeout = loss.get_probe_timeout()
             timeout = min(probe_timeout * (1 << loss._pto_count), max(_MAX_PROBE_TIMEOUT, 2 * probe_timeout))
             self._loss_at = loss._time_of_last_sent_ack_eliciting_packet + timeout
         else:
             self._loss_at = space.loss_time
         at = self._close_at
-        for other in (space.ack_at, self._loss_at, self._pacing_at):
-            if other is not None and (at is None or other < at):
-                at = other
+        for timer in (space.ack_at, self._loss_at, self._pacing_at):
+            if timer is not None and (at is None or timer < at):
+                at = timer
         return at
 
     # --- packets
@@ -239,7 +254,7 @@ class FastConnection(ReceivingConnection):
             is_ack_due = space.ack_at is not None and space.ack_at <= now
             if not is_ack_due and not self._table.has_data:
                 break
-            if space.ack_at is None or space.ack_at >= now:
+            if space.ack_at is None or space.ack_at >= now:  # An overdue acknowledgement does not wait for the pacer.
                 self._pacing_at = pacer.next_send_time(now)
                 if self._pacing_at is not None:
                     break
@@ -260,6 +275,8 @@ class FastConnection(ReceivingConnection):
         window = congestion.congestion_window - congestion.bytes_in_flight
         parts: list[bytes | bytearray] = []
         handlers: Handlers = []
+
+        # Collect the frames. The congestion window limits stream data, but not the acknowledgement.
         if is_ack_due:
             parts.append(self._acknowledge(established, handlers, room, now))
         taken = len(parts[0]) if parts else 0
@@ -269,18 +286,20 @@ class FastConnection(ReceivingConnection):
         if not is_eliciting and self._wants_answer(established):
             parts.append(_PING)
             is_eliciting = True
+
+        # Encrypt the packet, and record it as the engine would.
         number = self._packet_number
         datagram = established.keys.seal(b"".join(parts), peer_cid, number, spin=self._spin_bit)
         self._packet_number = number + 1
         packet = SentPacket(number, now, len(datagram), handlers, is_ack_eliciting=is_eliciting)
         established.loss.register(packet, established.space, now)
-        if is_eliciting and not self._ack_eliciting_sent_since_receipt:
+        if is_eliciting and not self._ack_eliciting_sent_since_receipt:  # The idle timeout restarts (RFC 9000, 10.1).
             self._close_at = now + self._idle_timeout()
             self._ack_eliciting_sent_since_receipt = True
         return datagram
 
     def _room_of(self, window: int) -> int:
-        """Return the room for a packet; 0 if the window has less than a quarter of the full size left."""
+        """Return how much of the free congestion window a packet may use: nothing if that would be a tiny packet."""
         return window if window >= self._max_datagram_size // 4 else 0
 
     def _acknowledge(self, established: Established, handlers: Handlers, room: int, now: float) -> bytes:
@@ -323,10 +342,11 @@ class FastConnection(ReceivingConnection):
             return 0
         sender = stream.sender
         highest = sender.highest_offset
+        # The offset in this stream up to which the connection's flow control allows data.
         credit = highest + self._remote_max_data - self._remote_max_data_used
         offset = sender.next_offset
         encoded_offset = write_varint(offset) if offset else b""
-        header = 3 + len(stream.prefix) + len(encoded_offset)
+        header = 3 + len(stream.prefix) + len(encoded_offset)  # The type takes one byte, and the length two.
         taken = sender.take(room - header, min(credit, stream.max_stream_data_remote))
         if taken is None:
             return 0
@@ -338,7 +358,7 @@ class FastConnection(ReceivingConnection):
         handlers.append((sender.on_data_delivery, (start, start + size, ends)))
         return header + size
 
-    # --- triggers of the inherited code
+    # --- hooks into the inherited code, which note that it has something to send
 
     def _replenish_connection_ids(self) -> None:
         super()._replenish_connection_ids()

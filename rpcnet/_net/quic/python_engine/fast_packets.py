@@ -1,15 +1,24 @@
 """The bytes of 1-RTT packets: variable-length integers, and packet protection.
 
+The fast paths (``fast.py`` and ``fast_receive.py``) use this file instead of the general code of aioquic, *the engine*.
+A 1-RTT packet is any packet after the handshake. It has a short header, and is protected in two steps (RFC 9001, 5)::
+
+    | first byte | connection id | packet number | frames | tag |
+
+First, the frames are encrypted (*sealed*), with the header as associated data. Then a *sample* of the result gives a
+*mask*, which hides the packet number and five bits of the first byte. One of these bits is the *key phase*, which flips
+whenever the keys change.
+
 The rules of this file:
 
 * Only packets with a short header and the current key phase are decrypted here. For any other packet the result is
-  None, before anything has changed, and the engine's own code handles it.
-* The ciphers are the engine's own objects, called directly: one call to seal or open, one for the header mask. They are
+  None, nothing has changed, and the engine's own code handles the packet.
+* The ciphers are the engine's own objects, called directly: one call to seal or open, and one for the mask. They are
   fetched again after the engine has changed its keys.
-* After a key change, the previous keys still decrypt late packets. The engine alone would drop those: after a change
-  that this side started, everything that the peer had in flight.
-* Integers are read without checks: a truncated one raises ``IndexError`` or comes out short, and the frame's reader
-  compares its end with the packet's.
+* After a key change, the previous keys still decrypt late packets. The engine alone would drop these packets. After a
+  change that this side has started, it would lose everything that the peer had in flight.
+* Integers are read without checking the length of the data. A truncated integer raises ``IndexError``, which the reader
+  of the frame catches.
 """
 
 # ruff: noqa: SLF001 - this file knows the private names of the engine
@@ -29,9 +38,9 @@ _SAMPLE_BYTES = 16
 _LONGEST_NUMBER = 4
 _SHORT_HEADER = 0x40
 _SENT_NUMBER_BYTES = 2  # as the engine sends them
-_PHASE_AND_RESERVED = 0x1C
+_PHASE_AND_RESERVED = 0x1C  # The bits of the first byte for the key phase, and two bits that must be zero.
 _HIGHEST_NUMBER = 1 << 62
-_BYTES = [bytes((value,)) for value in range(256)]
+_BYTES = [bytes((value,)) for value in range(256)]  # A lookup is faster than creating the object.
 
 Seal = Callable[[bytes, bytes, bytes], bytes]
 """Takes nonce, data and associated data; returns the result."""
@@ -39,7 +48,7 @@ Seal = Callable[[bytes, bytes, bytes], bytes]
 
 def read_varint(data: bytes, position: int) -> tuple[int, int]:
     """Return the integer at a position and the position after it (RFC 9000, 16)."""
-    first = data[position]
+    first = data[position]  # Its two highest bits say whether the integer has 1, 2, 4 or 8 bytes.
     if first < 0x40:
         return first, position + 1
     if first < 0x80:
@@ -62,7 +71,7 @@ def write_varint(value: int) -> bytes:
 
 
 class RenewableKeys(CryptoPair):
-    """The engine's 1-RTT keys, which keep the previous ones for a while."""
+    """The engine's pair of 1-RTT keys, extended to keep the previous receiving keys for a while after a change."""
 
     on_change: Callable[[], None]
     """Called when new keys are requested, and when they are in use, whichever side started the change."""
@@ -97,8 +106,8 @@ class RenewableKeys(CryptoPair):
             if number >= self.former_stop:
                 raise
             return header, payload, number
-        if self.former is not former:  # the first packet with the peer's new keys
-            self.former_stop = opened[2]
+        if self.former is not former:  # This is the first packet with the peer's new keys.
+            self.former_stop = opened[2]  # its packet number
         return opened
 
 
@@ -151,10 +160,11 @@ class PacketKeys:
 
         Returns:
             The unprotected first byte, the packet number and the frames; None if the packet is not authentic, has
-            another key phase or is invalid. The engine then finds out which.
+            another key phase or is invalid. The engine then finds out which of these applies.
         """
         if self.pair.recv.aead is not self._opens:
             self._fetch()
+        # Remove the mask from the first byte, and then from the packet number, whose size is in the first byte.
         sample = offset + _LONGEST_NUMBER
         mask = self._mask_in(data[sample : sample + _SAMPLE_BYTES])
         first = data[0] ^ (mask[0] & 0x1F)

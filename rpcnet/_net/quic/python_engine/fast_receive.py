@@ -1,15 +1,19 @@
 """The receiving fast path: handles packets of an established connection without the steps for handshakes.
 
+aioquic (*the engine*, or *the inherited code*) takes every packet through the steps for all kinds of packets and
+frames. Nearly all packets contain only an acknowledgement and the next bytes of some streams, so
+:class:`ReceivingConnection` handles these itself. It works on the engine's own state, so it can hand over at any point.
+
 The rules of this file:
 
-* The fast path is for datagrams with a short header, for the current connection id, on the current, validated path. For
-  any other datagram it stops before anything has changed, and the inherited code starts from the beginning.
-* ACK, STREAM, PING and PADDING frames are read here. The first frame that is of another kind or invalid, or needs more
-  than appending bytes to a stream, goes to the inherited code with the rest of the packet.
+* The fast path is for datagrams with a short header and the current connection id, on the current, validated network
+  path. For any other datagram it stops before anything has changed, and the inherited code starts from the beginning.
+* ACK, STREAM, PING and PADDING frames are read here. At the first frame that is of another kind, is invalid, or needs
+  more than appending bytes to a stream, the rest of the packet goes to the inherited code.
 * Packets are recorded in the same way and order as in the inherited code.
-* An acknowledgement waits briefly for data to go out with. A packet out of order is acknowledged immediately, so that
-  the sender learns of a loss early (RFC 9000, 13.2.1), and so is every eighth packet, so that a peer that only sends is
-  not held back (RFC 9000, 13.2.2).
+* An acknowledgement waits briefly, so that it can share a packet with data. But a packet that arrives out of order is
+  acknowledged immediately, so that the sender learns of a loss early (RFC 9000, 13.2.1). So is every eighth packet, so
+  that a peer that only sends is not held back (RFC 9000, 13.2.2).
 """
 
 # ruff: noqa: SLF001 - this file knows the private names of the engine
@@ -39,6 +43,7 @@ from .fast_recovery import PacketRanges, Recovery, read_acknowledgement
 from .fast_streams import GRANTS_BY_DELIVERY, Stream, StreamReceiver, StreamTable
 
 _ONE_RTT = tls.Epoch.ONE_RTT
+# The types of frames. A STREAM frame has three flags in its type (RFC 9000, 19.8).
 _PADDING = 0x00
 _PING = 0x01
 _ACK = 0x02
@@ -50,7 +55,7 @@ _OFFSET = 0x04
 _ACK_DELAY = 0.008
 """Seconds that an acknowledgement waits for data; the peer allows for 25 ms (RFC 9000, 18.2)."""
 _OUT_OF_ORDER_BYTES = 32 << 20
-"""Bytes that may wait for missing ones, or four windows if that is more; above what a peer ever has in flight."""
+"""Bytes that may wait for missing bytes, or four windows if that is more. A peer never has so much in flight."""
 _MAX_UNANSWERED = 8
 """Packets after which the acknowledgement waits no longer."""
 _LEAST_SEALED = 4 + 16  # the longest packet number and the sample after it
@@ -64,7 +69,7 @@ class Established:
     """The packet number space of application data."""
     keys: PacketKeys
     tickets: Any
-    """Sends TLS messages after the handshake."""
+    """The sending half of the stream for TLS messages after the handshake, which are session tickets."""
     loss: Recovery
     """Tracks packets in flight."""
     received: PacketRanges
@@ -126,14 +131,15 @@ class ReceivingConnection(QuicConnection):
         return self._state is QuicConnectionState.CONNECTED and not self._close_pending
 
     def _establish(self) -> Established | None:
-        """Return the data for the fast paths, when the handshake is completely finished."""
+        """Return the state for the fast paths; None until the handshake is confirmed and all its keys are gone."""
         if not self._handshake_confirmed or self._quic_logger is not None:
             return None
         pair = self._cryptos[_ONE_RTT]
         zero_rtt = self._cryptos[tls.Epoch.ZERO_RTT]
         early = self._spaces[tls.Epoch.INITIAL], self._spaces[tls.Epoch.HANDSHAKE]
         for keys in (zero_rtt.recv, zero_rtt.send):
-            if keys.is_valid() and self._spin_highest_pn:  # a 1-RTT packet has come; aioquic 1.7.0 keeps these keys
+            # aioquic 1.7.0 keeps the keys for early data even after a 1-RTT packet has arrived.
+            if keys.is_valid() and self._spin_highest_pn:
                 keys.teardown()
         if (
             not all(space.discarded for space in early)
@@ -162,7 +168,7 @@ class ReceivingConnection(QuicConnection):
     # --- packets
 
     def _receive_fast(self, established: Established, data: bytes, addr: NetworkAddress, now: float) -> bool:
-        """Process a datagram of the common case; return False, without any changes, if it is another one."""
+        """Process a datagram on the fast path. Return False, with nothing changed, if the engine must handle it."""
         host_cid = self.host_cid
         offset = 1 + len(host_cid)
         path = self._network_paths[0]
@@ -238,6 +244,7 @@ class ReceivingConnection(QuicConnection):
         super()._handle_ack_frame(context, frame_type, buf)
 
     def _take_frames(self, established: Established, frames: bytes, path: QuicNetworkPath, now: float) -> bool:
+        """Process the frames of a packet, and return whether the packet needs an acknowledgement."""
         position = 0
         end = len(frames)
         is_eliciting = False
@@ -258,6 +265,7 @@ class ReceivingConnection(QuicConnection):
             if after is None:
                 break
             position = after
+        # The engine handles the remaining frames. It also reports the error for a packet without any frames.
         if position < end or not end:
             context = QuicReceiveContext(_ONE_RTT, self.host_cid, path, None, now, None)
             is_eliciting |= self._payload_received(context, frames[position:])[0]
@@ -277,7 +285,10 @@ class ReceivingConnection(QuicConnection):
         return after
 
     def _take_stream_frame(self, frames: bytes, position: int, kind: int) -> int | None:
-        """Process a STREAM frame that continues its stream and return its end; return None for any other."""
+        """Process a STREAM frame that simply continues its stream, and return the position after the frame.
+
+        For any other STREAM frame, return None without taking its data.
+        """
         try:
             stream_id, position = read_varint(frames, position + 1)
             start = 0
@@ -289,7 +300,7 @@ class ReceivingConnection(QuicConnection):
                 after = position + length
         except IndexError:
             return None
-        if after > len(frames) or position == after:
+        if after > len(frames) or position == after:  # The frame is truncated or empty.
             return None
         stream = self._stream_of(stream_id, kind)
         if stream is None:
@@ -334,7 +345,7 @@ class ReceivingConnection(QuicConnection):
         """Return the stream of a frame, opening it if allowed; None if the inherited code has to report an error."""
         stream = self._streams.get(stream_id)
         if stream is None:
-            if (stream_id & 1) != self._is_client:
+            if (stream_id & 1) != self._is_client:  # Only this side may open a stream with this id.
                 return None
             try:
                 stream = self._get_or_create_stream(kind, stream_id)

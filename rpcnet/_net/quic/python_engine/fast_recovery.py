@@ -1,15 +1,18 @@
-"""Records of received and sent packets, without the loops that the common case does not need.
+"""Tracks sent and received packets for the fast paths, with less work per packet than aioquic (*the engine*) needs.
+
+*Recovery* is QUIC's term for handling acknowledgements, detecting losses and measuring round-trip times (RFC 9002).
+``fast.py`` and ``fast_receive.py`` use the classes here in place of the engine's, and read and write ACK frames here.
 
 The rules of this file:
 
-* Loss detection, pacing and congestion control are the engine's own, with its state; only the paths to them are
-  shorter. Rare cases are left to the inherited code.
-* The engine measures the variation of round-trip times by their distance from the shortest one. If there is a queue on
-  the path, that is the length of the queue, and the probe timeout is four times as long. Here the variation is the
-  distance from the smoothed round-trip time, as in RFC 9002, 5.3.
-* An acknowledgement visits the packets that it acknowledges and those sent before them, which are few: any packet sent
-  three packets before an acknowledged one is considered lost and removed (RFC 9002, 6.1.1).
-* Most packets arrive in order, so a range usually grows at its end, which costs nothing.
+* Loss detection, pacing and congestion control are the engine's own, with its state; only the code that leads to them
+  is shorter. Rare cases are left to the inherited code.
+* The engine measures the variation of round-trip times by their distance from the shortest round trip. If packets queue
+  on the path, that distance is the whole queueing delay, and the probe timeout grows by four times as much. Here the
+  variation is the distance from the smoothed round-trip time, as in RFC 9002, 5.3.
+* An acknowledgement visits only the packets that it acknowledges, and the packets sent before them. The latter are few,
+  because a packet counts as lost, and is removed, when a packet three numbers later is acknowledged (RFC 9002, 6.1.1).
+* Most packets arrive in order, so a set of ranges usually just grows at its end, which needs no search.
 """
 
 from __future__ import annotations
@@ -26,10 +29,10 @@ from aioquic.quic.recovery import QuicPacketRecovery, QuicPacketSpace
 from .fast_packets import read_varint, write_varint
 
 _ACK = b"\x02"
-_RANGE_BYTES = 16  # two integers, at most
+_RANGE_BYTES = 16  # A range in an ACK frame is two integers of at most 8 bytes.
 _MAX_DOUBLINGS = 10
 """The limit of doublings of the probe timeout (RFC 9002, 6.2.1); without one, it overflows after 1,024."""
-_FIXED_RANGES = 3  # the size of the fixed part of the frame, in ranges
+_FIXED_RANGES = 3  # The fixed part of an ACK frame takes at most as much room as this many ranges.
 
 
 class SentPacket(QuicSentPacket):
@@ -63,7 +66,7 @@ class PacketRanges(RangeSet):
     def __init__(self) -> None:
         super().__init__()
         self.ranges = self._RangeSet__ranges
-        """The ranges in ascending order, always the same list."""
+        """The engine's private list of the ranges, in ascending order. The list object is never replaced."""
 
     def add(self, start: int, stop: int | None = None) -> None:
         ranges = self.ranges
@@ -78,7 +81,7 @@ class PacketRanges(RangeSet):
     def subtract(self, start: int, stop: int) -> None:
         ranges = self.ranges
         if not ranges or start > ranges[0].start or stop <= ranges[0].start:
-            super().subtract(start, stop)
+            super().subtract(start, stop)  # The subtraction does not remove a prefix.
         elif stop < ranges[0].stop:
             ranges[0] = range(stop, ranges[0].stop)
         elif stop >= ranges[-1].stop:
@@ -132,6 +135,7 @@ class Recovery(QuicPacketRecovery):
             for handler, args in packet.delivery_handlers:
                 handler(QuicDeliveryState.ACKED, *args)
         space.ack_eliciting_in_flight -= eliciting
+        # `packet` is the newest packet that is acknowledged for the first time (RFC 9002, 5.1).
         if packet.packet_number == largest and eliciting and packet.sent_time is not None:
             self._measure(now - packet.sent_time, ack_delay, now)
         if next(iter(sent), largest + 1) <= largest:
@@ -162,7 +166,10 @@ class Recovery(QuicPacketRecovery):
 
 
 def _named_by(ranges: Sequence[range], sent: dict[int, QuicSentPacket]) -> list[int]:
-    """Return the packets in flight that an acknowledgement covers, in ascending order."""
+    """Return the numbers of the packets in flight that an acknowledgement covers, in ascending order.
+
+    Both the ranges and the packets are in ascending order, so one pass over both is enough.
+    """
     named: list[int] = []
     places = iter(ranges)
     place = next(places)
@@ -181,7 +188,7 @@ def _named_by(ranges: Sequence[range], sent: dict[int, QuicSentPacket]) -> list[
 def read_acknowledgement(data: bytes, position: int) -> tuple[list[range], int, int] | None:
     """Return the ranges of an ACK frame in ascending order, its undecoded delay, and the position after it.
 
-    Returns None for a packet number below zero.
+    Returns None if the frame names a packet number below zero. The format is in RFC 9000, 19.3.
 
     Raises:
         IndexError: the frame is truncated.
@@ -212,7 +219,7 @@ def write_acknowledgement(ranges: list[range], delay: int, max_bytes: int) -> by
     first = write_varint(largest - smallest)
     more: list[bytes] = []
     older_ranges = max(0, max_bytes // _RANGE_BYTES - _FIXED_RANGES)
-    for older in ranges[-2 : -2 - older_ranges : -1]:
+    for older in ranges[-2 : -2 - older_ranges : -1]:  # From the second newest backwards, each as a gap and a length.
         more += (write_varint(smallest - older.stop - 1), write_varint(older.stop - older.start - 1))
         smallest = older.start
     return b"".join((_ACK, write_varint(largest), write_varint(delay), write_varint(len(more) // 2), first, *more))

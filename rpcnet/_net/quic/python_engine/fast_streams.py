@@ -1,15 +1,20 @@
 """Streams that report when they have something to do, so that a flush need not check all of them.
 
+aioquic, *the engine*, looks at every stream for each packet, which is slow with hundreds of calls in flight. So the
+connection's dict of streams is replaced with a :class:`StreamTable`. When the engine adds a stream, the table changes
+the classes of the stream and its two halves to the subclasses in this file, which keep the table's queues up to date.
+
 The rules of this file:
 
-* A stream with output waits in one of two queues. Streams with little new output go first, but every other packet
-  starts with the other queue, so that neither small nor large streams starve.
+* A stream with output waits in one of two queues: ``fresh`` if it has written little, and ``waiting`` if it has much to
+  send. Fresh streams go first, but every other packet starts with a waiting stream, so that neither kind starves.
 * A queue keeps the order of arrival, never that of a hash or an address, so that simulated runs are reproducible.
-* ``sender.buffer_is_empty`` is False exactly while the stream waits in a queue.
+* ``sender.buffer_is_empty`` is False exactly while the stream is in a queue.
 * A table keeps no reference to a removed stream, which is therefore freed without the garbage collector.
-* The engine's own code works with these streams as with its own: every method of its senders and receivers is kept.
-* The engine allocates memory for the gap before bytes that arrive early, and up to aioquic 1.7 it grants credit by the
-  highest offset, not by what has arrived. So bytes out of order, including the missing ones, are limited here.
+* The subclasses keep every method of the engine's classes, so the engine's own code still works with these streams.
+* When bytes arrive out of order, the engine allocates memory for the gap before them too. Up to aioquic 1.7, it also
+  grants credit by the highest offset instead of by what has arrived, so a peer could make the gaps grow without end.
+  So the bytes out of order, including the missing bytes, are limited here.
 * From aioquic 1.9 on, the engine closes a connection whose stream has more than 64 gaps. Many small packets on a path
   that loses or reorders them exceed that, so the limit here is ``_MAX_GAPS``, for every version.
 """
@@ -33,12 +38,14 @@ from .fast_recovery import PacketRanges
 
 _ACKED = QuicDeliveryState.ACKED
 _SMALL_BYTES = 4096
+"""The largest write with which a stream enters the queue ``fresh``."""
 _MAX_GAPS = 1024
 """The limit of separate parts of a stream that wait for missing data between them."""
 
 GRANTS_BY_DELIVERY = hasattr(connection, "MAX_WINDOW_GROWTH")
 """Whether the engine grants credit by delivered data (from aioquic 1.8 on) or by the highest offset."""
 _TOO_MANY_RANGES: type[Exception] | tuple[()] = getattr(stream, "TooManyRangesError", ())
+"""The engine's error for too many gaps. In versions without that error, the empty tuple catches nothing."""
 
 
 class StreamTable(dict[int, QuicStream]):
@@ -52,7 +59,7 @@ class StreamTable(dict[int, QuicStream]):
         self.max_out_of_order = max_out_of_order
         """The limit of bytes that may wait for earlier ones in all streams, including the missing ones."""
         self.out_of_order = 0
-        """The number of such bytes."""
+        """The number of bytes that count towards :attr:`max_out_of_order`."""
         self.unacknowledged = 0
         """Stream bytes that are not acknowledged, whether sent or not."""
         self.fresh: deque[Stream] = deque()
@@ -66,7 +73,9 @@ class StreamTable(dict[int, QuicStream]):
         self.finished: list[Stream] = []
         """Streams that have ended in both directions since the last check."""
         self._owes_waiting = False
+        """Whether a fresh stream went before a waiting stream in this packet."""
         self._turn_of_waiting = False
+        """Whether this packet must start with a waiting stream, because the previous packet owed one."""
 
     def __setitem__(self, stream_id: int, stream: QuicStream) -> None:
         stream.__class__ = Stream
@@ -153,7 +162,16 @@ class StreamTable(dict[int, QuicStream]):
 
 
 class StreamSender(QuicStreamSender):
-    """The sending half of a stream. Unsent bytes are a single range; only lost bytes need a list of ranges."""
+    """The sending half of a stream. Unsent bytes are a single range; only lost bytes need a list of ranges.
+
+    The buffer holds the bytes between two offsets of the stream::
+
+        _buffer_start                       _unsent              _buffer_stop
+        | sent, and not all acknowledged    | never sent         |
+
+    Within the sent part, ``_lost`` has the ranges to send again, and ``_islands`` has the ranges that were acknowledged
+    before the bytes in front of them.
+    """
 
     def adopt(self, table: StreamTable) -> None:
         """Join a table; nothing has been written so far."""
@@ -202,6 +220,7 @@ class StreamSender(QuicStreamSender):
         Returns:
             None if flow control allows nothing, or there is nothing to send.
         """
+        # Lost bytes come first, then new bytes, and then the end of the stream in a frame of its own.
         lost = self._lost
         if lost:
             start = lost[0].start
@@ -244,7 +263,7 @@ class StreamSender(QuicStreamSender):
         if delivery is not _ACKED:
             self._send_again(start, stop, fin)
             return
-        if start == self._buffer_start and not self._islands:
+        if start == self._buffer_start and not self._islands:  # The usual case: acknowledged in order.
             self._forget(stop - start)
         elif stop > start:
             self._acked.add(start, stop)
@@ -271,7 +290,7 @@ class StreamSender(QuicStreamSender):
             self._table.wants_to_send(self._number, stop - start)
 
     def _forget(self, size: int) -> None:
-        """Free bytes at the front that have arrived."""
+        """Free ``size`` bytes at the front of the buffer, because the peer has them or the stream was reset."""
         del self._buffer[:size]
         self._buffer_start += size
         self._table.unacknowledged -= size
@@ -314,13 +333,14 @@ class StreamReceiver(QuicStreamReceiver):
         """Store the bytes of a frame; return those that are now in order."""
         was_finished = self.is_finished
         waiting = len(self._buffer)
+        # By how many bytes this frame makes the buffer grow, including any gap before the frame.
         ahead = frame.offset + len(frame.data) - self._buffer_start - waiting
         if frame.offset > self._buffer_start and self.table.out_of_order + ahead > self.table.max_out_of_order:
             why = "too many bytes out of order"
             raise QuicConnectionError(QuicErrorCode.FLOW_CONTROL_ERROR, QuicFrameType.STREAM_BASE, why)
         try:
             event = super().handle_frame(frame)
-        except _TOO_MANY_RANGES:  # the engine has taken the bytes before it raises
+        except _TOO_MANY_RANGES:  # The engine has stored the bytes before it raises, so only the event is missing.
             event = StreamDataReceived(self._pulled, False, self._stream_id or 0) if self._pulled else None  # noqa: FBT003
         self.table.out_of_order += len(self._buffer) - waiting
         if len(self._ranges) > _MAX_GAPS:
@@ -356,7 +376,7 @@ class StreamReceiver(QuicStreamReceiver):
 
 
 class Stream(QuicStream):
-    """A stream whose position in a set follows from its number."""
+    """A stream in a :class:`StreamTable`. Its hash is its number, so that sets of streams have a reproducible order."""
 
     sender: StreamSender
     receiver: StreamReceiver
@@ -367,7 +387,7 @@ class Stream(QuicStream):
 
     @property
     def owes_limit(self) -> bool:
-        """Whether the peer has used half of its credit, or does not know all of it."""
+        """Whether the peer needs a new limit: it has used half of its credit, or has not been told the latest limit."""
         return self.receiver._final_size is None and (
             self.max_stream_data_local != self.max_stream_data_local_sent or self.is_half_used
         )

@@ -1,10 +1,13 @@
-"""The first packets of connections, before a connection exists.
+"""Checks and answers the first packet of a connection, before aioquic creates that connection.
+
+Anyone can send a first (Initial) packet, and a connection is expensive. So ``endpoint.py`` uses this file to sort out
+noise, to answer other versions of QUIC, and to make a client prove that it owns its source address.
 
 The rules of this file:
 
-* Nothing here uses memory after the call, or raises for invalid input from the network.
-* A first packet is sealed with keys that anyone can derive from it (RFC 9001, 5.2): decrypting it only proves that its
-  sender speaks QUIC. Noise fails to decrypt. Checking that here takes a tenth of the time of setting up a connection.
+* Nothing here keeps memory after the call, or raises for invalid input from the network.
+* A first packet is encrypted with keys that anyone can derive from its header (RFC 9001, 5.2). So decrypting it only
+  proves that its sender speaks QUIC. That is enough to reject noise, in a tenth of the time of setting up a connection.
 """
 
 from __future__ import annotations
