@@ -42,7 +42,9 @@ from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.config import RpcConfig
 
 _SHARE = 4
-_MAX_ORIGINS = _MAX_DELAYED = 4096
+"""One proved address, or all unproved addresses together, may have one in this many of the handshakes."""
+_MAX_ORIGINS = 4096
+_MAX_DELAYED = 4096
 _MAX_DELAY = 1.2  # clients repeat a first packet after 0.2, 0.6 and 1.4 seconds
 # The bits in the first byte of a packet that mark it as early data (0-RTT; RFC 9000, 17.2.3).
 _LONG_HEADER = 0x80
@@ -183,9 +185,10 @@ class Admission:
 
     def may_answer(self, now: float) -> bool:
         """Return whether a rejection may be answered; False if there were too many answers lately."""
-        may = self._answers.has_room(now)
-        self._answers.left -= may
-        return may
+        has_room = self._answers.has_room(now)
+        if has_room:
+            self._answers.left -= 1
+        return has_room
 
     def begin(self, source: Address, now: float, *, is_proved: bool) -> Slot:
         """Count a connection that was admitted."""
@@ -207,7 +210,8 @@ class Admission:
         Early data may use half of the connection's share, so that the rest of the handshake always has room.
         """
         is_early = bool(data[0] & _LONG_HEADER) and data[0] & _TYPE_MASK == _EARLY_TYPE
-        return len(data) <= slot.bytes_left - (self._bytes // 2 if is_early else 0)
+        kept_for_handshake = self._bytes // 2 if is_early else 0
+        return len(data) <= slot.bytes_left - kept_for_handshake
 
     def take(self, slot: Slot, data: bytes) -> bool:
         """Count a datagram of a connection in mid-handshake; return whether to process it."""
@@ -224,8 +228,9 @@ class Admission:
             slot.reserved_for = name
             return True
         slot.is_verified = self.has_slot(slot)
-        slot.origin.verified += slot.is_verified
-        self._verified += slot.is_verified
+        if slot.is_verified:
+            slot.origin.verified += 1
+            self._verified += 1
         return slot.is_verified
 
     def has_slot(self, slot: Slot) -> bool:
@@ -247,8 +252,9 @@ class Admission:
         if slot.reserved_for is not None:
             self.reserved[slot.reserved_for] += 1
         slot.origin.slots -= 1
-        slot.origin.verified -= slot.is_verified
-        self._verified -= slot.is_verified
+        if slot.is_verified:
+            slot.origin.verified -= 1
+            self._verified -= 1
         self.accepted -= 1
 
     def _end_handshake(self, slot: Slot) -> None:
@@ -281,4 +287,6 @@ def block_of(host: str) -> str:
     """Return the key under which the limits count an IP address: an IPv4 address itself, or the /64 of an IPv6 one."""
     if ":" not in host:
         return host
-    return str(ipaddress.ip_address(int(ipaddress.IPv6Address(host.partition("%")[0])) >> 64 << 64))
+    without_zone = host.partition("%")[0]
+    prefix = int(ipaddress.IPv6Address(without_zone)) >> 64 << 64
+    return str(ipaddress.ip_address(prefix))

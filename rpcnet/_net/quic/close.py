@@ -145,11 +145,13 @@ def describe_end(ended: Ended, peer: str, *, was_ready: bool, had_backlog: bool)
         had_backlog: whether data was still waiting for the peer.
     """
     name = None if ended.is_application else error_name(ended.code)
-    is_hidden = ended.by_peer and not ended.is_application and ended.code == _APPLICATION_ERROR
+    is_peers_transport_error = ended.by_peer and not ended.is_application
+    is_hidden = is_peers_transport_error and ended.code == _APPLICATION_ERROR
+
     kind = CloseKind.CLOSED
     if name in _IDENTITY_ALERTS or (ended.is_application and ended.code == CLOSE_UNAUTHENTICATED):
         kind = CloseKind.UNAUTHENTICATED
-    elif not was_ready and ended.by_peer and ended.code == _CONNECTION_REFUSED and not ended.is_application:
+    elif not was_ready and is_peers_transport_error and ended.code == _CONNECTION_REFUSED:
         kind = CloseKind.BUSY
     elif not was_ready:
         kind = CloseKind.HANDSHAKE_FAILED

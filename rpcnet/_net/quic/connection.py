@@ -29,6 +29,27 @@ VERSION = 1
 IDLE_MESSAGE = "Idle timeout"
 """An engine's message when the idle timeout has expired."""
 
+# An endpoint reads the start of a packet to find its connection (RFC 9000, 17):
+#
+#     short header, after the handshake:  | first byte | destination id (CID_BYTES) | ...
+#     long header, during the handshake:  | first byte | version (4 bytes) | length of the id | destination id | ...
+HEADER_FORM = 0xC0
+"""The bits of the first byte that have one of the values ``SHORT_HEADER`` and ``LONG_HEADER``."""
+SHORT_HEADER = 0x40
+LONG_HEADER = 0xC0
+LONG_BIT = 0x80
+"""The bit of the first byte that is set in a long header."""
+PACKET_TYPE = 0x30
+"""The bits of the first byte that hold the type of a long packet. They are zero in an Initial packet."""
+ID_OFFSET = 6
+"""Where the destination id begins in a long header."""
+
+
+def id_in_long_header(data: bytes) -> bytes:
+    """Return the destination id of a packet with a long header, which must have at least ``ID_OFFSET`` bytes."""
+    length = data[ID_OFFSET - 1]
+    return data[ID_OFFSET : ID_OFFSET + length]
+
 
 @attrs.frozen
 class Ended:

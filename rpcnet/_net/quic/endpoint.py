@@ -59,7 +59,7 @@ from .close import (
     describe_end,
 )
 from .closed_connections import ClosedConnections
-from .connection import Connection, Ended
+from .connection import Connection, Ended, id_in_long_header
 from .link import (
     NEVER,
     DialKey,
@@ -204,7 +204,9 @@ class QuicEndpoint(ABC):
             deadline=now + self._config.connect_timeout,
             expected_name=expected_name,
         )
-        link.dial_key, link.ticket, link.early_handler = key, ticket, early
+        link.dial_key = key
+        link.ticket = ticket
+        link.early_handler = early
         self._links[link] = None
         self._mark_dirty(link)
         if early is not None and link.engine.can_send_early:
@@ -327,8 +329,9 @@ class QuicEndpoint(ABC):
         for a connection of an earlier process, if there is one.
         """
         self._count.unknown_connection += 1
-        if again := self._closed_connections.again(connection_id, now):
-            self._port.send(again)
+        close_packets = self._closed_connections.again(connection_id, now)
+        if close_packets:
+            self._port.send(close_packets)
         elif reset is not None and self._resets.may_send(now):
             self._count.resets += 1
             self._port.send([(reset, source)])
@@ -341,7 +344,7 @@ class QuicEndpoint(ABC):
         """
         reason = self._admission.reason
         self._warn(_NO_ROOM, format_address(source), reason)
-        if is_delayed and not self._admission.has_waited(data[6 : 6 + data[5]], now):
+        if is_delayed and not self._admission.has_waited(id_in_long_header(data), now):
             return
         answer = refusal(data, reason) if self._admission.may_answer(now) else None
         if answer is not None:
@@ -412,7 +415,10 @@ class QuicEndpoint(ABC):
         if link.expected_name is not None and link.expected_name != proof.name:
             self._refuse(link, f"{format_address(link.address)} is node {proof.name!r}, not {link.expected_name!r}")
             return
-        link.proof, link.peer_name, link.is_early = proof, proof.name, False
+        link.proof = proof
+        link.peer_name = proof.name
+        link.is_early = False
+        # Only an accepted link has a slot, and counts towards the limits of connections.
         if link.slot is not None and not self._admission.verify(link.slot, proof.name):
             reason = self._admission.reason
             self._count.refused += 1
@@ -420,7 +426,8 @@ class QuicEndpoint(ABC):
             self._close_unused(link, reason, CLOSE_TOO_MANY, CloseKind.CLOSED)
             return
         self._count.established += 1
-        self._count.resumed += link.engine.is_resumed
+        if link.engine.is_resumed:
+            self._count.resumed += 1
         link.engine.allow_more_streams(self._config.max_calls_per_connection)
         if link.new_ticket is not None:
             self._identity.give(link.new_ticket, proof)
@@ -621,7 +628,8 @@ class QuicEndpoint(ABC):
         return route
 
     def _unroute(self, link: QuicLink, cid: bytes) -> None:
-        if link.cids.pop(cid, link) is None:
+        if cid in link.cids:
+            del link.cids[cid]
             del self._routes[cid]
 
     def _warn(self, message: str, *args: object, with_traceback: bool = False) -> None:

@@ -257,7 +257,12 @@ class QuicLink(_LinkState):
         self.engine: Connection = make_engine(self)
 
     def __repr__(self) -> str:
-        state = "closed" if self.closed else "ready" if self.is_ready else "in handshake"
+        if self.closed:
+            state = "closed"
+        elif self.is_ready:
+            state = "ready"
+        else:
+            state = "in handshake"
         peer = self.peer_name or format_address(self.address)
         return f"<QuicLink {'to' if self.is_client else 'from'} {peer}, {state}>"
 
@@ -333,7 +338,8 @@ class QuicLink(_LinkState):
 
     def report_progress(self) -> None:
         """Tell the handler, if it wants to know, that the peer has acknowledged data or allowed more streams."""
-        self.has_shrunk = self.engine.allows_streams = False
+        self.has_shrunk = False
+        self.engine.allows_streams = False
         self.progress += 1
         if self.awaits_progress and self.handler is not None and self.carries_data:
             self.awaits_progress = False

@@ -37,7 +37,19 @@ from rpcnet._util.bounded_dict import BoundedDict
 
 from . import _native as native
 from .admission import Verdict
-from .connection import CID_BYTES, IDLE_MESSAGE, VERSION, Connection, Ended
+from .connection import (
+    CID_BYTES,
+    HEADER_FORM,
+    ID_OFFSET,
+    IDLE_MESSAGE,
+    LONG_BIT,
+    PACKET_TYPE,
+    SHORT_HEADER,
+    VERSION,
+    Connection,
+    Ended,
+    id_in_long_header,
+)
 from .endpoint import SOON, QuicEndpoint
 from .link import LinkHandler, QuicLink
 from .tickets import Ticket
@@ -46,8 +58,7 @@ _INTERNAL_ERROR = 0x01
 _ROUTE_SECONDS = 1.0
 _MAX_ROUTES = 1024
 _MAX_DIRECT = 256
-"""After so many datagrams of open connections, a turn ends, and their events are handled."""
-_INITIAL_BITS = 0x30  # all zero in the first packets of a connection
+"""After this many datagrams of open connections, a turn ends, so that their events are handled."""
 _NO_CONNECTION = (1 << 64) - 1
 """A number that no connection of the engine has, for a link whose connection could not be created."""
 
@@ -203,7 +214,8 @@ class NativeEndpoint(QuicEndpoint):
 
     def _attach(self, link: QuicLink, number: int, address: Address) -> NativeConnection:
         connection = NativeConnection(self._native, number)
-        connection.address, connection.route = address, self._route_to(link)
+        connection.address = address
+        connection.route = self._route_to(link)
         self._by_number[number] = link
         return connection
 
@@ -229,24 +241,25 @@ class NativeEndpoint(QuicEndpoint):
 
     def _read_socket(self, port: SocketPort, now: float) -> None:
         """Read the port once, and process the datagrams of open connections."""
-        got = port.read_lent(self._native.read_socket, now)
-        if got is None:
+        batch = port.read_lent(self._native.read_socket, now)
+        if batch is None:
             self._left = 0
             return
-        taken = got.taken
-        self._left = self._left - taken if got.may_have_more else 0
-        for number in got.connections:
+        taken = batch.taken
+        self._left = self._left - taken if batch.may_have_more else 0
+        for number in batch.connections:
             link = self._by_number[number]
             link.acked = True
             if not link.touched:  # This repeats `_touch`, to save a function call.
                 link.touched = True
                 self._touched.append(link)
         self.read_directly += taken
-        if refused := got.refused:
+        refused = batch.refused
+        if refused:
             self._count.datagrams -= refused
             self._count.refused += refused
-        for other in got.others:
-            self.held.append((other.data, port.source_of(other.address, other.ancillary)))
+        for datagram in batch.others:
+            self.held.append((datagram.data, port.source_of(datagram.address, datagram.ancillary)))
 
     def receive(self, data: bytes, source: Address, now: float) -> None:
         try:
@@ -256,44 +269,46 @@ class NativeEndpoint(QuicEndpoint):
             self._warn("the QUIC engine failed on a datagram from %s", format_address(source), with_traceback=True)
 
     def _receive(self, data: bytes, source: Address, now: float) -> None:
-        got = self._native.receive(data, source, now)
-        if isinstance(got, int):
-            link = self._by_number[got]
+        outcome = self._native.receive(data, source, now)
+        if isinstance(outcome, int):  # The number of the connection that has taken the datagram.
+            link = self._by_number[outcome]
             self._count.datagrams += 1
             link.acked = True
             self._touch(link)
             connection: Any = link.engine  # without a cast, which would be a call for every datagram
             if source != connection.address:
                 connection.follow_peer()
-        elif isinstance(got, native.OverAllowance):
+        elif isinstance(outcome, native.OverAllowance):  # A handshake has received more than its share of bytes.
             self._count.refused += 1
-        elif isinstance(got, native.Incoming):
-            self._judge(got, data, source, now)
+        elif isinstance(outcome, native.Incoming):  # The first packet of a new connection.
+            self._judge(outcome, data, source, now)
         else:
-            self._receive_unknown(data, source, now, answer=got)
+            self._receive_unknown(data, source, now, answer=outcome)
 
     def _receive_unknown(self, data: bytes, source: Address, now: float, *, answer: bytes | None) -> None:
         """Handle a datagram that belongs to no open connection, and the answer that the engine suggests."""
-        is_long = len(data) > 6 and data[0] & 0x80
-        connection_id = data[6 : 6 + data[5]] if is_long else data[1 : 1 + CID_BYTES]
-        closed = self._routes.get(connection_id)
-        if closed is not None:
+        is_long = len(data) > ID_OFFSET and data[0] & LONG_BIT
+        connection_id = id_in_long_header(data) if is_long else data[1 : 1 + CID_BYTES]
+        has_our_version = int.from_bytes(data[1:5], "big") == VERSION  # Only meaningful for a long header.
+        closed_link = self._routes.get(connection_id)
+        if closed_link is not None:
             self._count.datagrams += 1
-            self._repeat_close(closed)
-        elif not is_long and data and data[0] & 0xC0 == 0x40:
-            # Only the engine knows that no connection has the id; a damaged datagram of an open one gets here too.
+            self._repeat_close(closed_link)
+        elif not is_long and data and data[0] & HEADER_FORM == SHORT_HEADER:
+            # A damaged datagram of an open connection gets here too. Only the engine knows whether a connection has
+            # this id, so a reset is sent only if the engine suggests one.
             self._answer_unknown(connection_id, answer, source, now)
-        elif answer is not None and is_long and int.from_bytes(data[1:5], "big") != VERSION:
+        elif answer is not None and is_long and not has_our_version:
             self._count.unknown_version += 1
             self._port.send([(answer, source)])
-        elif is_long and data[0] & _INITIAL_BITS and int.from_bytes(data[1:5], "big") == VERSION:
+        elif is_long and data[0] & PACKET_TYPE and has_our_version:  # A later packet of an unknown handshake.
             self._count.unknown_connection += 1
         else:
             self._count.garbage += 1
 
     def awaits(self, data: bytes) -> bool:
-        is_long = data[0] & 0x80 and len(data) > 6
-        number = self._native.find(data[6 : 6 + data[5]] if is_long else data[1 : 1 + CID_BYTES], data)
+        is_long = data[0] & LONG_BIT and len(data) > ID_OFFSET
+        number = self._native.find(id_in_long_header(data) if is_long else data[1 : 1 + CID_BYTES], data)
         return number is not None and self._by_number[number].proof is None
 
     def _judge(self, incoming: native.Incoming, data: bytes, source: Address, now: float) -> None:
@@ -354,8 +369,10 @@ class NativeEndpoint(QuicEndpoint):
             timer = None
         else:
             link.count(poll.unacknowledged_bytes)
-            has_output, timer, closed = poll.has_output, poll.timer, poll.closed
-            if closed is not None:  # first, so that the handlers of the last events can see it
+            has_output = poll.has_output
+            timer = poll.timer
+            closed = poll.closed
+            if closed is not None:  # First, so that the handlers of the last events can see that the link has ended.
                 connection.ended = Ended(
                     closed.code, closed.is_application, closed.message, closed.by_peer, closed.is_silent
                 )

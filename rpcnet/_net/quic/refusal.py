@@ -46,8 +46,9 @@ def refusal(data: bytes, reason: str) -> bytes | None:
     # Parse the client's packet (RFC 9000, 17.2.2), and check that it decrypts.
     stream = io.BytesIO(data)
     try:
-        _read(stream, 5)
-        destination, source = _read_id(stream), _read_id(stream)
+        _read(stream, 5)  # the first byte and the version
+        destination = _read_id(stream)
+        source = _read_id(stream)
         _read(stream, _read_varint(stream))  # the token
         rest = _read(stream, _read_varint(stream))
         _Keys(destination, b"client in").open(data[: stream.tell() - len(rest)], rest)
@@ -101,10 +102,10 @@ def _expand(secret: bytes, label: bytes, size: int) -> bytes:
 
 
 def _read(stream: io.BytesIO, size: int) -> bytes:
-    found = stream.read(min(size, 1 << 16))
-    if len(found) < size:
+    data = stream.read(min(size, 1 << 16))
+    if len(data) < size:
         raise ValueError("the packet is cut short")
-    return found
+    return data
 
 
 def _read_id(stream: io.BytesIO) -> bytes:

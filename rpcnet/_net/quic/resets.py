@@ -41,7 +41,8 @@ class StatelessResets:
 
     def __init__(self, key: bytes) -> None:
         self.key = key
-        self._second = self._sent = 0
+        self._second = 0
+        self._sent = 0
 
     def new_id(self) -> bytes:
         return self._with_tag(os.urandom(_RANDOM_BYTES))

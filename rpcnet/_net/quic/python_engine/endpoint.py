@@ -13,7 +13,17 @@ from typing import Any, cast
 from rpcnet._net.addresses import Address
 from rpcnet._net.ports import SAFE_DATAGRAM_BYTES
 from rpcnet._net.quic.admission import Verdict
-from rpcnet._net.quic.connection import CID_BYTES, VERSION
+from rpcnet._net.quic.connection import (
+    CID_BYTES,
+    HEADER_FORM,
+    ID_OFFSET,
+    LONG_BIT,
+    LONG_HEADER,
+    PACKET_TYPE,
+    SHORT_HEADER,
+    VERSION,
+    id_in_long_header,
+)
 from rpcnet._net.quic.endpoint import SOON, QuicEndpoint
 from rpcnet._net.quic.link import LinkHandler, QuicLink
 from rpcnet._net.quic.python_engine.first_packets import RetryTokens, packet_number, version_negotiation
@@ -56,14 +66,14 @@ class AioquicEndpoint(QuicEndpoint):
         return engine
 
     def receive(self, data: bytes, source: Address, now: float) -> None:
-        first = data[0] & 0xC0 if data else 0
-        if first == 0x40:  # short header
+        form = data[0] & HEADER_FORM if data else 0
+        if form == SHORT_HEADER:
             link = self._routes.get(data[1 : 1 + CID_BYTES])
             if link is None:
                 self._receive_unknown(data, source, now)
                 return
-        elif first == 0xC0 and len(data) > 6:  # long header
-            link = self._routes.get(data[6 : 6 + data[5]])
+        elif form == LONG_HEADER and len(data) > ID_OFFSET:
+            link = self._routes.get(id_in_long_header(data))
             if link is None:
                 self._admit(data, source, now)
                 return
@@ -86,8 +96,8 @@ class AioquicEndpoint(QuicEndpoint):
         self._answer_unknown(data[1 : 1 + CID_BYTES], self._resets.answer(data), source, now)
 
     def awaits(self, data: bytes) -> bool:
-        is_long = data[0] & 0x80 and len(data) > 6
-        link = self._routes.get(data[6 : 6 + data[5]] if is_long else data[1 : 1 + CID_BYTES])
+        is_long = data[0] & LONG_BIT and len(data) > ID_OFFSET
+        link = self._routes.get(id_in_long_header(data) if is_long else data[1 : 1 + CID_BYTES])
         if link is None or link.proof is not None or link.closed is not None:
             return False
         return link.slot is None or self._admission.has_room(link.slot, data)
@@ -111,13 +121,13 @@ class AioquicEndpoint(QuicEndpoint):
 
     def _admit(self, data: bytes, source: Address, now: float) -> None:
         """Process the first packet of a connection that another node opens."""
-        cid = data[6 : 6 + data[5]]
+        cid = id_in_long_header(data)
         version = int.from_bytes(data[1:5], "big")
         if len(data) < SAFE_DATAGRAM_BYTES or version == 0 or len(cid) not in _FIRST_CID_BYTES:
             self._count.garbage += 1
         elif version != VERSION:
             self._answer_version(data, cid, source)
-        elif data[0] & 0x30:  # not an Initial packet
+        elif data[0] & PACKET_TYPE:  # not an Initial packet
             self._count.unknown_connection += 1
         elif self._is_closed:
             self._count.refused += 1
@@ -172,7 +182,9 @@ class AioquicEndpoint(QuicEndpoint):
         self._feed(link, data, source, now)
 
     def _answer_version(self, data: bytes, cid: bytes, source: Address) -> None:
-        end = 7 + len(cid)
+        """Tell a client with another version of QUIC which version this side speaks."""
+        # The destination id is followed by the length of the source id, and then the source id.
+        end = ID_OFFSET + len(cid) + 1
         size = data[end - 1]
         if size > _MAX_CID_BYTES:
             self._count.garbage += 1

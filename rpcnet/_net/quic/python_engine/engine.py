@@ -334,7 +334,9 @@ class Engine(FastConnection):
     def _handle_crypto_frame(self, context: QuicReceiveContext, frame_type: int, buf: Buffer) -> None:
         """Limit the size of the handshake, before aioquic buffers the frame."""
         start = buf.tell()
-        end = buf.pull_uint_var() + buf.pull_uint_var()
+        offset = buf.pull_uint_var()
+        length = buf.pull_uint_var()
+        end = offset + length
         if end > _MAX_HANDSHAKE_BYTES:
             raise QuicConnectionError(QuicErrorCode.CRYPTO_BUFFER_EXCEEDED, frame_type, "the handshake is too long")
         buf.seek(start)
@@ -364,11 +366,11 @@ class Engine(FastConnection):
     def end_idle(self, now: float) -> list[tuple[bytes, NetworkAddress]]:
         """End an idle connection silently; return the datagrams for a peer that still sends."""
         self.close(reason_phrase=IDLE_MESSAGE)
-        words = self.datagrams_to_send(now)
+        close_packets = self.datagrams_to_send(now)
         self.ended = Ended(
             QuicErrorCode.INTERNAL_ERROR, is_application=False, message=IDLE_MESSAGE, by_peer=False, is_silent=True
         )
-        return words
+        return close_packets
 
     def _end(self, *, by_peer: bool, is_silent: bool) -> None:
         event = self._close_event

@@ -47,7 +47,10 @@ _HEADER_BYTES = 3  # The first byte and the packet number, without the connectio
 _LEAST_ROOM = 48
 """Bytes that must be free in a packet for another frame; the longest frame header is 19."""
 _PING = b"\x01"
-_STREAM, _FIN, _OFFSET = 0x0A, 0x01, 0x04  # always with a length
+# The type of a STREAM frame that has a length, and its flags (RFC 9000, 19.8).
+_STREAM = 0x0A
+_FIN = 0x01
+_OFFSET = 0x04
 _KINDS = [bytes((_STREAM | flags,)) for flags in range(8)]
 _LENGTH_BYTES = 0x4000  # Marks a variable-length integer as having two bytes.
 _UNACKNOWLEDGED_PACKETS = 32
@@ -104,13 +107,14 @@ class FastConnection(ReceivingConnection):
         data = self._local_max_data
         bidi = self._local_max_streams_bidi
         uni = self._local_max_streams_uni
+        if data.value != data.sent:  # The peer has not been told the current limit.
+            return True
+        if GRANTS_BY_DELIVERY:
+            is_half_used = (data.value - self._local_max_data_consumed) * 2 < self._local_max_data_window
+        else:
+            is_half_used = data.used * 2 > data.value
         return (
-            data.value != data.sent
-            or (
-                (data.value - self._local_max_data_consumed) * 2 < self._local_max_data_window
-                if GRANTS_BY_DELIVERY
-                else data.used * 2 > data.value
-            )
+            is_half_used
             or (bidi.value != bidi.sent and _owes_streams(bidi))
             or (uni.value != uni.sent and _owes_streams(uni))
         )
@@ -182,7 +186,10 @@ class FastConnection(ReceivingConnection):
         engine: Any = self
         streams = self._table.queue()
         is_keyed = isinstance(engine._streams_queue, dict)
-        engine._streams_queue = {each.stream_id: each for each in streams} | self._table.limits if is_keyed else streams
+        if is_keyed:  # From aioquic 1.10 on, the queue is a dict, and only the streams in it grant credit.
+            engine._streams_queue = {stream.stream_id: stream for stream in streams} | self._table.limits
+        else:
+            engine._streams_queue = streams
         try:
             super()._write_application(builder, network_path, now)
         finally:
@@ -316,25 +323,28 @@ class FastConnection(ReceivingConnection):
     def _wants_answer(self, established: Established) -> bool:
         """Return whether a packet that only acknowledges should request an acknowledgement, to keep lists short."""
         space = established.space
-        return not space.ack_eliciting_in_flight and (
-            len(space.sent_packets) >= _UNACKNOWLEDGED_PACKETS
-            or (len(established.received.ranges) > 1 and self._packet_number % 8 == 0)
-        )
+        if space.ack_eliciting_in_flight:
+            return False  # An acknowledgement will come anyway.
+        if len(space.sent_packets) >= _UNACKNOWLEDGED_PACKETS:
+            return True
+        # Gaps make each acknowledgement longer, so ask more often while there are any.
+        return len(established.received.ranges) > 1 and self._packet_number % 8 == 0
 
     def _fill(self, parts: list[bytes | bytearray], handlers: Handlers, room: int) -> bool:
         """Add stream data to a packet; return whether there was any."""
         table = self._table
-        has_some = False
+        has_data = False
         for _ in range(table.begin_packet()):
             if room < _LEAST_ROOM:
                 break
             stream = table.next_stream()
             used = self._add_frame(parts, handlers, stream, room)
-            has_some |= used > 0
+            if used > 0:
+                has_data = True
             room -= used
             if not stream.sender.buffer_is_empty:
                 table.waiting.append(stream)
-        return has_some
+        return has_data
 
     def _add_frame(self, parts: list[bytes | bytearray], handlers: Handlers, stream: Stream, room: int) -> int:
         """Add a stream's output to a packet; return the number of bytes used."""
@@ -366,7 +376,8 @@ class FastConnection(ReceivingConnection):
 
     def _on_new_connection_id_delivery(self, delivery: QuicDeliveryState, connection_id: QuicConnectionId) -> None:
         super()._on_new_connection_id_delivery(delivery, connection_id)
-        self._has_new_ids |= not connection_id.was_sent
+        if not connection_id.was_sent:  # The frame was lost.
+            self._has_new_ids = True
 
     def _on_max_stream_data_delivery(self, delivery: QuicDeliveryState, stream: QuicStream) -> None:
         super()._on_max_stream_data_delivery(delivery, stream)

@@ -137,7 +137,8 @@ class PacketKeys:
 
     def _fetch(self) -> None:
         """Fetch the ciphers after the engine has changed its keys."""
-        recv, send = self.pair.recv, self.pair.send
+        recv = self.pair.recv
+        send = self.pair.send
         if recv.aead is None or send.aead is None or recv.hp is None or send.hp is None:
             raise ValueError("the connection has no keys")
         self._opens = recv.aead

@@ -38,6 +38,8 @@ from aioquic.quic.events import StreamDataReceived
 from aioquic.quic.recovery import MAX_ACK_RANGES, QuicPacketSpace
 from aioquic.quic.stream import StreamFinishedError
 
+from rpcnet._net.quic.connection import HEADER_FORM, SHORT_HEADER
+
 from .fast_packets import PacketKeys, RenewableKeys, read_varint
 from .fast_recovery import PacketRanges, Recovery, read_acknowledgement
 from .fast_streams import GRANTS_BY_DELIVERY, Stream, StreamReceiver, StreamTable
@@ -57,8 +59,9 @@ _ACK_DELAY = 0.008
 _OUT_OF_ORDER_BYTES = 32 << 20
 """Bytes that may wait for missing bytes, or four windows if that is more. A peer never has so much in flight."""
 _MAX_UNANSWERED = 8
-"""Packets after which the acknowledgement waits no longer."""
-_LEAST_SEALED = 4 + 16  # the longest packet number and the sample after it
+"""After this many packets, the acknowledgement waits no longer."""
+_LEAST_SEALED = 4 + 16  # The longest packet number, and the sample for header protection after it.
+_SPIN_BIT = 0x20  # RFC 9000, 17.4
 
 
 @attrs.define(eq=False)
@@ -136,13 +139,13 @@ class ReceivingConnection(QuicConnection):
             return None
         pair = self._cryptos[_ONE_RTT]
         zero_rtt = self._cryptos[tls.Epoch.ZERO_RTT]
-        early = self._spaces[tls.Epoch.INITIAL], self._spaces[tls.Epoch.HANDSHAKE]
+        handshake_spaces = (self._spaces[tls.Epoch.INITIAL], self._spaces[tls.Epoch.HANDSHAKE])
         for keys in (zero_rtt.recv, zero_rtt.send):
             # aioquic 1.7.0 keeps the keys for early data even after a 1-RTT packet has arrived.
             if keys.is_valid() and self._spin_highest_pn:
                 keys.teardown()
         if (
-            not all(space.discarded for space in early)
+            not all(space.discarded for space in handshake_spaces)
             or not (pair.recv.is_valid() and pair.send.is_valid())
             or zero_rtt.recv.is_valid()
             or zero_rtt.send.is_valid()
@@ -162,7 +165,8 @@ class ReceivingConnection(QuicConnection):
     def _discard_finished(self) -> None:
         """Remove streams that have ended; each allows the peer to open another (RFC 9000, 4.6)."""
         for stream_id in self._table.remove_finished():
-            if (stream_id & 1) == self._is_client:
+            is_opened_by_peer = (stream_id & 1) == self._is_client
+            if is_opened_by_peer:
                 self._stream_limit(stream_id).value += 1
 
     # --- packets
@@ -174,7 +178,7 @@ class ReceivingConnection(QuicConnection):
         path = self._network_paths[0]
         if (
             len(data) < offset + _LEAST_SEALED
-            or data[0] & 0xC0 != 0x40
+            or data[0] & HEADER_FORM != SHORT_HEADER
             or data[1:offset] != host_cid
             or path.addr != addr
             or not path.is_validated
@@ -192,7 +196,7 @@ class ReceivingConnection(QuicConnection):
         if number > space.expected_packet_number:
             space.expected_packet_number = number + 1
         if number > self._spin_highest_pn:
-            self._spin_bit = bool(first & 0x20) != self._is_client
+            self._spin_bit = bool(first & _SPIN_BIT) != self._is_client  # A server echoes the bit; a client flips it.
             self._spin_highest_pn = number
         is_eliciting = self._take_payload(established, frames, path, now)
         if self._is_open:
@@ -268,7 +272,8 @@ class ReceivingConnection(QuicConnection):
         # The engine handles the remaining frames. It also reports the error for a packet without any frames.
         if position < end or not end:
             context = QuicReceiveContext(_ONE_RTT, self.host_cid, path, None, now, None)
-            is_eliciting |= self._payload_received(context, frames[position:])[0]
+            is_rest_eliciting = self._payload_received(context, frames[position:])[0]
+            is_eliciting |= is_rest_eliciting
         return is_eliciting
 
     def _take_acknowledgement(self, established: Established, frames: bytes, position: int, now: float) -> int | None:
@@ -277,9 +282,11 @@ class ReceivingConnection(QuicConnection):
             acknowledgement = read_acknowledgement(frames, position)
         except IndexError:
             return None
-        if acknowledgement is None or acknowledgement[0][-1].stop > self._packet_number:
+        if acknowledgement is None:
             return None
         ranges, delay, after = acknowledgement
+        if ranges[-1].stop > self._packet_number:  # It acknowledges a packet that was never sent.
+            return None
         delay <<= self._remote_ack_delay_exponent
         established.loss.acknowledge(ranges, delay / 1_000_000, now, established.space)
         return after
@@ -309,16 +316,12 @@ class ReceivingConnection(QuicConnection):
         stop = start + after - position
         grown = stop - receiver.highest_offset
         limit = self._local_max_data
-        if (
-            receiver.is_finished
-            or receiver._final_size is not None
-            or start != receiver._buffer_start
-            or receiver._buffer
-            or grown != after - position
-            or stop > stream.max_stream_data_local
-            or limit.used + grown > limit.value
-        ):
+        if receiver.is_finished or receiver._final_size is not None:
             return None
+        if start != receiver._buffer_start or receiver._buffer or grown != after - position:
+            return None  # This frame or an earlier one is out of order.
+        if stop > stream.max_stream_data_local or limit.used + grown > limit.value:
+            return None  # The peer has exceeded its credit.
         limit.used += grown
         if GRANTS_BY_DELIVERY:
             self._local_max_data_consumed += grown
@@ -334,11 +337,13 @@ class ReceivingConnection(QuicConnection):
             receiver.is_finished = True
             if stream.sender.is_finished:
                 self._table.finished.append(stream)
-        elif (
-            (stream.max_stream_data_local - stop) * 2 < stream.max_stream_data_local_window
-            if GRANTS_BY_DELIVERY
-            else stop * 2 > stream.max_stream_data_local
-        ):
+            return
+        # This repeats `Stream.is_half_used`, to save a call for each frame.
+        if GRANTS_BY_DELIVERY:
+            is_half_used = (stream.max_stream_data_local - stop) * 2 < stream.max_stream_data_local_window
+        else:
+            is_half_used = stop * 2 > stream.max_stream_data_local
+        if is_half_used:
             self._table.has_received(stream)
 
     def _stream_of(self, stream_id: int, kind: int) -> Stream | None:

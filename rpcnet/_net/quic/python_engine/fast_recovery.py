@@ -129,7 +129,8 @@ class Recovery(QuicPacketRecovery):
         eliciting = 0
         for number in acked:
             packet = sent.pop(number)
-            eliciting += packet.is_ack_eliciting
+            if packet.is_ack_eliciting:
+                eliciting += 1
             if packet.in_flight:
                 on_packet_acked(packet=packet, now=now)
             for handler, args in packet.delivery_handlers:
@@ -138,7 +139,8 @@ class Recovery(QuicPacketRecovery):
         # `packet` is the newest packet that is acknowledged for the first time (RFC 9002, 5.1).
         if packet.packet_number == largest and eliciting and packet.sent_time is not None:
             self._measure(now - packet.sent_time, ack_delay, now)
-        if next(iter(sent), largest + 1) <= largest:
+        oldest_in_flight = next(iter(sent), largest + 1)
+        if oldest_in_flight <= largest:  # A later packet has overtaken it, so it may be lost.
             self._detect_loss(now=now, space=space)
         else:
             space.loss_time = None
@@ -171,15 +173,17 @@ def _named_by(ranges: Sequence[range], sent: dict[int, QuicSentPacket]) -> list[
     Both the ranges and the packets are in ascending order, so one pass over both is enough.
     """
     named: list[int] = []
-    places = iter(ranges)
-    place = next(places)
-    start, stop = place.start, place.stop
+    remaining = iter(ranges)
+    first = next(remaining)
+    start = first.start
+    stop = first.stop
     for number in sent:
         while number >= stop:
-            following = next(places, None)
+            following = next(remaining, None)
             if following is None:
                 return named
-            start, stop = following.start, following.stop
+            start = following.start
+            stop = following.stop
         if number >= start:
             named.append(number)
     return named

@@ -96,7 +96,8 @@ class StreamTable(dict[int, QuicStream]):
         """Queue a stream that has new output, of the given size."""
         stream = self.get(stream_id)
         if isinstance(stream, Stream):
-            (self.fresh if size <= _SMALL_BYTES else self.waiting).append(stream)
+            queue = self.fresh if size <= _SMALL_BYTES else self.waiting
+            queue.append(stream)
 
     def withdraw(self, stream_id: int) -> None:
         """Remove a stream that has nothing to send any more from its queue."""
@@ -122,7 +123,11 @@ class StreamTable(dict[int, QuicStream]):
 
     def remove_finished(self) -> list[int]:
         """Remove the streams that have ended, and return their numbers."""
-        gone = [stream.stream_id or 0 for stream in self.finished if self.pop(stream.stream_id or 0, None) is not None]
+        gone = []
+        for finished in self.finished:
+            stream_id = finished.stream_id or 0
+            if self.pop(stream_id, None) is not None:  # A stream may be listed more than once.
+                gone.append(stream_id)
         self.finished.clear()
         for stream_id in gone:
             self.controls.pop(stream_id, None)
@@ -149,10 +154,10 @@ class StreamTable(dict[int, QuicStream]):
         return list(dict.fromkeys((*self.controls.values(), *self.fresh, *self.waiting)))
 
     def requeue(self, streams: Iterable[QuicStream]) -> None:
-        """Adopt the engine's order of the streams, after it has served some."""
-        mine = [stream for stream in streams if isinstance(stream, Stream)]
+        """Rebuild the queues from the engine's own queue, after the engine has written packets itself."""
+        converted = [stream for stream in streams if isinstance(stream, Stream)]
         self.fresh.clear()
-        self.waiting = deque(stream for stream in mine if not stream.sender.buffer_is_empty)
+        self.waiting = deque(stream for stream in converted if not stream.sender.buffer_is_empty)
         self.controls = {
             stream_id: stream
             for stream_id, stream in self.controls.items()
@@ -182,7 +187,8 @@ class StreamSender(QuicStreamSender):
 
     def _renew_ranges(self) -> None:
         """Clear the ranges of lost bytes and of those acknowledged out of order, and keep their inner lists at hand."""
-        self._pending, self._acked = PacketRanges(), PacketRanges()
+        self._pending = PacketRanges()
+        self._acked = PacketRanges()
         self._lost = self._pending.ranges
         self._islands = self._acked.ranges
 

@@ -36,9 +36,10 @@ def packet_number(data: bytes) -> int | None:
     try:
         header = pull_quic_header(buffer, CID_BYTES)
         keys = _first_keys(header.destination_cid)
-        return keys.decrypt_packet(data[: header.packet_length], buffer.tell(), 0)[2]
+        _header, _frames, number, _ = keys.decrypt_packet(data[: header.packet_length], buffer.tell(), 0)
     except (CryptoError, ValueError, BufferReadError):
         return None
+    return number
 
 
 def _first_keys(connection_id: bytes) -> CryptoContext:
