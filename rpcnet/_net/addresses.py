@@ -2,10 +2,10 @@
 
 The rules of this file:
 
-* An address has two values, also for IPv6. A link-local address belongs to one interface, whose name is written into
-  the host as ``%eth0``.
-* Sockets take and return the interface's number next to the host, so addresses pass through :func:`to_socket` and
-  :func:`from_socket`.
+* rpcnet's ``Address`` is always a pair, also for IPv6. A link-local IPv6 address belongs to one interface, whose name
+  is written into the host: ``("fe80::1%eth0", 7946)``.
+* IPv6 sockets use four values instead, with the number of the interface in the last: ``("fe80::1", 7946, 0, 2)``. So
+  addresses pass through :func:`to_socket` and :func:`from_socket`.
 """
 
 from __future__ import annotations

@@ -1,13 +1,18 @@
 """The ports of a client: a UDP port of the right address family, and the race between several addresses.
 
+A client is given addresses, whose host names may resolve to IPv4, IPv6 or both. Its start (``_assembly/client.py``)
+takes these steps: :func:`resolve_all` looks the names up, :func:`bind_all` opens the ports, :func:`first_to_answer`
+finds an address that works, and :meth:`ClientPorts.keep_only` closes the port that is not needed.
+
 The rules of this file:
 
-* A port reaches addresses of one family, IPv4 or IPv6. If a host name has both, there is a port for each until one of
-  the addresses has answered; then the other port is closed.
-* Connection attempts start one after another, each with a head start, and the first one that answers wins.
+* A port reaches addresses of only one family, IPv4 or IPv6. If a host name has both, there is a port for each family
+  until one of the addresses has answered; then the other port is closed.
+* Connection attempts start one after another, each with a head start on the next, and the first one that answers wins
+  ("Happy Eyeballs", RFC 8305).
 * Lookups have their own timeout, but a slow name delays other addresses for ``connect_timeout`` at most.
-* A client that only connects to this machine binds only the loopback interface. A client of a cluster does not know in
-  advance where it will connect: its seed may be on this machine and the other nodes elsewhere.
+* A client that only connects to this machine binds only the loopback interface. A client of a cluster cannot do that,
+  because its seed may be on this machine and the other nodes elsewhere.
 """
 
 from __future__ import annotations
@@ -27,7 +32,7 @@ from rpcnet._net.udp.host_names import look_up, unresolved
 from rpcnet.errors import ConfigError, RpcNetError, SecurityError, Unavailable
 
 _HEAD_START = 0.5
-"""Seconds; RFC 8305 recommends a quarter of one, for connections that are cheaper to start."""
+"""Seconds before the next attempt starts. RFC 8305 recommends 0.25, for connections that are cheaper to start."""
 
 _BINDS = {
     (False, True): "127.0.0.1:0",
@@ -56,7 +61,7 @@ class ClientPorts:
 
     endpoints: list[Endpoint]
     keep_tunnel: Callable[[], Awaitable[None]] | None = None
-    """The task of a port on a relay."""
+    """If the client uses a relay, the task that keeps the tunnel to it open."""
     _scopes: dict[Endpoint, trio.CancelScope] = attrs.field(factory=dict)
     _nursery: trio.Nursery | None = None
 
@@ -85,7 +90,7 @@ class ClientPorts:
             self.close()
 
     def start_more(self, nursery: trio.Nursery) -> None:
-        """Start additional tasks."""
+        """Start additional tasks beside the ports; for subclasses."""
 
     async def _serve(self, endpoint: Endpoint, *, task_status: trio.TaskStatus[None]) -> None:
         with trio.CancelScope() as scope:
@@ -131,7 +136,15 @@ async def bind_all(
     *,
     may_be_local: bool,
 ) -> None:
-    """Bind a port for each family of addresses, as far as possible; the keys say whether it is IPv6."""
+    """Bind a port for each address family among ``ips``, and raise an error only if no port could be bound.
+
+    Args:
+        ports: receives the ports. The key is True for IPv6, and False for IPv4.
+        ips: the IP addresses that the client will connect to.
+        environment: binds the ports.
+        security: may allow only loopback addresses.
+        may_be_local: whether to bind only loopback for a family whose addresses are all on this machine.
+    """
     refusals: list[RpcNetError] = []
     for is_ipv6 in dict.fromkeys(":" in ip for ip in ips):
         is_local = may_be_local and all(is_loopback(ip) for ip in ips if (":" in ip) == is_ipv6)
@@ -150,11 +163,11 @@ class Resolved:
     """The results of the lookups for some addresses."""
 
     ips: dict[str, list[str]]
-    """The IP addresses by address, in the order of the addresses."""
+    """The IP addresses of each ``"host:port"`` that has resolved, in the order of the addresses."""
     failures: dict[str, str]
-    """Why the other addresses have none."""
+    """For each other address, why it has not resolved."""
     late: list[str]
-    """The addresses among the failures whose lookup was abandoned."""
+    """The addresses in ``failures`` whose lookup was abandoned before it had an answer."""
 
 
 async def resolve_all(
@@ -181,7 +194,7 @@ async def resolve_all(
             failures[address] = unresolved(host, error)
         else:
             del failures[address]
-            limit.deadline = deadline
+            limit.deadline = deadline  # One address has resolved, so the deadline applies even with `needs_one`.
         del late[address]
 
     with trio.move_on_at(math.inf if needs_one else deadline) as limit:
@@ -192,10 +205,10 @@ async def resolve_all(
 
 
 async def first_to_answer(routes: Sequence[Route]) -> tuple[Route | None, dict[Route, RpcNetError]]:
-    """Connect to one route after another until one answers, and return it; None if none does. A checkpoint.
+    """Start to connect to one route after another, until one of them answers. A checkpoint.
 
     Returns:
-        The route that worked, and the errors of those that failed before.
+        The route that has answered, or None if none has; and the error of each route that has failed.
     """
     failures: dict[Route, RpcNetError] = {}
     winners: list[Route] = []

@@ -1,7 +1,8 @@
-"""The environment that a node runs in: the real machine, unless the run says otherwise.
+"""Finds the environment that a node runs in: the real machine, unless a simulation has replaced it.
 
-A simulation sets its own environment for the whole Trio run, so that nodes need no argument, and one for the tasks of
-each simulated host.
+An :class:`Environment` provides sockets, DNS, files and randomness; see ``ports.py``. A simulation sets an environment
+for the whole Trio run, so that nodes need no argument for it. It also sets a separate environment for the tasks of each
+simulated host, which takes precedence.
 """
 
 from __future__ import annotations
@@ -41,7 +42,11 @@ def environment_of_run() -> Environment:
 
 
 def clean_context() -> Context:
-    """Return a context that keeps only the owner of this task, its own environment, and the application's variables."""
+    """Return a context for work that must not inherit the context variables of the current task.
+
+    Only these are carried over: the name under which the task logs, its node, its own environment if it has one, and
+    the variables that the application has set when it started (``app_context``).
+    """
     context = Context()
     context.run(logged_as.set, logged_as.get())
     if (of_app := app_context.get()) is not None:

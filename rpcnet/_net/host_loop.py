@@ -1,12 +1,16 @@
-"""Serve a port in the callbacks of the loop whose guest Trio is: that of asyncio, or ``callback_loop.py``.
+"""Serves a port in the callbacks of the event loop on which Trio runs as a guest.
+
+In guest mode, Trio runs on top of another loop, the *host*: an asyncio loop, or rpcnet's own ``callback_loop.py``. A
+guest waits for sockets and timers in a thread, which makes every wake-up slow. So the port's pump (``pump.py``) does
+not use Trio tasks then. Instead, :class:`HostedPort` lets the host read the port, flush the output and run the timer of
+QUIC. A call from asyncio to an asyncio handler then needs neither that thread nor an iteration of Trio's scheduler.
 
 The rules of this file:
 
-* A guest waits for sockets and timers in a thread. So the loop itself reads the port, flushes and runs the timer of
-  QUIC: a call from asyncio to an asyncio handler then needs neither that thread nor a turn of Trio.
-* A loop that cannot watch a socket, like the default one on Windows, leaves all of this to Trio.
-* On Linux, asyncio watches an epoll object that contains the socket. A report of a closed port is an error condition
-  of the socket itself, and uvloop stops watching a descriptor for good when it has one.
+* A loop that cannot watch a socket, like asyncio's default loop on Windows, leaves all of this to Trio.
+* On Linux, asyncio does not watch the socket itself, but an epoll object that contains the socket. A report that a
+  peer's port is closed is an error condition of the socket, and uvloop stops watching a descriptor for good when the
+  descriptor has an error.
 * An error in a callback is raised in the task of the pump, as it would be without a host.
 """
 
@@ -23,7 +27,7 @@ import trio
 
 _NEVER = float("inf")
 _RESOLUTION = 0.001
-"""Seconds that loops can tell apart; uvloop does not wait at all for less."""
+"""The shortest delay that loops can handle, in seconds. uvloop does not wait at all for a shorter delay."""
 
 
 class Handle(Protocol):
@@ -58,7 +62,7 @@ host_loop: trio.lowlevel.RunVar[HostLoop | None] = trio.lowlevel.RunVar("rpcnet 
 
 
 class HostedTimer:
-    """Does what a ``DeadlineTimer`` does, as a callback of a loop. It may fire early, and then fires again.
+    """Does what a ``DeadlineTimer`` does, as a callback of a loop. If it fires too early, it fires again later.
 
     Args:
         loop: the loop.
@@ -107,6 +111,7 @@ class HostedTimer:
             self._timer = self._loop.call_later(delay, self._guarded, self._on_timer, context=self._context)
 
     def _guarded(self, callback: Callable[[], None]) -> None:
+        """Run a callback unless serving has stopped, and pass its error on to :meth:`run`."""
         if self._is_serving:
             try:
                 callback()

@@ -2,7 +2,8 @@
 
 The rules of this file:
 
-* Both only answer requests without a body, so a connection ends after a request that has one. h11 does the protocol.
+* These applications only answer requests without a body, so a connection ends after a request that has a body. h11
+  implements the protocol.
 * The number of connections is bounded. At the limit, a new connection replaces the oldest connection that waits for a
   request, so that idle clients cannot make a liveness probe fail. If all are busy, the new connection is closed.
 * A connection is closed when the other end sends no request, or accepts no data, for a while.
@@ -155,6 +156,7 @@ class _Connection:
             log.exception("a request has failed")
 
     async def _next_request(self) -> Scope | None:
+        """Return the ASGI scope of the next request; None if the client has closed or has sent something invalid."""
         try:
             with trio.fail_after(_IDLE_SECONDS):
                 while (event := self.http.next_event()) is h11.NEED_DATA:
@@ -175,11 +177,11 @@ class _Connection:
 
         async def receive() -> Message:
             """Return the request, and then wait until the other end has gone."""
-            for message in messages:
+            for message in messages:  # Only the first call gets a message.
                 return message
-            if data := await self.stream.receive_some(_CHUNK):  # the next request
+            if data := await self.stream.receive_some(_CHUNK):  # The client is still there: this is its next request.
                 self.http.receive_data(data)
-                del data  # it may have a token
+                del data  # It may contain a token, which must not appear among the variables of a stack.
                 await trio.sleep_forever()
             return {"type": "http.disconnect"}
 

@@ -1,14 +1,26 @@
-"""Exchange of the key ring over connections, so that all nodes have the same one.
+"""Exchanges the key ring over connections, so that all nodes have the same ring.
+
+The *key ring* holds the keys that encrypt membership datagrams. When one node rotates a key, the change has to reach
+all others. Nodes exchange their membership state regularly, and each such exchange is *tagged* with the version of the
+sender's ring. If the versions differ, the node that began the exchange *compares* the rings by sending *notes*::
+
+    A -> B    state, tagged with the version of A
+    B -> A    state, tagged with the version of B
+    A -> B    a note without keys
+    B -> A    an answer, with B's keys if its ring is newer
+    A -> B    a note with A's keys, only if its ring is newer
+
+``_core/keys/key_ring_sync.py`` makes and checks these messages. This file carries them over sessions, and logs.
 
 The rules of this file:
 
-* Keys leave this process only over a mutually authenticated, encrypted connection with a node: its proved name must
-  match the node id that it claims. ``_core/keys/key_ring_sync.py`` has the further requirements. State is exchanged
-  with nodes only.
+* Keys leave this process only over a mutually authenticated, encrypted connection with a node. A peer is a node if the
+  node id that it claims matches the name that it has proved. State is also exchanged only with nodes.
 * A state exchange does not fail because key rings cannot be compared. Rings that still differ after a comparison are
-  reported, once per interval.
-* The key file is checked when there is something to do, at most once a second.
-* A note may contain keys, and so may the frames that have received it. So nothing is logged on their stack.
+  reported, at most once in ten seconds.
+* The key file is checked before each exchange and periodically, at most once a second.
+* A note may contain keys, and so may the local variables of the functions that handle it. A log handler may record the
+  variables of the stack, so these functions log from a new task instead.
 """
 
 from __future__ import annotations
@@ -37,6 +49,7 @@ log = logging.getLogger("rpcnet.security")
 _LOG_INTERVAL = 10.0
 _COMPARE_TIMEOUT = 5.0
 _MAX_ROUNDS = 2
+"""A comparison has one note without keys, and at most one note with keys."""
 
 
 class KeyExchange:
@@ -93,7 +106,7 @@ class KeyExchange:
         return reply
 
     async def compare(self, session: ClientSession) -> None:
-        """Compare key rings with a node: adopt its ring if it is newer, or send the own one if that is. A checkpoint.
+        """Compare key rings with a node, so that the newer ring replaces the older ring. A checkpoint.
 
         Raises:
             Unavailable: the peer is not a node, or its answer cannot be decoded.
@@ -107,7 +120,7 @@ class KeyExchange:
         try:
             await self._exchange_notes(session, peer)
         except BaseException as error:
-            clear_variables(error, until=handled)
+            clear_variables(error, until=handled)  # The frames of the traceback may hold keys.
             raise
 
     async def _exchange_notes(self, session: ClientSession, peer: str) -> None:
@@ -116,18 +129,19 @@ class KeyExchange:
             answer = await session.exchange_state(note)
             before = self.ring_sync.version
             try:
-                more = self.ring_sync.handle_answer(answer, peer)
+                next_note = self.ring_sync.handle_answer(answer, peer)
             except MessageError as error:
                 raise Unavailable(f"{peer} answered what cannot be read: {error}") from None
             self._tell(before, peer)
-            if more is None:
+            if next_note is None:
                 break
-            note = more
+            note = next_note
 
     def answer(self, request: StateRequest, session: Session) -> StateRequest | None:
-        """Answer a comparison of key rings and return None, or return the request that membership has to answer.
+        """Handle a peer's request on a state stream, and return the request that is left for membership, if any.
 
-        Requests from peers that are not nodes are dropped.
+        A note about keys is answered here, and a request from a peer that is not a node is dropped; the result is None
+        in both cases. Any other request is returned without its tag, and its reply will be tagged.
         """
         if is_note(request.payload):
             request.reply(self._answer(request.payload, session))
@@ -142,7 +156,7 @@ class KeyExchange:
     def _answer(self, note: bytes, session: Session) -> bytes:
         if not self._is_node(session):
             return b""
-        if not carries_keys(note):  # one with keys directly follows one without
+        if not carries_keys(note):  # A note with keys directly follows a note without, for which the file was checked.
             self.look()
         peer = session.peer_name or ""
         before = self.ring_sync.version
@@ -160,6 +174,7 @@ class KeyExchange:
         return hello is not None and name is not None and hello.node_id == node_id_of(self._security.cluster, name)
 
     def _tell(self, before: RingVersion, peer: str) -> None:
+        """Log that this node has adopted a peer's ring, if its version is no longer ``before``."""
         if self.ring_sync.version != before:
             key = self.ring_sync.ring.in_use
             text = "took over the key ring of %s; the key in use is %d (%s)"

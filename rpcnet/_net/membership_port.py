@@ -1,11 +1,15 @@
 """Membership's side of the UDP port: sealed datagrams in both directions, and full-state exchanges over streams.
 
+Membership is the gossip protocol with which nodes find each other and detect failures. Its task sees the network only
+through a :class:`MembershipPort`, which the node's ``Endpoint`` feeds. Small messages travel as *sealed* (encrypted)
+datagrams. In a *full-state exchange*, two nodes swap their whole lists of members over a QUIC stream.
+
 The rules of this file:
 
-* Datagrams are processed when they are read, which saves a turn of the scheduler for each.
-* All other input, and datagrams while the membership task restarts, waits in one bounded inbox. When it is full, the
-  newest item is dropped and counted, as the network would do.
-* Sending never waits. A state exchange does, and its caller sets the timeout.
+* A datagram is processed as soon as it is read, in a callback, which saves an iteration of Trio's scheduler for each.
+* All other input waits in one bounded inbox, and so do datagrams while the membership task restarts. When the inbox is
+  full, the newest item is dropped and counted, as the network would do.
+* Sending a datagram never waits. A state exchange does wait, and its caller sets the timeout.
 """
 
 from __future__ import annotations
@@ -27,6 +31,7 @@ from .ports import Address
 _INBOX_SIZE = 8192
 _parsed = lru_cache(maxsize=1024)(parse_address)
 _FIRST_OF_NAME = [KINDS.index(name) for name in KINDS]
+"""For each kind of datagram, the kind under which it is counted. Several kinds can have the same name."""
 
 
 @attrs.frozen
@@ -56,7 +61,7 @@ class ReceivedRefusal:
     """A report by the network that nothing listens at an address; only a hint, because it is easily forged."""
 
     address: str
-    """The refusing address, as the last datagram was addressed to it; the host may be a name."""
+    """The address that refuses, in the form in which the last datagram was addressed to it; the host may be a name."""
     at: float
     """When it was read, in Trio time."""
 
@@ -84,7 +89,7 @@ class _Tally:
         self._bytes = [0] * len(KINDS)
 
     def add(self, payload: bytes) -> None:
-        kind = _FIRST_OF_NAME[payload[0]] if payload and payload[0] < len(KINDS) else 0
+        kind = _FIRST_OF_NAME[payload[0]] if payload and payload[0] < len(KINDS) else 0  # 0 is "unknown".
         self._datagrams[kind] += 1
         self._bytes[kind] += len(payload)
 
@@ -120,7 +125,7 @@ class MembershipPort:
 
     Args:
         send: seals a payload and sends it to an address.
-        exchange: sends a request to an address, and optionally a name, over a stream and returns the answer.
+        exchange: implements :meth:`exchange`; takes the address, the request, the name and ``accepts``.
         is_connected: returns whether there is an open connection to an address, with that name.
     """
 
@@ -208,7 +213,7 @@ class MembershipPort:
             address: the node's address.
             request: the encoded request.
             name: the name that the peer must prove; None for any node of the cluster.
-            accepts: checks the answer, before key rings are compared.
+            accepts: checks that the answer comes from this cluster, before the nodes compare their gossip keys.
 
         Raises:
             RpcNetError: the node cannot be reached or rejects this one, or its answer is not accepted.

@@ -1,11 +1,15 @@
 """Everything that a node takes from the outside world, as protocols that a simulation can implement.
 
-The rules of this file:
+A node reaches its socket, DNS, its seed and snapshot files and its randomness through the protocols here, so that
+``rpcnet.testing`` can replace the machine with a deterministic simulation. ``udp/udp.py`` has the real implementations,
+and ``relay/port.py`` has a port that sends through a relay.
 
-* A :class:`DatagramPort` moves datagrams and waits only in ``wait_readable``. A datagram that cannot be sent is lost,
+* A :class:`DatagramPort` moves datagrams, and waits only in ``wait_readable``. A datagram that cannot be sent is lost,
   as on any network.
-* An :class:`Environment` covers everything else that is not computed: binding, names, randomness, the wall clock. Time
-  is ``trio.current_time()``, outside of the environment.
+* A :class:`ProbingPort` also supports path MTU discovery. A :class:`SocketPort` can also *lend* its socket to the
+  native QUIC engine, which then reads and writes many datagrams with one system call.
+* An :class:`Environment` covers everything else that is not computed: binding ports, DNS, files, randomness and the
+  wall clock. The monotonic time is not part of it, because ``trio.current_time()`` can be simulated already.
 """
 
 from __future__ import annotations
@@ -55,7 +59,7 @@ class PortStatistics:
     refusals: int = 0
     """Datagrams for which the network reported that nothing listens there; counted on Linux and in simulations."""
     network_errors: int = 0
-    """Datagrams for which it reported another error, such as an unreachable host; counted on Linux."""
+    """Datagrams for which the network reported another error, such as an unreachable host; counted on Linux."""
     segmentation_offload: bool = False
     """Whether many datagrams are sent with one system call, which takes a third of the CPU time.
 
@@ -122,7 +126,7 @@ class DatagramPort(Protocol):
 
 @runtime_checkable
 class ProbingPort(DatagramPort, Protocol):
-    """A UDP port that can find out what a path carries."""
+    """A UDP port that can send probes, in order to find the largest datagram that a network path carries."""
 
     def send_probe(self, data: bytes, address: Address) -> int:
         """Send a datagram that is lost if it is too large for the path; return how many were accepted."""
@@ -176,7 +180,7 @@ class SocketPort(ProbingPort, Protocol):
         ...
 
     def source_of(self, name: tuple[Any, ...], ancillary: list[tuple[int, int, bytes]]) -> Address:
-        """Return the source of a datagram from the lent socket, by its name and what else the kernel said about it."""
+        """Return the source of a datagram from the lent socket, given its socket address and its control messages."""
         ...
 
 
@@ -242,7 +246,7 @@ class Environment(Protocol):
         ...
 
     async def read_file(self, path: str) -> bytes | None:
-        """Return the content of one of this node's own files, up to a size; None if it does not exist. A checkpoint.
+        """Return the content of a file of this node, up to a size limit; None if it does not exist. A checkpoint.
 
         Raises:
             OSError: the file cannot be read.
@@ -264,7 +268,7 @@ class Environment(Protocol):
     ) -> T:
         """Run a function that may block in a thread and return its result. A checkpoint.
 
-        Cancelling waits until the function has returned, which can call ``trio.from_thread.check_cancelled()``.
+        Cancelling waits until the function has returned. The function can call ``trio.from_thread.check_cancelled()``.
 
         Args:
             function: the function to run.

@@ -1,15 +1,17 @@
-"""Functions that other threads pass to a run of Trio, without a lock.
+"""Lets other threads call functions in a run of Trio, without taking a lock.
 
 ``TrioToken.run_sync_soon`` takes a lock. A signal handler may raise at any point in the main thread, as Celery's soft
 time limit does. On Python 3.14, that includes the moment after ``with lock:`` has acquired the lock, which then stays
-held and blocks all other threads.
+held and blocks all other threads. So :class:`ThreadCalls` uses a deque instead, whose operations are atomic, and wakes
+the run through a descriptor. A ``CallbackLoop`` serves the queue itself; other runs use :func:`serve_threads_in_task`.
 
 The rules of this file:
 
-* A function either runs, in the order of its thread, or is refused with ``RunFinishedError``.
-* Only Trio knows until when it can still run a function. So the token takes over when the main task has ended.
-* A descriptor that wakes the run is closed when its last reference goes. Otherwise a late thread could write to
-  another file that has received its number.
+* A function either runs, or is refused with ``RunFinishedError``. The functions of one thread run in their order.
+* Only Trio knows until when it can still run a function. So once the main task has ended, functions go to Trio's token
+  after all.
+* The descriptor that wakes the run is closed only when its last reference goes. Otherwise a late thread could write to
+  another file that has received the descriptor's number.
 """
 
 from __future__ import annotations
@@ -104,7 +106,7 @@ class ThreadCalls:
         wakeup = self._wakeup
         if wakeup is not None:
             self._waiting.append(function)
-            if self._wakeup is not None:
+            if self._wakeup is not None:  # Check again, because `close` may have run in between.
                 wakeup.wake()
                 return
             try:  # The run may have looked for the last time just before the function was added.

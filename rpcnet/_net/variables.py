@@ -4,9 +4,11 @@ The rules of this file:
 
 * Spaces, line ends and quotes around values are removed: ``docker --env-file`` keeps quotes, and a file that was saved
   on Windows leaves a carriage return. The secret is the exception, because every node of a running cluster has to
-  derive the same keys from it; stray characters in it are reported instead.
-* An unknown variable that begins with ``RPCNET_`` is reported once, with the name that was probably meant.
-* Kubernetes and Docker set variables for each service, and a service may be called ``rpcnet``. Those are not reported.
+  derive the same keys from it; stray characters in the secret are reported instead.
+* A misspelt variable would silently have no effect. So an unknown variable that begins with ``RPCNET_`` is reported
+  once, with the name that was probably meant.
+* Kubernetes and Docker set variables such as ``RPCNET_SERVICE_HOST`` if a service is called ``rpcnet``. These variables
+  are not reported.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ log = logging.getLogger("rpcnet.security")
 SECRET_VARIABLE = "RPCNET_SECRET"  # noqa: S105 - the name of the variable
 
 ALIASES: Mapping[str, str] = {"RPCNET_SEED": "RPCNET_SEEDS", "RPCNET_TAG": "RPCNET_TAGS"}
-"""Names that are accepted too, after the options ``--seed`` and ``--tag``."""
+"""Names that are accepted too, because the options are called ``--seed`` and ``--tag``."""
 
 OF_EVERY_PROCESS = (
     *(SECRET_VARIABLE, "RPCNET_CLUSTER", "RPCNET_ENGINE", "RPCNET_WORKER_INDEX"),
@@ -44,10 +46,12 @@ VARIABLES = (
 
 _PREFIX = "RPCNET_"
 _OURS = re.compile(r"\W*(?:export\s+)?RPCNET_?(\w+)\W*", re.IGNORECASE)
-"""One of rpcnet's names, also after a byte-order mark, spaces or ``export``."""
+"""Matches a name that looks like one of rpcnet's, also after a byte-order mark, spaces or ``export``."""
 _OF_SERVICES = re.compile(r"RPCNET_(\w+_)?(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT(_\d+_[A-Z]+(_[A-Z]+)?)?|ENV_\w+)")
+"""Matches the variables that Kubernetes and Docker set for a service whose name begins with ``rpcnet``."""
 
 _told: set[str] = set()
+"""The variables that this process has already warned about."""
 
 
 def read_variable(name: str) -> str | None:
@@ -99,9 +103,14 @@ def ignored_variables(*, meant: str = "") -> Iterator[str]:
 
 
 def _why_ignored(name: str, tidied: str, meant: str) -> str:
+    """Return the warning about an unknown variable, or an empty string if it deserves none.
+
+    ``tidied`` is its name in upper case and without stray characters. ``meant`` is as in :func:`ignored_variables`.
+    """
     if name in ALIASES and not meant:
         used = ALIASES[name]
         return f"the environment variable {name} has no effect, because {used} is set too" if used in os.environ else ""
+    # `RPCNET_PORT` is the user's mistake unless its value is a URL, as it is when a platform has set it.
     if _OF_SERVICES.fullmatch(name) and (name != "RPCNET_PORT" or "://" in os.environ[name]):
         return ""
     closest = _closest(ALIASES.get(tidied, tidied))
@@ -112,6 +121,7 @@ def _why_ignored(name: str, tidied: str, meant: str) -> str:
 
 
 def _closest(name: str) -> str:
+    """Return the known variable that is most similar to a name; an empty string if none is similar."""
     from difflib import get_close_matches  # noqa: PLC0415 - takes longer to import than all else here
 
     known = {variable.removeprefix(_PREFIX): variable for variable in VARIABLES}
@@ -125,7 +135,7 @@ class ReadVariables:
         self._values = {name: read_variable(name) for name in names}
 
     def warn_of_changes(self, only: Container[str] | None = None) -> None:
-        """Log the names of those that have got another value since."""
+        """Warn about each variable that has been given a new value since; with ``only``, just about those names."""
         changed = [name for name, value in self._values.items() if read_variable(name) not in (value, None, "")]
         for name in changed:
             if only is None or name in only:

@@ -1,11 +1,15 @@
 """The kinds of seeds: an address, a DNS name, a DNS service, a file, and an object of the application.
 
+A *seed* tells a starting node or client where to find its cluster. :func:`check_seed` turns each entry of the setting
+``seeds`` into one of the classes here, and ``seeds.py`` asks them for addresses.
+
 The rules of this file:
 
-* A string is checked when it is given, and the error names the setting, the string and the rule.
-* A source returns its current addresses each time it is asked, or raises an error. The caller limits its time and the
+* A string is checked as soon as it is given, and the error names the setting, the string and the rule.
+* A seed returns its current addresses each time it is asked, or raises an error. The caller limits its time and the
   number of addresses (:mod:`rpcnet._net.seeds.seeds`).
-* A file that cannot be read counts as empty, because it may be about to be written. It is logged once per change.
+* A file that cannot be read counts as empty, because it may be about to be written. The problem is logged only when it
+  is new.
 """
 
 from __future__ import annotations
@@ -70,7 +74,7 @@ class Seed(Protocol):
 
     @property
     def is_static(self) -> bool:
-        """Whether it never changes, because it is an address."""
+        """Whether the seed is a plain address, which never changes."""
         ...
 
     async def find(self, environment: Environment, rng: Random) -> Sequence[str]:
@@ -150,6 +154,7 @@ def in_order(records: Sequence[ServiceRecord], rng: Random) -> list[ServiceRecor
     left = sorted(records, key=lambda record: (record.priority, record.weight, record.target, record.port))
     while left and len(ordered) < _MAX_FOUND:
         equals = [record for record in left if record.priority == left[0].priority]
+        # Draw a point on the sum of the weights, and find the record on whose weight it falls.
         drawn = rng.randint(0, sum(record.weight for record in equals))
         for record in equals:
             drawn -= record.weight
@@ -185,19 +190,24 @@ class FileSeed:
             text = decode_text(content[:_MAX_FILE_BYTES], errors="replace", is_cut=is_cut)
         except ValueError as error:
             raise self._empty(str(error)) from None
-        found, bad = _addresses_in(self.path, text)
+        addresses, problems = _addresses_in(self.path, text)
         if is_cut:
-            bad = [f"the seed file {self.path} is larger than {_MAX_FILE_BYTES} bytes; the rest is ignored", *bad]
-        self._log_once(content, bad)
-        if bad and not found:
-            raise EmptyFile(f"none of its lines is an address: {bad[0]}")
-        return found
+            problems = [
+                f"the seed file {self.path} is larger than {_MAX_FILE_BYTES} bytes; the rest is ignored",
+                *problems,
+            ]
+        self._log_once(content, problems)
+        if problems and not addresses:
+            raise EmptyFile(f"none of its lines is an address: {problems[0]}")
+        return addresses
 
     def _empty(self, why: str) -> EmptyFile:
+        """Log why the file is unusable, unless that was logged last, and return the error to raise."""
         self._log_once(why, [f"the seed file {self.path} {why}"])
         return EmptyFile(why)
 
     def _log_once(self, what: bytes | str, lines: Sequence[str]) -> None:
+        """Log some lines, unless they were already logged for the same content or error (``what``)."""
         if what != self._logged:
             self._logged = what
             _log_some(lines)
@@ -209,17 +219,17 @@ class EmptyFile(OSError):
 
 def _addresses_in(path: str, text: str) -> tuple[list[str], list[str]]:
     """Return the addresses in a file, and an error message for each invalid word."""
-    found = []
-    bad = []
+    addresses = []
+    problems = []
     for number, line in enumerate(text.split("\n"), 1):
         for address in split_words(line.partition("#")[0]):
             try:
                 check_setting(f"{path}, line {number}, is skipped", address, is_dialled=True)
             except ConfigError as error:
-                bad.append(str(error))
+                problems.append(str(error))
             else:
-                found.append(address)
-    return found, bad
+                addresses.append(address)
+    return addresses, problems
 
 
 @attrs.define(eq=False)
@@ -240,19 +250,19 @@ class CustomSeed:
         answer: Any = await self.source.addresses()
         if isinstance(answer, (str, bytes)):
             raise TypeError(f"answered with {type(answer).__name__}, not with a sequence of addresses")
-        found = []
-        bad = []
+        addresses = []
+        problems = []
         for address in islice(answer, _MAX_FOUND):
             try:
                 check_setting(f"{self.label} returned an invalid address, which is skipped", address, is_dialled=True)
             except ConfigError as error:
-                bad.append(str(error))
+                problems.append(str(error))
             else:
-                found.append(address)
-        if tuple(bad) != self._logged:
-            self._logged = tuple(bad)
-            _log_some(bad)
-        return found
+                addresses.append(address)
+        if tuple(problems) != self._logged:
+            self._logged = tuple(problems)
+            _log_some(problems)
+        return addresses
 
 
 def _log_some(lines: Sequence[str]) -> None:
@@ -264,14 +274,14 @@ def _log_some(lines: Sequence[str]) -> None:
 
 
 def check_seed(setting: str, seed: object) -> Seed:
-    """Return a seed.
+    """Validate one entry of the setting ``seeds``, and return the seed that it describes.
 
     Args:
         setting: the setting that contains it, for errors.
         seed: a string or a source.
 
     Raises:
-        ConfigError: it is neither, or invalid; the message names setting, value and rule.
+        ConfigError: the entry is neither, or is invalid; the message names the setting, the value and the rule.
     """
     if not isinstance(seed, str):
         if isinstance(seed, type) or not callable(getattr(seed, "addresses", None)):
@@ -310,7 +320,7 @@ def _service_seed(where: str, seed: str, rest: str) -> Seed:
     if ":" in rest:
         raise ConfigError(f"{where}: must have no port, because the records have one; write 'dns+srv://name'")
     try:
-        name, _ = parse_address(f"{rest}:1")
+        name, _ = parse_address(f"{rest}:1")  # With any port, in order to validate the name.
     except ConfigError:
         name = ""
     if not name or is_literal(name):

@@ -1,11 +1,15 @@
-"""The seeds of one node: all queried at the same time and periodically; a failing one does not affect the others.
+"""Asks all seeds of one node for addresses, concurrently, so that a failing seed does not affect the others.
+
+A *seed* tells a node where to find its cluster: a plain address, a DNS name, a file or an object of the application
+(``seed_sources.py``). The node asks its :class:`SeedBook` when it joins, and periodically afterwards. Each seed has a
+*label*, which is its name in errors and in the log. A *source* is a seed together with its last result.
 
 The rules of this file:
 
 * Each source has a timeout and a limit of addresses. It gets one query at a time.
-* A failing source is logged, once per change, and its last addresses stay in use.
-* The node's own address is left out of the results. But a source that names no other node is remembered: it may mean
-  that this node is the first one.
+* If a source fails, its last addresses stay in use. The failure is logged only when it is new.
+* The node's own address is left out of the combined addresses. It stays in the result of each source, though, because a
+  source that names only this node may mean that this node is the first of its cluster.
 """
 
 from __future__ import annotations
@@ -123,7 +127,7 @@ class SeedBook:
             self._own[address] = None
 
     def others(self, seeds: Iterable[Seed | str]) -> SeedBook:
-        """Return a book of other seeds of the same node; both share the state of common seeds.
+        """Return a book with different seeds for the same node. A seed that is in both books shares its state.
 
         Args:
             seeds: seeds, and addresses that were checked.
@@ -167,10 +171,10 @@ class SeedBook:
         return found or SeedResult(source.last.addresses, f"no answer within {_SOURCE_TIMEOUT:g} s")
 
     async def addresses(self, *, within: float = math.inf, needs_one: bool = False) -> list[str]:
-        """Query all sources at the same time and return their addresses, without this node's own and unreachable ones.
+        """Query all sources concurrently, and return their addresses. A checkpoint; cancelling abandons the queries.
 
-        A checkpoint; cancelling abandons the queries. Returns a limited number, in turns: the first address of each
-        source, then the second of each, and so on.
+        This node's own addresses, and IP addresses of the other family, are left out. The number of addresses is
+        limited, so the sources take turns: the first address of each source, then the second of each, and so on.
 
         Args:
             within: seconds after which unanswered queries are abandoned.
@@ -180,7 +184,7 @@ class SeedBook:
 
         async def ask(label: str) -> None:
             if (await self.ask(label)).addresses:
-                limit.deadline = deadline
+                limit.deadline = deadline  # There is an address now, so the deadline applies even with `needs_one`.
 
         with trio.move_on_at(math.inf if needs_one else deadline) as limit:
             async with trio.open_nursery() as nursery:
@@ -195,7 +199,7 @@ class SeedBook:
         return wanted[:_MAX_TOTAL]
 
     def answers(self) -> dict[str, str]:
-        """Return the last result of each source in words, except plain addresses."""
+        """Return a description of each source's last result, by label. Plain addresses are left out."""
         return {label: source.last.answer for label, source in self._sources.items() if not source.seed.is_static}
 
     def _is_wanted(self, address: str) -> bool:
@@ -205,15 +209,17 @@ class SeedBook:
 
 
 _Known = dict[tuple[str, int], _Source]
-"""Pages by label and the identity of the source."""
+"""The sources of another book, by their label and the ``_identity`` of their seed."""
 
 
 def _by_label(seeds: Iterable[Seed], known: _Known) -> dict[str, _Source]:
-    """Return a page for each seed; equal strings share one, and different sources with the same label get numbers.
+    """Return a source for each seed, by label.
+
+    Equal strings share one source. Different objects of the application with the same label get numbered labels.
 
     Args:
         seeds: the seeds.
-        known: the existing pages.
+        known: existing sources, which are reused.
     """
     sources: dict[str, _Source] = {}
     for seed in seeds:
@@ -228,12 +234,12 @@ def _by_label(seeds: Iterable[Seed], known: _Known) -> dict[str, _Source]:
 
 
 def _identity(seed: Seed) -> int:
-    """Return a number for the application's source, which need not be hashable."""
+    """Return a number that identifies the application's object behind a seed. The object need not be hashable."""
     return id(_source(seed))
 
 
 def _source(seed: Seed) -> object:
-    """Return the application's source, if the seed has one."""
+    """Return the application's object behind a seed; None for any other kind of seed."""
     return getattr(seed, "source", None)
 
 

@@ -1,14 +1,17 @@
-"""The snapshot file: what a node remembers of its cluster and itself, in order to return without seeds.
+"""The snapshot file: what a node remembers of its cluster and itself, in order to rejoin after a restart without seeds.
+
+The file lists some peers, and two counters by which other nodes order the news about this node. The *boot id* numbers
+the starts of the node, and the *incarnation* numbers the versions of its record within one start.
 
 The rules of this file:
 
-* A file is one CBOR map: the file type with its version, a checksum, and the content, which is another CBOR map. Older
-  versions ignore additions to the content.
+* A file is one CBOR map with three entries: the file type with its version, a checksum, and the content, which is
+  another CBOR map. Older versions of rpcnet ignore additions to the content.
 * Problems with the file are never errors. If it is missing, damaged, unreadable or another node's, the node logs one
-  line and starts without it. The same holds if it cannot be written.
-* A file that is not clearly this node's own is not overwritten: it may belong to another node, be something else, or be
-  unreadable. So a wrong setting destroys no data. A damaged file of this node is replaced.
-* A new boot id is above the last one in the file, so that an incarnation never returns when the clock goes back.
+  line and starts without it. A file that cannot be written is also only logged.
+* A file is overwritten only if it is clearly this node's own, even if damaged. Any other file may belong to another
+  node or be something else entirely, and a wrong setting must not destroy data.
+* A new boot id is above the last boot id in the file. So the news of a new start wins even if the clock has gone back.
 """
 
 from __future__ import annotations
@@ -29,11 +32,12 @@ from rpcnet._net.ports import Environment
 log = logging.getLogger("rpcnet.membership")
 
 MAX_PEERS = 256
-"""The limit of peers in a file; one that still runs is enough to return."""
+"""The limit of peers in a file. One peer that still runs is enough to rejoin."""
 
 _VERSION = 1
 _WHAT = "rpcnet snapshot"
 _HEAD = b"\xa3" + cbor2.dumps(_WHAT)
+"""How every snapshot file begins: a CBOR map of three entries, and its first key."""
 _CHECKSUM_BYTES = 16
 _READ_TIMEOUT = 10.0
 _ID_RULE = re.compile(r"[0-9a-f]{32}")
@@ -108,7 +112,7 @@ def decode_snapshot(data: bytes, cluster: str, name: str) -> Snapshot:
     Raises:
         ValueError: the file is damaged, of another version, or another node's; the message says which.
     """
-    if data and not data.startswith(_HEAD[: len(data)]):
+    if data and not data.startswith(_HEAD[: len(data)]):  # A file that is cut off within the head is only damaged.
         raise _ForeignError("is not a snapshot of a node")
     file = _map(data)
     if file.get(_WHAT) != _VERSION:
@@ -140,6 +144,7 @@ class SnapshotFile:
         self._cluster = cluster
         self._name = name
         self._is_ours = True
+        """Whether the file may be overwritten."""
         self._is_failing = False
         self.last: Snapshot | None = None
         """The content of the file, as last read or written by this object."""
@@ -167,10 +172,13 @@ class SnapshotFile:
         return self.last
 
     async def save(self, snapshot: Snapshot) -> bool:
-        """Write the file if that changes it; only the first of several failures in a row is logged. A checkpoint if so.
+        """Write the snapshot if it differs from the file. A checkpoint if it writes.
 
-        Cancelling leaves either the old or the new file. Only one task at a time may call this. Returns False if a
-        later attempt may succeed.
+        Cancelling leaves either the old or the new file. Only one task at a time may call this. Of several failures in
+        a row, only the first is logged.
+
+        Returns:
+            False if writing has failed and should be tried again; True if there is nothing left to do.
         """
         if not self._is_ours or snapshot == self.last:
             return True
@@ -186,6 +194,7 @@ class SnapshotFile:
         return True
 
     def _disown(self, why: str) -> None:
+        """Never write the file, because it may not be this node's."""
         self._is_ours = False
         log.warning("snapshot file %s %s; it is not changed, and %s saves no snapshots", self._path, why, self._name)
 
@@ -196,10 +205,10 @@ def _checksum(content: bytes) -> bytes:
 
 def _map(data: bytes) -> dict[str, Any]:
     try:
-        found = _read(data)
+        decoded = _read(data)
     except CBOR_ERRORS as error:
         raise _DamagedError(f"is damaged: {reason(error)}") from None
-    return found if isinstance(found, dict) else _refuse("it has no map")
+    return decoded if isinstance(decoded, dict) else _refuse("it has no map")
 
 
 def _number(fields: dict[str, Any], key: str, most: int) -> int:
@@ -210,7 +219,7 @@ def _number(fields: dict[str, Any], key: str, most: int) -> int:
 def _peers(listed: object) -> tuple[KnownPeer, ...]:
     if not isinstance(listed, list) or len(listed) > MAX_PEERS:
         _refuse(f"the list of peers is missing or longer than {MAX_PEERS}")
-    return tuple(_peer(each) for each in listed)
+    return tuple(_peer(fields) for fields in listed)
 
 
 def _peer(fields: object) -> KnownPeer:

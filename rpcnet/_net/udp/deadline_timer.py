@@ -1,4 +1,8 @@
-"""One timer for one state machine."""
+"""A timer for a state machine that knows when it next has something to do.
+
+One task sleeps in a cancel scope until that time. When the time changes, the owner calls ``rearm``, which only moves
+the scope's deadline, without waking the task.
+"""
 
 from __future__ import annotations
 
@@ -27,13 +31,13 @@ class DeadlineTimer:
         self._scope: trio.CancelScope | None = None
         self._has_task = False
         self.at: float = _NEVER
-        """When it will fire, in Trio time."""
+        """When the timer will fire, in Trio time."""
 
     def rearm(self) -> None:
         """Read the due time again; call this after anything that may have changed it.
 
-        A timer within half a millisecond of the new time stays as it is. Others are moved, because each wake-up costs
-        more.
+        If the new time is within half a millisecond of the old time, the timer stays as it is. Otherwise it is moved,
+        even to a later time, because a needless wake-up costs more than moving it.
         """
         at = self._due()
         if at is None:

@@ -1,13 +1,18 @@
 """DNS queries for records that the system's resolver does not provide.
 
+The seeds ``dns://`` and ``dns+srv://`` need all A and AAAA records of a name, or its SRV records. ``RealEnvironment``
+gets them from :class:`DnsResolver`.
+
 The rules of this file:
 
-* dnspython sends and decodes the queries; it is an extra, so it is imported only here, and only when needed.
-* A relative name is completed as by the system's resolver (``search`` and ``ndots`` in resolv.conf(5), res_search in
-  glibc). The first name with records wins; if a name does not exist, has no records or its server fails, the next one
-  is tried. A name with a final dot is looked up unchanged.
-* Each lookup has a timeout on Trio's clock. Failures are an ``OSError`` with a readable message. A failed server is an
-  error even if another name has no records, so that the last result of a seed stays in use.
+* dnspython sends and decodes the queries. It is an optional dependency, so it is imported only here, and only when
+  needed.
+* A relative name is completed as the system's resolver does it (``search`` and ``ndots`` in resolv.conf(5), res_search
+  in glibc). The first completed name with records wins. If a name does not exist, has no records or its server fails,
+  the next name is tried. A name with a final dot is looked up unchanged.
+* Each lookup has a timeout on Trio's clock. A failure is an ``OSError`` with a readable message.
+* If no name has records and a server has failed, the result is an error and not an empty list. A seed then keeps its
+  last addresses.
 * The system's list of servers is read again for each lookup, so a machine that changes networks needs no restart.
 """
 
@@ -30,7 +35,7 @@ if TYPE_CHECKING:
     import dns.name
 
 _TIMEOUT = 14.0
-"""Seconds for one lookup. A dead server costs 2 seconds for each name of the search list; a seed source has 15."""
+"""Seconds for one lookup. A dead server costs 2 seconds for each name of the search list. A seed may take 15."""
 _PORT = 53
 _KINDS = ("A", "AAAA")
 
@@ -83,8 +88,8 @@ class DnsResolver:
             OSError: the name does not exist, or no server answered in time.
         """
         records = [
-            ServiceRecord(each.priority, each.weight, each.port, each.target.to_text())
-            for each in await self._search(name, ("SRV",))
+            ServiceRecord(entry.priority, entry.weight, entry.port, entry.target.to_text())
+            for entry in await self._search(name, ("SRV",))
         ]
         return [record for record in records if record.port and record.target != "."]  # RFC 2782: not available there
 
@@ -132,9 +137,9 @@ class _Answers:
     """The servers' answers to the queries of one lookup."""
 
     records: dict[str, list[Any]] = attrs.field(factory=dict)
-    """The records by kind; an empty list if a name exists without them, and no entry while no name exists."""
+    """The records by kind. The list is empty if a name exists but has none; there is no entry if no name exists."""
     failure: Exception | None = None
-    """The last failure, except that a name does not exist."""
+    """The last failure of a query. That a name does not exist is not a failure."""
 
 
 def _candidates(resolver: dns.asyncresolver.Resolver, text: str) -> list[dns.name.Name]:
@@ -152,12 +157,13 @@ def _candidates(resolver: dns.asyncresolver.Resolver, text: str) -> list[dns.nam
     absolute = name.concatenate(dns.name.root)
     dots = len(name) - 1
     ndots = 1 if resolver.ndots is None else resolver.ndots
+    # A name with enough dots is probably complete, so it is tried as it is before the search list.
     return list(dict.fromkeys([absolute, *completed] if dots >= ndots else [*completed, absolute]))
 
 
 @enable_ki_protection
 async def _ask(resolver: dns.asyncresolver.Resolver, name: dns.name.Name, kind: str, answers: _Answers) -> None:
-    """Query the records of an absolute name until there is an answer."""
+    """Query the records of an absolute name, without a timeout, and put the outcome into ``answers``."""
     import dns.asyncbackend  # noqa: PLC0415 - an extra
     import dns.resolver  # noqa: PLC0415
 

@@ -1,9 +1,11 @@
 """Reads and replaces small files while the program runs, without blocking it on a disk.
 
+``RealEnvironment`` uses this for seed files and for a node's snapshot.
+
 The rules of this file:
 
-* Files are read and written in threads, and a cancelled task does not wait for them. If a file system is gone, a few
-  such threads may hang; further reads or writes then wait until cancelled.
+* Files are read and written in threads, and a cancelled task does not wait for its thread. If a file system is gone,
+  such threads may hang, so their number is limited. Further reads or writes then wait until they are cancelled.
 * Only regular files are read: a pipe or a device could block the reader indefinitely.
 * A new file is written to the disk and then renamed over the old one. Readers find either the old or the new content,
   even after the machine has failed. A symbolic link is kept; its target is replaced.
@@ -30,6 +32,7 @@ _writers: trio.lowlevel.RunVar[trio.CapacityLimiter] = trio.lowlevel.RunVar("rpc
 async def _in_thread(
     threads: trio.lowlevel.RunVar[trio.CapacityLimiter], function: Callable[..., T], *arguments: Any
 ) -> T:
+    """Run a function in a thread, under the limiter in ``threads``, which is created on its first use in each run."""
     try:
         limiter = threads.get()
     except LookupError:
@@ -53,7 +56,7 @@ def read_head_now(path: str, limit: int) -> bytes:
     Raises:
         OSError: the file cannot be read, or is not a regular file.
     """
-    descriptor = os.open(path, os.O_RDONLY | getattr(os, "O_NONBLOCK", 0))
+    descriptor = os.open(path, os.O_RDONLY | getattr(os, "O_NONBLOCK", 0))  # Opening a pipe would block otherwise.
     try:
         if not stat.S_ISREG(os.fstat(descriptor).st_mode):
             raise OSError(f"{path} is not a regular file")

@@ -1,18 +1,23 @@
-"""The IP addresses of host names, for connections, which can wait, and for datagrams, which cannot.
+"""Resolves host names to IP addresses for one port, without ever blocking the event loop.
+
+A port needs addresses for two purposes. A new connection can wait for DNS, and calls :meth:`HostNames.resolve`. A
+membership datagram cannot wait, and calls :meth:`HostNames.find`, which answers from a cache. Both share the lookups
+and the cache of :class:`Lookups`.
 
 The rules of this file:
 
-* The kernel never gets a name: it would query a resolver, and block the whole process.
-* A datagram to an unresolved name is lost, as on any network, but starts a lookup.
-* For datagrams, a name is looked up again after a while. The old address stays in use until there is an answer, and if
-  the lookup fails.
+* A socket never gets a host name, because ``sendto`` would query a resolver and block the whole process.
 * A name has one lookup at a time, with its own timeout. The lookup outlives the tasks that wait for it, so that a late
   answer serves the next connection.
-* A connection looks its name up again. If DNS is slow or fails temporarily, it uses the last known addresses, as
-  resolvers do (RFC 8767). If DNS says that the name does not exist, the connection fails.
-* A port sends only to its own address family, so it uses a name's first address of that family.
-* The interface in a link-local address is valid on one machine only, and other nodes send their own. A port that is
-  bound to such an address uses its own interface; a port that is bound to all addresses uses that of a seed.
+* A datagram to an unresolved name is lost, as on any network, but starts a lookup.
+* For datagrams, a name is looked up again after a while. The old address stays in use until there is an answer, and
+  also if the lookup fails.
+* Each connection looks its name up again. If DNS is slow or fails temporarily, the connection uses the last known
+  addresses, as resolvers do (RFC 8767). If DNS says that the name does not exist, the connection fails.
+* A port can send only to its own address family, so it uses only a name's addresses of that family.
+* A link-local address such as ``fe80::1%eth0`` names an interface, but other nodes announce their own interface, which
+  means nothing here. So the interface is replaced. A port that is bound to a link-local address uses its own interface.
+  Any other port uses the last interface that it has seen and that exists here, which is usually that of a seed.
 """
 
 from __future__ import annotations
@@ -39,7 +44,9 @@ _LATE_AFTER = 1.0
 """Seconds after the start of a lookup from which connections use the last known addresses."""
 _NO_SUCH_NAME = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME))  # FreeBSD lacks the second
 _FRESH_SECONDS = 30.0
+"""Seconds after which a name that datagrams are sent to is looked up again."""
 _MAX_LOOKUPS = 4
+"""How many of these lookups run concurrently."""
 _MAX_NAMES = 4096
 """The limit of cached names; beyond it, the oldest is dropped, and looked up again when needed."""
 
@@ -93,7 +100,7 @@ class Lookups:
             nursery.cancel_scope.cancel()
 
     def remember(self, host: str, found: Sequence[str]) -> None:
-        """Record the answer of a lookup."""
+        """Record the IP addresses that a lookup has found."""
         self._known.renew(host, found)
 
     async def addresses_of(self, host: str) -> Sequence[str]:
@@ -106,7 +113,7 @@ class Lookups:
         lookup = await self._begin_lookup(host)
         with trio.move_on_at(lookup.begun_at + _LATE_AFTER):
             await lookup.is_over.wait()
-        if known is None:
+        if known is None:  # There is nothing to fall back on, so wait for the lookup however long it takes.
             await lookup.is_over.wait()
         if lookup.ips:
             return lookup.ips
@@ -123,7 +130,10 @@ class Lookups:
         return host in self._lookups and host not in self._known
 
     async def wait_moved(self, host: str, ip: str) -> str:
-        """Return a new address of a host if the lookup in progress no longer names ``ip``; otherwise wait forever."""
+        """Wait until the lookup in progress shows that a host no longer has the address ``ip``; return its new address.
+
+        If no lookup is in progress, or if the host has not moved, this waits until it is cancelled.
+        """
         lookup = self._lookups.get(host)
         if lookup is not None:
             await lookup.is_over.wait()
@@ -147,7 +157,7 @@ class Lookups:
     async def _run_lookup(self, host: str, lookup: _Lookup) -> None:
         try:
             self.remember(host, await look_up(host, self._environment))
-            lookup.ips = self._known[host]
+            lookup.ips = self._known[host]  # A subclass may have filtered the addresses.
         except OSError as error:
             lookup.error = error
         finally:
@@ -165,10 +175,13 @@ class HostNames(Lookups):
         self.is_ipv6: bool = ":" in bound
         """Whether the port sends to IPv6 addresses."""
         self._stale_at: BoundedDict[str, float] = BoundedDict(_MAX_NAMES)
+        """When :meth:`find` will ask for the next lookup of each name."""
         self._wanted: dict[str, None] = {}
+        """The names that :meth:`run` should look up. ``_want`` wakes it."""
         self._want = trio.Event()
         self._is_on_one_link = is_link_local(bound)
         self._interface = bound.partition("%")[2]
+        """The interface to use for link-local addresses; empty while it is unknown."""
 
     def _on_this_link(self, ip: str) -> str:
         """Return a link-local address with this machine's interface to it, if that is known."""
@@ -229,7 +242,7 @@ class HostNames(Lookups):
 
     @enable_ki_protection
     async def run(self) -> None:
-        """Run the lookups until cancelled; a few at a time for the names that datagrams need."""
+        """Provide the nursery for all lookups, and start the lookups that :meth:`find` asks for, until cancelled."""
         limiter = trio.CapacityLimiter(_MAX_LOOKUPS)
         async with self.in_background() as nursery:
             while True:

@@ -1,12 +1,18 @@
 """Remembers which of this machine's addresses each peer uses, so that answers are sent from there.
 
+A socket that is bound to ``0.0.0.0`` or ``::`` receives on all addresses of the machine, but the kernel chooses the
+source of each answer by the route. If a peer has written to another address than that, the peer or its firewall does
+not recognize the answer. So ``UdpPort`` receives and sends through :class:`LocalAddresses`, which asks the kernel for
+the destination of each datagram, and passes it back with each answer.
+
 The rules of this file:
 
-* Only a socket that is bound to every address needs this, and only Linux supports it (ip(7), IP_PKTINFO; ipv6(7)).
-  Other sockets do not use this file.
-* The source of a datagram remembers the address that the datagram was sent to. An answer to that source object, as QUIC
-  sends it, leaves from that address, even if a peer uses several.
-* For an address that is merely equal to a source, as in membership, the latest datagram from there counts.
+* Only Linux supports this (ip(7), IP_PKTINFO; ipv6(7)). Sockets elsewhere, and sockets with one address, do without.
+* The source address that :meth:`LocalAddresses.receive` returns is a special tuple, which remembers the local address
+  that the datagram was sent to. QUIC answers to that very object, so its answers are right even if one peer uses
+  several local addresses.
+* Membership answers to a plain tuple that is only equal to the source. Such an answer leaves from the local address of
+  the peer's latest datagram.
 * If a local address no longer exists, the kernel chooses another one.
 """
 
@@ -75,7 +81,7 @@ class LocalAddresses:
         return data, self.learn(name if self._is_ipv4 else from_socket(name), ancillary)
 
     def learn(self, source: Address, ancillary: _Control) -> Address:
-        """Return the source of a datagram, with the address that it was sent to according to its control messages."""
+        """Return the source of a datagram as an object that remembers the local address in its control messages."""
         for _, kind, packet_info in ancillary:
             if kind == self._kind:
                 known = self._latest.get(source)
@@ -108,7 +114,7 @@ class LocalAddresses:
 
 def _answer_from(packet_info: bytes) -> tuple[int, int, bytes]:
     """Return the control message that sends an answer from the address at which a datagram arrived."""
-    if len(packet_info) == _PACKET_INFO.size:
+    if len(packet_info) == _PACKET_INFO.size:  # IPv4
         _, local, _ = _PACKET_INFO.unpack(packet_info)
         return socket.IPPROTO_IP, _IP_PKTINFO, _PACKET_INFO.pack(0, local, bytes(4))
     local, interface = _PACKET_INFO_6.unpack(packet_info)

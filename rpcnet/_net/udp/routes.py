@@ -1,6 +1,8 @@
 """Checks whether datagrams can leave a port for an address, without sending anything.
 
-The rule of this file: a reason names the addresses and, if known, what to change.
+A datagram that cannot leave the machine is simply lost, and the caller would only see a timeout. So before a port
+dials an address, it asks the kernel for the route. Connecting a UDP socket looks up the route and sends nothing. Each
+explanation from this file names the addresses and, if that is known, what to change.
 """
 
 from __future__ import annotations
@@ -20,19 +22,16 @@ class NoRouteError(OSError):
 
 
 def route_problem(bound: str, ip: str) -> str:
-    """Return why the kernel cannot send from one IP address to another; empty if it can.
-
-    Connecting a UDP socket looks up the route and sends nothing.
-    """
+    """Return why the kernel cannot send from the IP address ``bound`` to ``ip``; an empty string if it can."""
     if (":" in bound) != (":" in ip):
         has, needs = ("IPv4", "IPv6") if ":" in ip else ("IPv6", "IPv4")
         return (
             f"{ip} is an {needs} address, and this side is bound to the {has} address {bound}; bind it to {_bind(ip)}"
         )
     try:
-        with socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET, socket.SOCK_DGRAM) as asked:
-            asked.bind(to_socket((bound, 0)))
-            asked.connect(to_socket((ip, _ANY_PORT)))
+        with socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET, socket.SOCK_DGRAM) as sock:
+            sock.bind(to_socket((bound, 0)))
+            sock.connect(to_socket((ip, _ANY_PORT)))
     except OSError as error:
         return _why(error, bound, ip)
     return ""
@@ -41,9 +40,9 @@ def route_problem(bound: str, ip: str) -> str:
 def source_towards(ip: str) -> str | None:
     """Return this machine's address on the route to an IP address; None without a route."""
     try:
-        with socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET, socket.SOCK_DGRAM) as asked:
-            asked.connect(to_socket((ip, _ANY_PORT)))
-            return from_socket(asked.getsockname())[0]
+        with socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET, socket.SOCK_DGRAM) as sock:
+            sock.connect(to_socket((ip, _ANY_PORT)))
+            return from_socket(sock.getsockname())[0]
     except OSError:
         return None
 
@@ -72,6 +71,7 @@ def scope_problem(ip: str) -> str:
 
 
 def _why(error: OSError, bound: str, ip: str) -> str:
+    """Explain why the kernel has refused a route from ``bound`` to ``ip``."""
     if problem := scope_problem(ip):
         return problem
     if is_loopback(bound) and not is_loopback(ip):

@@ -1,4 +1,9 @@
-"""Send many datagrams with one system call, by segmentation offload (Linux, udp(7))."""
+"""Sends many datagrams with one system call, by UDP segmentation offload (Linux, udp(7)).
+
+The kernel can take one long buffer and cut it into datagrams of a given size. That works for a *run*: consecutive
+datagrams to one address, which all have the same size, except that the last one may be shorter. The relay uses this
+through ``UdpPort.send_in_runs``.
+"""
 
 from __future__ import annotations
 
@@ -27,12 +32,13 @@ def runs_of(datagrams: Datagrams) -> Iterator[Datagrams]:
 
 
 def send_run(sock: socket.socket, run: Datagrams) -> int:
-    """Send a run of datagrams that are not empty, and return their bytes; 0 if they must be sent one by one."""
+    """Send a run without empty datagrams, and return its size in bytes; 0 if they must be sent one by one."""
     if sys.platform != "linux" or len(run) < 2:
         return 0
     first, address = run[0]
     try:
-        sock.getsockopt(socket.IPPROTO_UDP, _UDP_SEGMENT)  # a kernel before 4.18 would send one long datagram
+        # This raises on kernels before 4.18, which would ignore the option and send one long datagram.
+        sock.getsockopt(socket.IPPROTO_UDP, _UDP_SEGMENT)
         option = (socket.IPPROTO_UDP, _UDP_SEGMENT, len(first).to_bytes(2, sys.byteorder))
         return sock.sendmsg([data for data, _ in run], [option], 0, to_socket(address))
     except OSError:

@@ -1,20 +1,26 @@
-"""The real network, with one non-blocking UDP socket per port, and the real environment.
+"""The real network and the real machine: the implementations of the protocols in ``ports.py``.
+
+:class:`UdpPort` wraps one non-blocking UDP socket. :class:`RealEnvironment` binds such ports, and provides DNS, files,
+randomness and the wall clock.
 
 The rules of this file:
 
 * The reader empties the socket and then waits once for readability: three times as fast as awaiting every datagram.
-* The native engine reads and writes the socket itself on Linux (``engine/src/socket.rs``). Python still waits for it,
-  sends membership datagrams, reads its errors and closes it. The engine switches fragmentation off; a membership
-  datagram that exceeds the MTU of its path is fragmented nevertheless.
+* On Linux, the port *lends* its socket to the native QUIC engine, which reads and writes the socket itself
+  (``engine/src/socket.rs``). Python still waits for the socket, sends membership datagrams, reads the socket's errors
+  and closes it.
+* The engine switches IP fragmentation off. A membership datagram that exceeds the MTU of its path is then sent again
+  with fragmentation switched on.
 * A datagram that the kernel does not accept is lost and counted; QUIC and membership repeat what matters.
-* On Linux, the socket's error queue (ip(7), IP_RECVERR) reports undelivered datagrams. The socket stays readable until
-  the queue is empty, so the reader empties it whenever it was woken without a datagram, or after an error. Other
-  platforms report no addresses for unconnected sockets.
-* Only the host itself can report that nothing listens at one of its ports. The same message from a firewall or a router
-  counts as any other error.
-* An error that a call reports may belong to an earlier datagram, so the current one is sent again, once.
-* A socket that is bound to every address answers from the one that a peer has written to (``local_addresses.py``).
-* Large datagrams are sent only over the loopback interface, whose MTU the kernel reports.
+* On Linux, the socket's error queue (ip(7), IP_RECVERR) reports undelivered datagrams, with their addresses. The socket
+  stays readable until that queue is empty. So the reader empties the queue after an error, and whenever it was woken
+  without a datagram. Other platforms report no addresses for unconnected sockets.
+* A *refusal* is a report that nothing listens at a port. It counts only if it comes from that port's own host. The same
+  message from a firewall or a router counts as any other error.
+* The error of a send may belong to an earlier datagram, so the current datagram is sent again, once.
+* A socket that is bound to all addresses answers from the address that the peer has written to
+  (``local_addresses.py``).
+* Datagrams above the safe size are sent without probing only over loopback, whose MTU the kernel reports.
 """
 
 from __future__ import annotations
@@ -67,7 +73,7 @@ _SO_MEMINFO = 55  # Linux, not in the socket module
 _MEMORY_INFO = struct.Struct("=9I")  # the last one is SK_MEMINFO_DROPS
 _IP_RECVERR, _IPV6_RECVERR = 11, 25  # Linux, ip(7) and ipv6(7); not in the socket module of Python 3.11
 _ERRORS = (_IP_RECVERR, _IPV6_RECVERR)
-_EXTENDED_ERROR = struct.Struct("=IB11x2x")  # sock_extended_err: errno and origin; the offender's address follows
+_EXTENDED_ERROR = struct.Struct("=IB11x2x")  # errno and origin
 _ORIGINS_OF_NETWORK = (2, 3)  # ICMP and ICMPv6
 _OFFENDERS_IPV4, _OFFENDERS_IPV6 = slice(20, 24), slice(24, 40)  # in sockaddr_in and sockaddr_in6 after it
 _IP_MTU_DISCOVER, _IPV6_MTU_DISCOVER = 10, 23  # Linux, ip(7) and ipv6(7); not in the socket module
@@ -110,8 +116,9 @@ class UdpPort:
             (socket.IPPROTO_IP, _IP_MTU_DISCOVER) if is_ipv4 else (socket.IPPROTO_IPV6, _IPV6_MTU_DISCOVER)
         )
         self._user: SocketUser | None = None
+        """The engine to which the socket is lent."""
         self._lent_traffic: SocketTraffic | None = None
-        self.on_close: Callable[[], object] = bool
+        self.on_close: Callable[[], object] = bool  # `bool()` does nothing.
         """Called before the socket is closed."""
 
     def _take_socket(self, sock: socket.socket) -> None:
@@ -120,6 +127,7 @@ class UdpPort:
         self._local_address = format_address(from_socket(sock.getsockname()))
         self._has_error_queue = _enable_error_queue(sock)
         self._received_when_woken = -1
+        """The count of received datagrams at the last wake-up. If no datagram follows, an error was the cause."""
 
     def rebind(self) -> None:
         """Replace the socket with a socket on another port number; keep the old socket if that is impossible.
@@ -171,7 +179,11 @@ class UdpPort:
         self._user, self._lent_traffic = user, user.traffic()
 
     def read_lent(self, read: Callable[..., T], *args: float) -> T | None:
-        """Call a function that reads the lent socket, and read the errors that it reports or finds instead."""
+        """Call a function that reads the socket, and return its result; None if nothing waits.
+
+        This also empties the error queue when that is necessary. :meth:`receive` uses it too, for a socket that is not
+        lent.
+        """
         for _ in range(_MAX_ERRORS_PER_READ):
             try:
                 return read(*args)
@@ -241,10 +253,13 @@ class UdpPort:
                 self.send(run)
 
     def _send_again(self, sendto: Callable[[bytes, Any], int], data: bytes, address: Address, error: OSError) -> int:
+        """Send a datagram a second time after ``error``, with fragmentation if the engine has switched that off."""
         if self._user is None:
             return sendto(data, to_socket(address))
         with self._fragmenting(_FRAGMENT_IF_NEEDED):
-            if error.errno == errno.EMSGSIZE:  # the kernel checks the size first, so an earlier error may still come
+            # The kernel checks the size first. So the error of an earlier datagram may still come, which takes one
+            # more attempt.
+            if error.errno == errno.EMSGSIZE:
                 with contextlib.suppress(OSError):
                     return sendto(data, to_socket(address))
             return sendto(data, to_socket(address))
@@ -256,6 +271,7 @@ class UdpPort:
 
     @contextlib.contextmanager
     def _fragmenting(self, mode: int) -> Iterator[None]:
+        """Set the socket's mode of IP fragmentation during a block."""
         level, option = self._fragmentation
         before = self._socket.getsockopt(level, option)
         self._socket.setsockopt(level, option, mode)
@@ -281,7 +297,7 @@ class UdpPort:
         return self._loopback_bytes if is_loopback(host) else SAFE_DATAGRAM_BYTES
 
     def max_probe_bytes(self, host: str) -> int:
-        """Return the largest payload that :meth:`send_probe` may get through to a host; 0 for no use in trying."""
+        """Return the largest payload that :meth:`send_probe` may get through to a host; 0 if probing is pointless."""
         if is_loopback(host) or not sys.platform.startswith("linux"):
             return 0
         return min(max_payload_bytes(host), _MAX_PROBE_BYTES)
@@ -386,10 +402,10 @@ class RealEnvironment:
         return UdpPort(sock)
 
     def note_connection(self, connection: HasDescriptor) -> None:
-        """Learn of a TCP connection that a client has opened instead of a port."""
+        """Do nothing. The blocking client overrides this to learn of a TCP connection that replaces a UDP port."""
 
     def note_retry(self, reason: str | None) -> None:
-        """Learn why a client tries again to connect, or with None that it no longer does."""
+        """Do nothing. The blocking client overrides this to learn why connecting is retried; None means no longer."""
 
     async def resolve(self, host: str) -> list[str]:
         """Return the IP addresses of a host, the best first; an IP address is returned unchanged. A checkpoint.
@@ -472,12 +488,13 @@ class RealEnvironment:
     ) -> T:
         """Run a function in a thread and return its result. A checkpoint.
 
-        Cancelling waits until the function has returned, which can call ``trio.from_thread.check_cancelled()``.
+        Cancelling waits until the function has returned. The function can call ``trio.from_thread.check_cancelled()``.
         """
         return await trio.to_thread.run_sync(function, *args, limiter=limiter)
 
 
 def _open_socket(ip: str) -> socket.socket:
+    """Return an unbound, non-blocking UDP socket for the family of an IP address, with large buffers."""
     sock = socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET, socket.SOCK_DGRAM)
     sock.settimeout(0.0)
     if sock.family == socket.AF_INET6:
@@ -486,7 +503,7 @@ def _open_socket(ip: str) -> socket.socket:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_EXCLUSIVEADDRUSE, 1)
     for forced, plain in ((_SO_RCVBUFFORCE, socket.SO_RCVBUF), (_SO_SNDBUFFORCE, socket.SO_SNDBUF)):
         _enlarge_buffer(sock, plain)
-        if sys.platform == "linux":  # with the privilege, beyond the system's limit
+        if sys.platform == "linux":  # A privileged process may go beyond the system's limit.
             with contextlib.suppress(OSError):
                 sock.setsockopt(socket.SOL_SOCKET, forced, _BUFFER_BYTES)
     return sock

@@ -1,19 +1,23 @@
 """Limits datagrams from unknown sources while more arrive than a port can process.
 
+Anyone can flood a UDP port. If the port's pump (``pump.py``) processed every datagram, the kernel would drop the
+datagrams of real peers along with the rest. Dropping a datagram unread is much cheaper than processing it, so the pump
+asks :class:`UnknownSourceLimiter` which datagrams to process. A *turn* is one burst of reading.
+
 The rules of this file:
 
-* Nothing is limited while the port keeps up: this file is used only while datagrams wait.
-* Known sources are never limited: the remote ends of verified and dialled connections, and addresses that have sent a
-  valid membership datagram or were sent one.
-* Handshakes in progress are not limited either, within their share of bytes: only a client that has proved its address
-  knows the connection id.
-* All other sources share two budgets per second: one for first packets of connections, each of which can cost a tenth
-  of a millisecond and an answer, and one for everything else, so that neither kind blocks the other. Together they use
-  at most a fifth of a core. Datagrams beyond that are dropped unread; a legitimate sender tries again, as after any
-  loss.
+* Nothing is limited while the port keeps up. The pump uses this file only while datagrams pile up.
+* Known sources are never limited: the remote ends of verified and dialled connections, and the addresses that have sent
+  a valid membership datagram or were sent one.
+* QUIC handshakes in progress are not limited either, as long as they stay within their share of bytes. Only a client
+  that has proved its address knows the connection id of its handshake.
+* All other sources share two budgets of datagrams per second, so that neither kind of datagram blocks the other. One is
+  for the first packets of connections, each of which can cost a tenth of a millisecond and an answer. The other is for
+  everything else. Together they use at most a fifth of a CPU core.
+* Datagrams beyond the budgets are dropped unread. A legitimate sender tries again, as after any loss.
 * No host gets more than a quarter of a budget, so that a flood from one host does not block the others.
-* Turns stay short: unused budget accumulates for at most a twentieth of a second.
-* An address proves nothing: datagrams with the forged address of a member are processed as usual.
+* Unused budget accumulates for at most a twentieth of a second, so that turns stay short.
+* A source address can be forged. Datagrams with the forged address of a known source are processed as usual.
 """
 
 from __future__ import annotations
@@ -26,21 +30,25 @@ from rpcnet._util.bounded_dict import BoundedDict
 _FIRST_PER_SECOND = 1000.0
 _OTHER_PER_SECOND = 2000.0
 _BURST = 0.05
+"""The seconds of unused budget that can accumulate."""
 _SHARE_OF_HOST = 0.25
-_LONG_AND_TYPE = 0xB0
-_FIRST = 0x80
-_QUIC = 0x40
+# Bits in the first byte of a QUIC packet (RFC 9000, 17).
+_LONG_AND_TYPE = 0xB0  # The bit for a long header, and the two bits of its type.
+_FIRST = 0x80  # Their value in the first (Initial) packet of a connection.
+_QUIC = 0x40  # Set in every QUIC packet.
 _CHECK_INTERVAL = 0.25
+"""How often the connected addresses are fetched again, and the counts of the hosts start again, in seconds."""
 _MAX_KNOWN = 16384
 
 
 class _Share:
-    """A budget of datagrams per second."""
+    """A budget of datagrams per second, as a token bucket, with a limit for each host."""
 
     def __init__(self, per_second: float) -> None:
         self._per_second = per_second
         self._most = self._left = max(1.0, per_second * _BURST)
         self._of_host: dict[str, int] = {}
+        """How many datagrams each host has taken in the current ``_CHECK_INTERVAL``."""
         self._most_of_host = max(1.0, per_second * _CHECK_INTERVAL * _SHARE_OF_HOST)
 
     def grow(self, seconds: float) -> None:
@@ -51,7 +59,7 @@ class _Share:
         self._of_host.clear()
 
     def take(self, host: str) -> bool:
-        """Take one datagram from the budget; return whether the host may have it."""
+        """Take one datagram from the budget for a host; return False if the budget or the host's share is used up."""
         taken = self._of_host.get(host, 0)
         if self._left < 1.0 or taken >= self._most_of_host:
             return False
@@ -66,10 +74,9 @@ class UnknownSourceLimiter:
     Args:
         connected: returns the remote addresses of all connections, dialled or verified; called at most a few times a
             second.
-        is_awaited: returns whether a datagram, by its connection id, belongs to a handshake in progress within its
-            share.
-        first_per_second: the budget for first packets of unknown sources.
-        other_per_second: the budget for their other datagrams.
+        is_awaited: returns whether a datagram's connection id belongs to a handshake in progress that may receive more.
+        first_per_second: the budget for the first packets of connections from unknown sources.
+        other_per_second: the budget for all other datagrams from unknown sources.
     """
 
     def __init__(
@@ -95,7 +102,7 @@ class UnknownSourceLimiter:
             self._known[address] = None
 
     def begin(self, now: float) -> None:
-        """Start a turn in which datagrams wait."""
+        """Refill the budgets at the start of a turn."""
         for share in (self._first, self._other):
             share.grow(max(0.0, now - self._at))
         self._at = now
@@ -106,7 +113,7 @@ class UnknownSourceLimiter:
             self._other.forget_hosts()
 
     def admits(self, source: Address, data: bytes) -> bool:
-        """Return whether to process a datagram; count it if not."""
+        """Return whether to process a datagram. If not, count it as dropped."""
         if source in self._connected_addresses or source in self._known:
             return True
         first = data[0] if data else 0
