@@ -46,7 +46,9 @@ def from_socket(name: Any) -> Address:
     if len(name) == 2:
         return (name[0], name[1])
     host, port, _, scope = name
-    return (f"{host}%{_interface(scope)}" if scope and "%" not in host else host, port)
+    if scope and "%" not in host:
+        host = f"{host}%{_interface(scope)}"
+    return (host, port)
 
 
 def to_socket(address: Address) -> tuple[Any, ...]:
@@ -59,7 +61,8 @@ def to_socket(address: Address) -> tuple[Any, ...]:
     ip, mark, scope = host.partition("%")
     if not mark:
         return address
-    return ip, port, 0, int(scope) if scope.isdecimal() else socket.if_nametoindex(scope)
+    interface_number = int(scope) if scope.isdecimal() else socket.if_nametoindex(scope)
+    return ip, port, 0, interface_number
 
 
 def is_link_local(ip: str) -> bool:

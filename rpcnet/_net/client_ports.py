@@ -181,7 +181,8 @@ async def resolve_all(
         within: seconds after which unanswered lookups are abandoned.
         needs_one: whether to wait longer as long as no address has resolved.
     """
-    found: dict[str, list[str]] = {}
+    ips: dict[str, list[str]] = {}
+    # Every address counts as unanswered until its lookup has ended.
     failures = {address: unresolved(parse_address(address)[0]) for address in addresses}
     late = dict.fromkeys(addresses)
     deadline = trio.current_time() + within
@@ -189,7 +190,7 @@ async def resolve_all(
     async def resolve(address: str) -> None:
         host, _ = parse_address(address)
         try:
-            found[address] = await look_up(host, environment)
+            ips[address] = await look_up(host, environment)
         except OSError as error:
             failures[address] = unresolved(host, error)
         else:
@@ -201,7 +202,7 @@ async def resolve_all(
         async with trio.open_nursery() as nursery:
             for address in list(late):
                 nursery.start_soon(resolve, address)
-    return Resolved({address: found[address] for address in addresses if address in found}, failures, list(late))
+    return Resolved({address: ips[address] for address in addresses if address in ips}, failures, list(late))
 
 
 async def first_to_answer(routes: Sequence[Route]) -> tuple[Route | None, dict[Route, RpcNetError]]:
@@ -215,21 +216,21 @@ async def first_to_answer(routes: Sequence[Route]) -> tuple[Route | None, dict[R
     async with trio.open_nursery() as nursery:
 
         @enable_ki_protection
-        async def dial(route: Route, over: trio.Event) -> None:
+        async def dial(route: Route, has_failed: trio.Event) -> None:
             try:
                 await route.endpoint.connect(route.address, route.name, pause=Pause.IGNORE)
             except RpcNetError as error:
                 failures[route] = error
-                over.set()
+                has_failed.set()
             else:
                 winners.append(route)
                 nursery.cancel_scope.cancel(reason="one has answered")
 
         for route in routes:
-            over = trio.Event()
-            nursery.start_soon(dial, route, over)
+            has_failed = trio.Event()
+            nursery.start_soon(dial, route, has_failed)
             with trio.move_on_after(_HEAD_START):
-                await over.wait()
+                await has_failed.wait()
     return (winners[0] if winners else None), failures
 
 

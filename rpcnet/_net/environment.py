@@ -49,8 +49,9 @@ def clean_context() -> Context:
     """
     context = Context()
     context.run(logged_as.set, logged_as.get())
-    if (of_app := app_context.get()) is not None:
-        context.run(of_app.apply)
+    app_variables = app_context.get()
+    if app_variables is not None:
+        context.run(app_variables.apply)
     context.run(own_node.set, own_node.get())
     here = _here.get(None)
     if here is not None:

@@ -147,7 +147,8 @@ class _Connection:
         try:
             while (scope := await self._next_request()) is not None:
                 await self._answer(scope)
-                if not self.http.our_state is self.http.their_state is h11.DONE:
+                are_both_done = self.http.our_state is h11.DONE and self.http.their_state is h11.DONE
+                if not are_both_done:  # For example, the request had a body, or asked to close the connection.
                     return
                 self.http.start_next_cycle()
         except* (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError):

@@ -140,8 +140,10 @@ class MembershipPort:
         self._send = send
         self._exchange = exchange
         self._put, self._get = trio.open_memory_channel["Inbound"](_INBOX_SIZE)
-        self._sent, self._received = _Tally(), _Tally()
-        self._dropped = self._malformed = 0
+        self._sent = _Tally()
+        self._received = _Tally()
+        self._dropped = 0
+        self._malformed = 0
         self.on_datagram: Callable[[ReceivedDatagram], None] | None = None
         """Processes a datagram, and must not raise; None while there is no membership task."""
         self.hash_of_keys: Callable[[], int] = lambda: 0

@@ -79,11 +79,12 @@ def secret_from_environment() -> str:
 def mistake_in_variable() -> str:
     """Return a sentence about stray characters in the secret from the environment; empty if it has none."""
     secret = os.environ.get(SECRET_VARIABLE, "")
-    if found := mistake_in_secret(os.fsencode(secret), SECRET_VARIABLE):
-        return found
+    if mistake := mistake_in_secret(os.fsencode(secret), SECRET_VARIABLE):
+        return mistake
+    if secret == unquoted(secret):
+        return ""
     what = "quotes" if secret.strip() != unquoted(secret) else "spaces or a line end"
-    sentence = f"{SECRET_VARIABLE} has {what} around it, which count as part of the secret"
-    return sentence if secret != unquoted(secret) else ""
+    return f"{SECRET_VARIABLE} has {what} around it, which count as part of the secret"
 
 
 def ignored_variables(*, meant: str = "") -> Iterator[str]:
@@ -93,10 +94,10 @@ def ignored_variables(*, meant: str = "") -> Iterator[str]:
         meant: report only variables that were probably meant to be this one.
     """
     for name in sorted(os.environ):
-        found = _OURS.fullmatch(name)
-        if found is None or name in VARIABLES or name in _told:
+        match = _OURS.fullmatch(name)
+        if match is None or name in VARIABLES or name in _told:
             continue
-        why = _why_ignored(name, _PREFIX + found[1].upper(), meant)
+        why = _why_ignored(name, _PREFIX + match[1].upper(), meant)
         if why:
             _told.add(name)
             yield why
@@ -125,7 +126,8 @@ def _closest(name: str) -> str:
     from difflib import get_close_matches  # noqa: PLC0415 - takes longer to import than all else here
 
     known = {variable.removeprefix(_PREFIX): variable for variable in VARIABLES}
-    return "".join(known[found] for found in get_close_matches(name.removeprefix(_PREFIX), known, 1))
+    matches = get_close_matches(name.removeprefix(_PREFIX), known, 1)
+    return known[matches[0]] if matches else ""
 
 
 class ReadVariables:

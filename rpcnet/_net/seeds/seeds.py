@@ -148,27 +148,28 @@ class SeedBook:
         if source.seed.is_static:
             source.last = SeedResult((label,), "1 address", is_answer=True)
             return source.last
-        found = await self._ask_source(source)
-        if found.answer != source.last.answer and not found.is_answer:
-            log.warning("no seeds from %s: %s", label, found.answer)
-        elif found.answer == _TOO_MANY != source.last.answer:
-            log.warning("the seed %s %s", label, found.answer)
-        source.last = found
-        return found
+        result = await self._ask_source(source)
+        has_changed = result.answer != source.last.answer
+        if has_changed and not result.is_answer:
+            log.warning("no seeds from %s: %s", label, result.answer)
+        elif has_changed and result.answer == _TOO_MANY:
+            log.warning("the seed %s %s", label, result.answer)
+        source.last = result
+        return result
 
     async def _ask_source(self, source: _Source) -> SeedResult:
-        found = None
+        result = None
         with trio.move_on_after(_SOURCE_TIMEOUT):
             try:
                 async with source.lock:
                     answer = await source.seed.find(self._environment, self._rng)
                 addresses = tuple(dict.fromkeys(answer))
-                found = SeedResult(addresses[:MAX_ADDRESSES], _count(len(addresses)), is_answer=True)
-            except* EmptyFile as error:
-                found = SeedResult((), _why(error), is_answer=True)
+                result = SeedResult(addresses[:MAX_ADDRESSES], _count(len(addresses)), is_answer=True)
+            except* EmptyFile as error:  # That is an answer, without addresses.
+                result = SeedResult((), _why(error), is_answer=True)
             except* Exception as error:  # noqa: BLE001 - a source may raise anything, also when it is cancelled
-                found = SeedResult(source.last.addresses, _why(error))
-        return found or SeedResult(source.last.addresses, f"no answer within {_SOURCE_TIMEOUT:g} s")
+                result = SeedResult(source.last.addresses, _why(error))
+        return result or SeedResult(source.last.addresses, f"no answer within {_SOURCE_TIMEOUT:g} s")
 
     async def addresses(self, *, within: float = math.inf, needs_one: bool = False) -> list[str]:
         """Query all sources concurrently, and return their addresses. A checkpoint; cancelling abandons the queries.
@@ -254,4 +255,6 @@ def _why(error: Exception) -> str:
 def _count(number: int) -> str:
     if number > MAX_ADDRESSES:
         return _TOO_MANY
-    return "names no address" if not number else "names 1 address" if number == 1 else f"names {number} addresses"
+    if number == 0:
+        return "names no address"
+    return "names 1 address" if number == 1 else f"names {number} addresses"

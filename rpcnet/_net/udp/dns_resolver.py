@@ -149,7 +149,9 @@ def _candidates(resolver: dns.asyncresolver.Resolver, text: str) -> list[dns.nam
     name = dns.name.from_text(text, None)
     if name.is_absolute():
         return [name]
-    domains = resolver.search or [domain for domain in (resolver.domain,) if domain and domain != dns.name.root]
+    domains = resolver.search
+    if not domains and resolver.domain and resolver.domain != dns.name.root:
+        domains = [resolver.domain]
     completed = []
     for domain in domains:
         with contextlib.suppress(dns.name.NameTooLong):

@@ -26,7 +26,10 @@ import sys
 from rpcnet._net.addresses import Address, from_socket, is_wildcard
 from rpcnet._util.bounded_dict import BoundedDict
 
-_IP_PKTINFO, _IPV6_RECVPKTINFO, _IPV6_PKTINFO = 8, 49, 50  # Linux; not all are in the socket module of Python 3.11
+# Constants of Linux. The socket module of Python 3.11 lacks some of them.
+_IP_PKTINFO = 8
+_IPV6_RECVPKTINFO = 49
+_IPV6_PKTINFO = 50
 _PACKET_INFO = struct.Struct("=I4s4s")  # in_pktinfo: interface, address to answer from, destination
 _PACKET_INFO_6 = struct.Struct("=16sI")  # in6_pktinfo: destination, interface
 _LINK_LOCAL = b"\xfe\x80"
@@ -107,7 +110,8 @@ class LocalAddresses:
 
     def _learn(self, address: Address, packet_info: bytes) -> _Source:
         source = _Source(address)
-        source.packet_info, source.control = packet_info, [_answer_from(packet_info)]
+        source.packet_info = packet_info
+        source.control = [_answer_from(packet_info)]
         self._latest.renew(address, source)
         return source
 
@@ -118,5 +122,6 @@ def _answer_from(packet_info: bytes) -> tuple[int, int, bytes]:
         _, local, _ = _PACKET_INFO.unpack(packet_info)
         return socket.IPPROTO_IP, _IP_PKTINFO, _PACKET_INFO.pack(0, local, bytes(4))
     local, interface = _PACKET_INFO_6.unpack(packet_info)
-    kept = interface if local.startswith(_LINK_LOCAL) else 0  # other addresses may have another route by now
-    return socket.IPPROTO_IPV6, _IPV6_PKTINFO, _PACKET_INFO_6.pack(local, kept)
+    if not local.startswith(_LINK_LOCAL):
+        interface = 0  # Let the kernel choose, because the route to the peer may use another interface by now.
+    return socket.IPPROTO_IPV6, _IPV6_PKTINFO, _PACKET_INFO_6.pack(local, interface)

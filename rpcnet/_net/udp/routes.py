@@ -12,9 +12,13 @@ import socket
 
 from rpcnet._net.addresses import from_socket, is_link_local, is_loopback, is_wildcard, to_socket
 
-_ANY_PORT = 9
-_IP_MTU, _IPV6_MTU = 14, 24  # Linux, ip(7) and ipv6(7); not in the socket module
-_HEADER_BYTES, _HEADER_BYTES_6 = 28, 48  # IP and UDP
+_ANY_PORT = 9  # The port does not matter for the route.
+# The options for the MTU of a route on Linux, ip(7) and ipv6(7). The socket module lacks them.
+_IP_MTU = 14
+_IPV6_MTU = 24
+# The size of the IP and UDP headers together.
+_HEADER_BYTES = 28
+_HEADER_BYTES_6 = 48
 
 
 class NoRouteError(OSError):
@@ -54,11 +58,11 @@ def max_payload_bytes(ip: str) -> int:
     """
     is_ipv6 = ":" in ip
     try:
-        with socket.socket(socket.AF_INET6 if is_ipv6 else socket.AF_INET, socket.SOCK_DGRAM) as asked:
-            asked.connect(to_socket((ip, _ANY_PORT)))
+        with socket.socket(socket.AF_INET6 if is_ipv6 else socket.AF_INET, socket.SOCK_DGRAM) as sock:
+            sock.connect(to_socket((ip, _ANY_PORT)))
             if is_ipv6:
-                return asked.getsockopt(socket.IPPROTO_IPV6, _IPV6_MTU) - _HEADER_BYTES_6
-            return asked.getsockopt(socket.IPPROTO_IP, _IP_MTU) - _HEADER_BYTES
+                return sock.getsockopt(socket.IPPROTO_IPV6, _IPV6_MTU) - _HEADER_BYTES_6
+            return sock.getsockopt(socket.IPPROTO_IP, _IP_MTU) - _HEADER_BYTES
     except OSError:
         return 0
 

@@ -23,9 +23,14 @@ def runs_of(datagrams: Datagrams) -> Iterator[Datagrams]:
     """Split datagrams into runs for one address, in which all but the last have the same size."""
     start = 0
     for at in range(1, len(datagrams)):
-        (first, address), count = datagrams[start], at - start
-        fits = len(datagrams[at][0]) <= len(first) == len(datagrams[at - 1][0]) and datagrams[at][1] == address
-        if not fits or count == _MAX_SEGMENTS or (count + 1) * len(first) > _MAX_BYTES:
+        first, address = datagrams[start]
+        data, destination = datagrams[at]
+        previous, _ = datagrams[at - 1]
+        count = at - start
+        # A shorter datagram may join a run, but nothing can follow it.
+        fits = destination == address and len(data) <= len(first) and len(previous) == len(first)
+        is_full = count == _MAX_SEGMENTS or (count + 1) * len(first) > _MAX_BYTES
+        if not fits or is_full:
             yield datagrams[start:at]
             start = at
     yield datagrams[start:]

@@ -68,23 +68,31 @@ from .segments import runs_of, send_run
 T = TypeVar("T")
 _BUFFER_BYTES = 4 << 20
 _MIN_BUFFER_BYTES = 1 << 16
-_SO_SNDBUFFORCE, _SO_RCVBUFFORCE = 32, 33  # Linux, socket(7); not in the socket module of Python 3.11
-_SO_MEMINFO = 55  # Linux, not in the socket module
-_MEMORY_INFO = struct.Struct("=9I")  # the last one is SK_MEMINFO_DROPS
-_IP_RECVERR, _IPV6_RECVERR = 11, 25  # Linux, ip(7) and ipv6(7); not in the socket module of Python 3.11
+# Constants of Linux that the socket module of Python 3.11 lacks; see socket(7), ip(7) and ipv6(7).
+_SO_SNDBUFFORCE = 32
+_SO_RCVBUFFORCE = 33
+_SO_MEMINFO = 55
+_IP_RECVERR = 11
+_IPV6_RECVERR = 25
+_IP_MTU_DISCOVER = 10
+_IPV6_MTU_DISCOVER = 23
+_FRAGMENT_IF_NEEDED = 1  # IP_PMTUDISC_WANT
+_NEVER_FRAGMENT = 3  # IP_PMTUDISC_PROBE
+_MEMORY_INFO = struct.Struct("=9I")  # The result of SO_MEMINFO. Its last number is SK_MEMINFO_DROPS.
+# An entry of the error queue is a sock_extended_err, followed by the socket address of the host that reported it.
 _ERRORS = (_IP_RECVERR, _IPV6_RECVERR)
 _EXTENDED_ERROR = struct.Struct("=IB11x2x")  # errno and origin
 _ORIGINS_OF_NETWORK = (2, 3)  # ICMP and ICMPv6
-_OFFENDERS_IPV4, _OFFENDERS_IPV6 = slice(20, 24), slice(24, 40)  # in sockaddr_in and sockaddr_in6 after it
-_IP_MTU_DISCOVER, _IPV6_MTU_DISCOVER = 10, 23  # Linux, ip(7) and ipv6(7); not in the socket module
-_FRAGMENT_IF_NEEDED, _NEVER_FRAGMENT = 1, 3  # IP_PMTUDISC_WANT and IP_PMTUDISC_PROBE
+_OFFENDERS_IPV4 = slice(20, 24)  # Where the IP address of the reporting host is.
+_OFFENDERS_IPV6 = slice(24, 40)
 _ANCILLARY_BYTES = 256
 _MAX_ERRORS_AT_ONCE = 256
 _MAX_REFUSED = 256
 _MAX_ERRORS_PER_READ = 4
 _READ_BYTES = 65536
 _MAX_FILE_BYTES = 1 << 20
-_LOOPBACK_DATAGRAM_BYTES = _MAX_PROBE_BYTES = 16383  # the engine's maximum
+_MAX_PROBE_BYTES = 16383  # The largest datagram that the QUIC engine supports.
+_LOOPBACK_DATAGRAM_BYTES = _MAX_PROBE_BYTES
 _HEADER_BYTES = 48  # IPv6 and UDP
 _LOOPBACK_MTU_FILE = Path("/sys/class/net/lo/mtu")
 
@@ -107,14 +115,22 @@ class UdpPort:
         self._is_ipv4 = sock.family == socket.AF_INET
         self._loopback_bytes = _loopback_datagram_bytes()
         self._closed = False
-        self._received = self._received_bytes = self._sent = self._sent_bytes = self._refused = 0
-        self._refusals = self._network_errors = self._overflowed = 0
+        # The counters of `PortStatistics`, without what the engine reads and writes on a lent socket.
+        self._received = 0
+        self._received_bytes = 0
+        self._sent = 0
+        self._sent_bytes = 0
+        self._refused = 0
+        self._refusals = 0
+        self._network_errors = 0
+        self._overflowed = 0
+        self._overflowed_before = 0  # On the sockets before the last `rebind`.
         self._refused_at: dict[Address, None] = {}
-        self._overflowed_before = 0
-        is_ipv4 = self._is_ipv4
-        self._fragmentation = (
-            (socket.IPPROTO_IP, _IP_MTU_DISCOVER) if is_ipv4 else (socket.IPPROTO_IPV6, _IPV6_MTU_DISCOVER)
-        )
+        """The addresses that the next call of :meth:`refused` returns."""
+        if self._is_ipv4:
+            self._fragmentation = (socket.IPPROTO_IP, _IP_MTU_DISCOVER)
+        else:
+            self._fragmentation = (socket.IPPROTO_IPV6, _IPV6_MTU_DISCOVER)
         self._user: SocketUser | None = None
         """The engine to which the socket is lent."""
         self._lent_traffic: SocketTraffic | None = None
@@ -165,10 +181,10 @@ class UdpPort:
         return self._socket.fileno()
 
     def receive(self) -> tuple[bytes, Address] | None:
-        got = self.read_lent(self._receive)
-        if got is None:
+        datagram = self.read_lent(self._receive)
+        if datagram is None:
             return None
-        data, source = got
+        data, source = datagram
         self._received += 1
         self._received_bytes += len(data)
         return data, source
@@ -176,7 +192,8 @@ class UdpPort:
     def lend_socket(self, user: SocketUser) -> None:
         """Lend the socket to an engine until the port is closed; read only with :meth:`read_lent` from now on."""
         user.use_socket(self._socket.fileno())
-        self._user, self._lent_traffic = user, user.traffic()
+        self._user = user
+        self._lent_traffic = user.traffic()
 
     def read_lent(self, read: Callable[..., T], *args: float) -> T | None:
         """Call a function that reads the socket, and return its result; None if nothing waits.
@@ -226,7 +243,8 @@ class UdpPort:
     def send(self, datagrams: Sequence[tuple[bytes, Address]]) -> int:
         """Send datagrams without waiting and return how many the kernel accepted; the others are lost."""
         sendto = self._socket.sendto if self._local_addresses is None else self._local_addresses.send
-        taken = size = 0
+        taken = 0
+        size = 0
         for data, address in datagrams:
             try:
                 size += sendto(data, address)
@@ -244,8 +262,12 @@ class UdpPort:
         return taken
 
     def send_in_runs(self, datagrams: Sequence[tuple[bytes, Address]]) -> None:
-        """Send like :meth:`send`, with fewer system calls; only for a port that dials, and for no empty datagram."""
-        for run in runs_of(datagrams) if len(datagrams) > 1 else (datagrams,):
+        """Send like :meth:`send`, with fewer system calls; see ``segments.py``.
+
+        Only for a port that dials, because this does not choose the source address. No datagram may be empty.
+        """
+        runs = runs_of(datagrams) if len(datagrams) > 1 else (datagrams,)
+        for run in runs:
             if size := send_run(self._socket, run):
                 self._sent += len(run)
                 self._sent_bytes += size
@@ -316,7 +338,7 @@ class UdpPort:
         self._socket.close()
 
     def statistics(self) -> PortStatistics:
-        own = PortStatistics(
+        without_lent = PortStatistics(
             datagrams_received=self._received,
             bytes_received=self._received_bytes,
             datagrams_sent=self._sent,
@@ -331,9 +353,9 @@ class UdpPort:
                 self._lent_traffic = self._user.traffic()
         lent = self._lent_traffic
         if lent is None:
-            return own
+            return without_lent
         return attrs.evolve(
-            own,
+            without_lent,
             datagrams_received=self._received + lent.received,
             bytes_received=self._received_bytes + lent.received_bytes,
             datagrams_sent=self._sent + lent.sent,
@@ -417,10 +439,10 @@ class RealEnvironment:
             await trio.lowlevel.checkpoint()
             return [host]
         try:
-            found = await trio.socket.getaddrinfo(host, None, type=socket.SOCK_DGRAM)
+            entries = await trio.socket.getaddrinfo(host, None, type=socket.SOCK_DGRAM)
         except UnicodeError as error:  # from the IDNA codec: a label is empty, too long or cannot be encoded
             raise socket.gaierror(socket.EAI_NONAME, "is not a host name") from error
-        return list(dict.fromkeys(from_socket(entry[4])[0] for entry in found))
+        return list(dict.fromkeys(from_socket(socket_address)[0] for *_, socket_address in entries))
 
     async def lookup(self, name: str) -> list[str]:
         """Return all addresses in the A and AAAA records of a name, possibly none. A checkpoint.

@@ -46,7 +46,8 @@ class _Share:
 
     def __init__(self, per_second: float) -> None:
         self._per_second = per_second
-        self._most = self._left = max(1.0, per_second * _BURST)
+        self._most = max(1.0, per_second * _BURST)
+        self._left = self._most
         self._of_host: dict[str, int] = {}
         """How many datagrams each host has taken in the current ``_CHECK_INTERVAL``."""
         self._most_of_host = max(1.0, per_second * _CHECK_INTERVAL * _SHARE_OF_HOST)
@@ -88,7 +89,8 @@ class UnknownSourceLimiter:
     ) -> None:
         self._connected = connected
         self._is_awaited = is_awaited
-        self._first, self._other = _Share(first_per_second), _Share(other_per_second)
+        self._first = _Share(first_per_second)
+        self._other = _Share(other_per_second)
         self._at = -float("inf")
         self._checked_at = -float("inf")
         self._connected_addresses: frozenset[Address] = frozenset()
