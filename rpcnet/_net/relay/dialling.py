@@ -1,9 +1,14 @@
-"""Open a tunnel: TCP, an HTTP proxy, TLS, WebSocket, and the proofs.
+"""Opens a client's tunnel: the WebSocket through which a relay forwards the client's datagrams.
+
+:func:`open_tunnel` takes these steps: a TCP connection, ``CONNECT`` at an HTTP proxy if there is one, TLS for
+``wss://``, the upgrade to WebSocket, and the handshake in which both sides send a *proof* of their credentials
+(``proof.py``). The *first hop* is the host that the TCP connection goes to: the proxy, or else the relay.
 
 The rules of this file:
 
-* ``HTTPS_PROXY`` applies to ``ws://`` too (RFC 6455, 4.1), but never to this machine, where a forwarded port is.
-* Errors repeat no text from the network, and no password of a proxy.
+* ``HTTPS_PROXY`` applies to ``ws://`` too (RFC 6455, 4.1). It never applies to a loopback address, which is typically a
+  forwarded port on this machine.
+* Error messages repeat no text from the network, and no password of a proxy. They call the other side "it".
 * A client trusts nothing that a relay says before the relay's proof, and follows no redirect.
 """
 
@@ -51,6 +56,7 @@ _MEANINGS = {
     503: "it is not ready: it is full, or has not reached its cluster",
     504: "a server in front of the relay timed out waiting for it",
 }
+"""What each HTTP status probably means if it is the answer to the request for a WebSocket."""
 
 
 class NotReadyError(TunnelError):
@@ -67,7 +73,7 @@ class FirstHops:
         """Return the IP addresses of the first hop to a relay; the last known addresses if DNS is slow or down.
 
         Raises:
-            TunnelError: the name does not resolve, or not ``within`` so many seconds.
+            TunnelError: the name does not resolve, or the lookup takes more than ``within`` seconds.
         """
         proxy, _ = proxy_for(url.address)
         host, _ = proxy or url.address
@@ -104,6 +110,7 @@ async def open_tunnel(
             except (OSError, UnicodeError) as error:
                 raise TunnelError(f"TLS has failed, perhaps because it expects ws://: {error}") from None
         await upgrade(tunnel, url)
+        # The handshake: read the relay's challenge, send this side's challenge and proof, and check the relay's proof.
         key = X25519PrivateKey.generate()
         tunnel.keys = TunnelKeys(key, await tunnel.read_message(), is_client=True)
         tunnel.write_message(challenge_of(key) + tunnel.keys.prove(security, name))
@@ -114,14 +121,15 @@ async def open_tunnel(
 
 @hides_variables
 def proxy_for(relay: Address) -> tuple[Address | None, Hidden[str]]:
-    """Return the proxy on the way to a relay, if any, and the header with its password, if any."""
+    """Return the proxy for a relay, or None; and the line of the ``Proxy-Authorization`` header, which may be empty."""
     proxies = getproxies_environment()
     if "https" not in proxies or is_loopback(relay[0]) or _is_exempt(relay, proxies.get("no", "")):
         return None, Hidden("")
     text = proxies["https"].strip()
     with contextlib.suppress(ValueError):
         url = urlsplit(text if "://" in text else f"http://{text}")
-        if "@" in url.path + url.query + url.fragment:  # so a part of the password would be taken for the host
+        # An unescaped / ? or # in the password ends the host early, so a part of it would be taken for the host.
+        if "@" in url.path + url.query + url.fragment:
             raise TunnelError("HTTPS_PROXY must be like http://user:password@host:port, with /?# as %2F%3F%23")
         if url.scheme == "http" and url.hostname:
             user = base64.b64encode(unquote_to_bytes(f"{url.username}:{url.password or ''}")).decode()
@@ -131,6 +139,7 @@ def proxy_for(relay: Address) -> tuple[Address | None, Hidden[str]]:
 
 
 def _is_exempt(relay: Address, no_proxy: str) -> bool:
+    """Return whether ``NO_PROXY`` lists a relay: by its network, by its name or a domain of it, or with a star."""
     entries = [entry.strip().removeprefix("*.") for entry in no_proxy.split(",")]
     for entry in entries:
         with contextlib.suppress(ValueError):
@@ -145,7 +154,10 @@ def _no_connection(proxy: Address | None, cause: object) -> TunnelError:
 
 
 async def _connect(proxy: Address | None, url: RelayUrl, ips: Sequence[str]) -> trio.SocketStream:
-    """Return the first connection that one of the addresses accepts. Trio's own race would repeat the lookup."""
+    """Race the addresses of the first hop, and return the first connection that opens.
+
+    ``trio.open_tcp_stream`` can race too, but only with a host name, which it would look up again.
+    """
     _, port = proxy or url.address
     streams: list[trio.SocketStream] = []
     causes: list[BaseException] = []
@@ -154,6 +166,7 @@ async def _connect(proxy: Address | None, url: RelayUrl, ips: Sequence[str]) -> 
         try:
             streams.append(await trio.open_tcp_stream(ip, port))
         except OSError as error:
+            # Trio wraps the real error in a group, as the cause of a general error.
             causes.append(error.__cause__.exceptions[0] if isinstance(error.__cause__, ExceptionGroup) else error)
             has_failed.set()
         else:
@@ -177,6 +190,7 @@ async def _connect(proxy: Address | None, url: RelayUrl, ips: Sequence[str]) -> 
 
 
 async def _pass_proxy(tunnel: Tunnel, proxy: Address, authorization: Hidden[str], relay: str) -> None:
+    """Ask an HTTP proxy to connect this connection to a relay."""
     tunnel.write(f"CONNECT {relay} HTTP/1.1\r\nHost: {relay}\r\n{authorization.reveal()}\r\n".encode())
     try:
         status = _status_of(await tunnel.read_head())
@@ -203,7 +217,7 @@ async def upgrade(tunnel: Tunnel, url: RelayUrl) -> None:
 
 
 def _status_of(head: bytes) -> int:
-    found = _STATUS.match(head)
-    if found is None:
+    match = _STATUS.match(head)
+    if match is None:
         raise TunnelError("it does not answer in HTTP")
-    return int(found[1])
+    return int(match[1])

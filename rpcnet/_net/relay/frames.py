@@ -1,13 +1,18 @@
-"""The bytes of a tunnel, without I/O: frames in WebSocket messages.
+"""Encodes and decodes the bytes of a tunnel, without I/O.
+
+A *tunnel* is the WebSocket between a client and a relay. It has three layers: WebSocket frames make up WebSocket
+*messages* (:class:`MessageCodec`), each message is encrypted (``proof.py``), and its plain text is a sequence of whole
+*frames* of this file. With sizes in bytes, such a frame is::
+
+    | kind 1 | length of the address 2 | length of the data 2 | a member's address as text | data |
 
 The rules of this file:
 
-* A message holds whole frames. A frame is a kind, a member's address as text, and data.
-* The receiver skips frames of unknown kinds, so later versions can add some.
-* A message above the limit ends the tunnel as soon as that many bytes have arrived.
-* WebSocket frames cost time even if they are empty, and anyone on the path can write them. So their number is limited
-  for each message, pings included, and for the whole handshake.
-* Anyone on the path can write a Close frame. So only its code is used, and only to explain the end.
+* The receiver skips frames of unknown kinds, so that later versions can add kinds.
+* A message above the size limit ends the tunnel as soon as that many bytes have arrived.
+* WebSocket frames cost time even if they are empty, and anyone on the network path can write them. So their number,
+  including pings, is limited for each message, and for the whole handshake.
+* Anyone on the path can also write a Close frame. So only its code is used, and only to explain why the tunnel ended.
 """
 
 from __future__ import annotations
@@ -24,7 +29,7 @@ SUBPROTOCOL = "rpcnet.relay.v1"
 MAX_MESSAGE_BYTES = 1 << 16
 MAX_DATAGRAM_BYTES = 1 << 14
 MAX_LISTED = 8
-"""The addresses in a frame of the kind ``MEMBERS``."""
+"""The most addresses in a frame of the kind ``MEMBERS``."""
 _MAX_WEBSOCKET_FRAMES = 256
 
 DATAGRAM, REFUSED, FIND, MEMBERS = range(4)
@@ -32,6 +37,7 @@ Frame = tuple[int, bytes, bytes]
 """The kind, the address and the data."""
 _HEAD = struct.Struct(">BHH")
 
+# The codes of WebSocket Close frames.
 CLOSE_NORMAL = 1000
 CLOSE_INVALID = 1002
 CLOSE_FULL = 1013
@@ -63,7 +69,7 @@ def decode_frames(message: bytes) -> list[Frame]:
     """Return the frames of a message.
 
     Raises:
-        TunnelError: the last one is incomplete.
+        TunnelError: the last frame is incomplete.
     """
     frames = []
     at = 0
@@ -83,7 +89,7 @@ def decode_members(data: bytes) -> list[str]:
     """Return the addresses in a frame of the kind ``MEMBERS``.
 
     Raises:
-        TunnelError: one is invalid.
+        TunnelError: an address is invalid.
     """
     try:
         addresses = data.decode().split()[:MAX_LISTED]
@@ -100,24 +106,30 @@ class MessageCodec:
     def __init__(self, *, is_client: bool) -> None:
         self._websocket = Connection(ConnectionType.CLIENT if is_client else ConnectionType.SERVER)
         self._begun = bytearray()
+        """The bytes of a message that is not complete yet."""
         self._frames = 0
+        """The WebSocket frames since the last complete message, or in the whole handshake."""
         self.pong = b""
         """The answer to the latest ping, for the owner to send and clear."""
         self.end: TunnelError | None = None
-        """Why there will be no more messages. Those before it count: they have the goodbye of a client."""
+        """Why there will be no more messages. Earlier messages are still valid; they may hold a client's goodbye."""
 
     def encode(self, message: bytes) -> bytes:
         """Return the bytes of a message; nothing if the other side has closed the WebSocket."""
         return self._websocket.send(BytesMessage(message)) if self.end is None else b""
 
     def encode_close(self, code: int | None) -> bytes:
-        """Return the Close frame that answers the other side's (RFC 6455, 5.5.1), or one with a code, or nothing."""
+        """Return the Close frame to send; no bytes if there is none.
+
+        If the other side has closed the WebSocket, the frame echoes its code (RFC 6455, 5.5.1). Otherwise it has
+        ``code``, and None means to send no frame.
+        """
         code = code if self.end is None else self.end.code
         may_close = self._websocket.state in (ConnectionState.OPEN, ConnectionState.REMOTE_CLOSING)
         return self._websocket.send(CloseConnection(code)) if may_close and code is not None else b""
 
     def decode(self, data: bytes, *, is_opening: bool = False) -> list[bytes]:
-        """Return the messages that some more bytes complete; ``is_opening`` is for those of the handshake.
+        """Take received bytes, and return the messages that they complete. ``is_opening`` is True in the handshake.
 
         Raises:
             TunnelError: the bytes are invalid, or the WebSocket was closed before them.

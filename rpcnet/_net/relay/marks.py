@@ -1,7 +1,10 @@
-"""Lets a node tell the clients of a relay on its machine from local callers, whose IP address they share.
+"""Lets a node distinguish local callers from the clients of a relay that runs on the same machine.
 
-For each UDP port that it lends, a relay holds an abstract Unix socket with the port's number in its name. Such a name
-belongs to the same network namespace as the port, and ends with its process. Only Linux has them.
+A relay gives each of its clients a UDP port, so their calls come from the relay's IP address. A node that allows local
+callers more than others (``_builtin/admin.py``) would take these remote clients for local ones.
+
+So the relay *marks* each such port: it binds an abstract Unix socket with the port's number in its name. Such a name
+belongs to the same network namespace as the port, and disappears with its process. Only Linux has abstract sockets.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ _NAME = "\0rpcnet-relayed-port-{}"
 
 
 def _unix_socket(stack: ExitStack) -> socket.socket | None:
+    """Return a Unix socket that is closed with the stack; None if this process cannot have abstract sockets."""
     if sys.platform == "linux":
         try:
             return stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
@@ -33,19 +37,27 @@ def can_mark() -> bool:
 
 
 def mark(address: str, stack: ExitStack) -> None:
-    """Mark a port until a stack is closed, which must follow the closing of the port. May raise ``OSError``."""
+    """Mark the port at an address until ``stack`` is closed. May raise ``OSError``.
+
+    Close the port before the stack, so that the port is never open without its mark.
+    """
     if (sock := _unix_socket(stack)) is not None:
         sock.bind(_NAME.format(parse_address(address)[1]))
 
 
 def may_be_relayed(address: str) -> bool:
-    """Return whether a port of this machine is marked, or not open: a client can leave before its call starts."""
+    """Return whether a caller at this address of this machine may be the client of a relay.
+
+    That is so if its port is marked. It is also so if the port is not open any more, because a relayed client can leave
+    before its call starts, and its mark is gone then.
+    """
     host, port = parse_address(address)
     with ExitStack() as stack:
         if (sock := _unix_socket(stack)) is None:
             return False
         if sock.connect_ex(_NAME.format(port)) != errno.ECONNREFUSED:
-            return True
+            return True  # The mark exists, or its absence is not certain.
+    # The port has no mark. Binding it shows whether it is still open.
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM) as udp:
         try:
             udp.bind((host, port))

@@ -1,10 +1,14 @@
-"""The addresses to which a relay forwards.
+"""The addresses to which a relay forwards its clients' datagrams.
+
+A relay must not let its clients send datagrams to arbitrary hosts, but only to the members of its cluster. The relay
+calls :meth:`VerifiedMembers.review` regularly with the current members. In a tunnel, a member is identified by its
+*text*: the ``host:port`` that it advertises, as bytes.
 
 The rules of this file:
 
-* Gossip is not enough: whoever has the cluster's credentials can announce a member at any address. The relay connects
-  to each member itself, and forwards only to the IP address at which the member has proved its name.
-* An address stays for a moment after its member has gone, so that the last answers and the goodbye arrive.
+* Gossip is not enough, because anyone with the cluster's credentials can announce a member at any address. The relay
+  connects to each member itself, and forwards only to the IP address at which the member has proved its name.
+* An address stays for a moment after its member has gone, so that the member's last answers and its goodbye arrive.
 * An address also expires if its member cannot be verified again. So a relay that has lost its cluster forwards nothing.
 """
 
@@ -32,24 +36,31 @@ class VerifiedMembers:
 
     def __init__(self) -> None:
         self.addresses: dict[bytes, Address] = {}
-        """The IP address and port of each member, by the address that it advertises."""
+        """The verified IP address and port of each member, by its text."""
         self.bind = ""
-        """The address for a port that reaches them."""
+        """The address to which a new UDP port must be bound in order to reach the members."""
         self._verified_at: dict[bytes, float] = {}
         self._by_name: dict[bytes, bytes] = {}
+        """The text of each usable member, by its name."""
         self._healthy: list[bytes] = []
+        """The texts of the verified members that are alive and not draining."""
         self._dialled: set[tuple[str, str]] = set()
+        """The ``(address, name)`` of the members for which :meth:`_verify` runs."""
         self._rng = Random()
 
     def find(self, name: bytes) -> list[bytes]:
-        """Return the address of the member with a name, or some addresses in random order if the name is empty."""
+        """Answer a client's question for members with a list of texts.
+
+        With a name, the list has only that member, if it is verified. With an empty name, the list has a few random
+        members, which are healthy if any member is.
+        """
         if name:
             return [self._by_name[name]] if self._by_name.get(name) in self.addresses else []
         choice = self._healthy or list(self.addresses)
         return self._rng.sample(choice, min(MAX_LISTED, len(choice)))
 
     def review(self, nodes: tuple[NodeInfo, ...], endpoint: Endpoint, nursery: trio.Nursery) -> None:
-        """Start to verify the members without a connection, and forget the addresses that have expired."""
+        """Confirm the members with a connection, start to verify the others, and forget the expired addresses."""
         self.bind = format_address((parse_address(endpoint.address)[0], 0))
         self._by_name = {}
         self._healthy = []
@@ -61,6 +72,7 @@ class VerifiedMembers:
                 elif (node.address, node.name) not in self._dialled:
                     self._dialled.add((node.address, node.name))
                     nursery.start_soon(self._verify, node, endpoint)
+
         current = set(self._by_name.values())
         now = trio.current_time()
         for text, at in list(self._verified_at.items()):
@@ -73,6 +85,7 @@ class VerifiedMembers:
         self._dialled.remove((node.address, node.name))
 
     def _confirm(self, node: NodeInfo, session: ClientSession) -> None:
+        """Record the IP address of a session on which a member has proved its name."""
         if session.far_end is not None:
             text = _text_of(node)
             self.addresses[text], self._verified_at[text] = session.far_end, trio.current_time()

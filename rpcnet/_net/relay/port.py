@@ -1,14 +1,20 @@
-"""The port of a client whose datagrams go through a relay.
+"""The port of a client whose datagrams go through a relay, because it cannot use UDP.
+
+:class:`RelayPort` looks like a UDP port to the rest of rpcnet. It sends each datagram as a frame through a *tunnel*, a
+WebSocket to a relay, which forwards the datagram to a member of the cluster. In a frame, a member is identified by its
+*text*: the ``host:port`` that it advertises, as bytes.
 
 The rules of this file:
 
-* The port outlives its tunnels. When one ends, it opens another, to any of its relays. The members then see a new
-  address, as after a change of NAT, and the connections of QUIC go on.
-* Without a tunnel, the last few datagrams are kept. They are QUIC's probes, whose acknowledgements end its back-off.
-* The client never resolves a member's host. QUIC needs IP addresses of one family, so each host that is not an IPv4
-  address gets an alias from 240.0.0.0/5, which is reserved.
-* The client asks for some members regularly. The answers are its seeds, and show that the tunnel works. Silence is
-  counted in questions, not in seconds, so a blocked event loop does not end a tunnel.
+* The port outlives its tunnels. When a tunnel ends, the port opens another one, to any of its relays. The members then
+  see a new source address, as after a change of NAT, and the QUIC connections go on.
+* While there is no tunnel, the last few datagrams are kept, and sent on the next tunnel. They are QUIC's probes, and
+  their acknowledgements end QUIC's backoff.
+* The client never resolves a member's host name, which is left to the relay. But QUIC needs IP addresses of one family.
+  So each host that is not an IPv4 address gets an *alias* from the reserved network 240.0.0.0/5. For example, QUIC
+  sends to ``240.0.0.1:7946``, and the frame says ``worker.internal:7946``.
+* The client regularly asks the relay for some members. The answers are the client's seeds, and show that the tunnel
+  works. Silence is counted in questions, not in seconds, so that a blocked event loop does not end a tunnel.
 """
 
 from __future__ import annotations
@@ -51,8 +57,10 @@ from .urls import RelayUrl
 log = logging.getLogger("rpcnet.relay")
 _ASK_INTERVAL = 1.5
 _MAX_SILENT_CHECKS = 3
-"""So a tunnel that has gone silent is replaced before the default ``silence_timeout`` ends its connections."""
+"""With this many questions, a silent tunnel is replaced before the default ``silence_timeout`` ends its connections."""
 _HEAD_START = 0.5
+"""Seconds before the next relay is tried as well."""
+# The bounds of the exponential backoff between attempts to open a tunnel.
 _MIN_PAUSE = 0.05
 _MAX_PAUSE = 1.0
 _KEPT_DATAGRAMS = 32
@@ -88,7 +96,7 @@ class RelayPort:
         urls: the relays, the preferred one first.
         security: the credentials.
         name: the name in the client's certificate.
-        environment: learns of the sockets.
+        environment: resolves the hosts of relays, and is told of each TCP connection and retry.
         timeout: seconds for opening one tunnel, after the lookup of its host.
         wanted: the name of the only member to ask for; empty for any.
     """
@@ -106,6 +114,7 @@ class RelayPort:
         wanted: str = "",
     ) -> None:
         self._urls = list(dict.fromkeys(urls))
+        """The relays in the order in which to try them. While there is a tunnel, its relay is first."""
         self._timeout = timeout
         self._open_tunnel = partial(open_tunnel, security=security, name=name, environment=environment)
         self._first_hops = FirstHops(environment)
@@ -118,6 +127,7 @@ class RelayPort:
         self._arrived: deque[tuple[bytes, Address]] = deque()
         self._kept: deque[bytes] = deque(maxlen=_KEPT_DATAGRAMS)
         self._refused: dict[Address, None] = {}
+        # The text of each address that QUIC has sent to, and the reverse.
         self._texts: BoundedDict[Address, bytes] = BoundedDict(_MAX_ADDRESSES)
         self._sources: BoundedDict[bytes, Address] = BoundedDict(_MAX_ADDRESSES)
         self._received = self._received_bytes = self._sent = self._sent_bytes = self._dropped = self._refusals = 0
@@ -129,7 +139,7 @@ class RelayPort:
         self.failures: dict[str, TunnelError] = {}
         """Why there is no tunnel, by the address of the relay."""
         self.on_reconnect: Callable[[float], None] = lambda _: None
-        """Called with the time at which the previous tunnel was lost."""
+        """Called when a tunnel has been replaced, with the time at which the previous tunnel was lost."""
 
     def __repr__(self) -> str:
         return self._urls[0].text
@@ -195,6 +205,7 @@ class RelayPort:
         return False
 
     async def _open(self, url: RelayUrl, ips: Sequence[str]) -> None:
+        """Open a tunnel and wait for the relay's first answer. Use the tunnel, unless another attempt was faster."""
         tunnel = await self._open_tunnel(url, ips=ips)
         try:
             tunnel.send([self._question])
@@ -224,7 +235,7 @@ class RelayPort:
             if (tunnel := self._tunnel) is not None:
                 began = trio.current_time()
                 await self._serve(tunnel)
-                if trio.current_time() > began + _MAX_PAUSE:
+                if trio.current_time() > began + _MAX_PAUSE:  # Only a tunnel that has lasted resets the backoff.
                     pause = 0.0
             await trio.sleep(pause * rng.uniform(0.5, 1))
             pause = min(_MAX_PAUSE, max(_MIN_PAUSE, 2 * pause))
@@ -235,6 +246,7 @@ class RelayPort:
                 self.on_reconnect(self._lost_at)
 
     async def _serve(self, tunnel: Tunnel) -> None:
+        """Send a tunnel's queue and ask for members regularly, until the tunnel is lost or stays silent."""
         with self._tunnel_scope:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(tunnel.keep_sending)
@@ -273,7 +285,7 @@ class RelayPort:
                 await self._tunnel.wait_readable()
                 self._may_read = True
             except trio.ClosedResourceError:
-                pass
+                pass  # The tunnel has ended, but the port goes on.
         if self._is_closed:
             raise trio.ClosedResourceError("the port on the relay is closed")
 
@@ -287,6 +299,7 @@ class RelayPort:
         return self._arrived.popleft() if self._arrived else None
 
     def _take(self, frames: list[Frame]) -> None:
+        """Handle frames from the relay. Frames about a member that this port has never sent to are dropped."""
         for kind, text, data in frames:
             source = self._sources.get(text)
             if kind == DATAGRAM and source is not None:
@@ -312,6 +325,7 @@ class RelayPort:
         return len(frames) - dropped
 
     def _text_of(self, address: Address) -> bytes:
+        """Return the text for an address, whose host may be an alias, and remember the pair."""
         ip, port = address
         self._texts[address] = text = format_address((self.environment.hosts.get(ip, ip), port)).encode()
         self._sources[text] = address

@@ -1,12 +1,21 @@
-"""The proof of credentials, and the keys of a tunnel: SIGMA-R (Krawczyk, 2003) with the certificates of the cluster.
+"""The handshake of a tunnel, in which a client and a relay prove their credentials and agree on keys.
+
+A client that cannot use UDP sends its datagrams through a *tunnel*, a WebSocket to a relay. The WebSocket's own TLS
+cannot authenticate the client, because an ingress may terminate it. So the tunnel has its own handshake, SIGMA-R
+(Krawczyk, 2003), with the certificates of the cluster::
+
+    relay  -> client    the relay's challenge
+    client -> relay     the client's challenge, and the client's proof
+    relay  -> client    the relay's proof
 
 The rules of this file:
 
-* Each side makes a new X25519 key for each tunnel. Its public half is the challenge for the other side.
-* A proof signs both challenges, the signer's role and its certificates. So it is valid for one tunnel in one direction.
-  The signed text starts with a label, as no certificate and no text of TLS does, so it is useless elsewhere.
-* The proofs and all later messages are encrypted with keys that follow from both challenges, and are numbered. Whoever
-  passes a proof on between a client and a relay cannot add, change, repeat or read a message.
+* Each side makes a new X25519 key for each tunnel. The public half of that key is its *challenge*.
+* A *proof* is a side's certificates, and a signature of its role, both challenges and these certificates. So a proof is
+  valid for one tunnel in one direction. The signed text starts with a label with which no certificate and no text of
+  TLS starts, so the signature is useless elsewhere.
+* The proofs and all later messages are numbered, and encrypted with keys that are derived from both challenges. So an
+  attacker who passes a proof on between a client and a relay cannot add, change, repeat or read a message.
 * The client proves first: a relay signs nothing for a stranger, and shows it no certificate.
 """
 
@@ -33,9 +42,9 @@ from .frames import CLOSE_UNAUTHENTICATED, TunnelError, decode_frames, encode_fr
 CHALLENGE_BYTES = 32
 _CLIENT = b"rpcnet relay v1 client\0"
 _RELAY = b"rpcnet relay v1 relay\0"
+# The kinds of the frames in a proof.
 _CERTIFICATE = 16
 _SIGNATURE = 17
-"""The kinds of the frames in a proof."""
 _MAX_CERTIFICATES = 8
 
 
@@ -48,8 +57,8 @@ class TunnelKeys:
 
     Args:
         key: this side's new key.
-        challenge: the other side's.
-        is_client: which side this is.
+        challenge: the other side's challenge.
+        is_client: whether this side is the client.
 
     Raises:
         TunnelError: the challenge is not a usable key.
@@ -69,14 +78,14 @@ class TunnelKeys:
         self._sealed, self._opened = itertools.count(), itertools.count()
 
     def seal(self, message: bytes) -> bytes:
-        """Encrypt the next message, which must then be sent."""
+        """Encrypt the next message. It must then be sent, because the other side counts the messages too."""
         return self._sealing.encrypt(next(self._sealed).to_bytes(12), message, None)
 
     def open(self, sealed: bytes) -> bytes:
         """Decrypt the next message.
 
         Raises:
-            TunnelError: the other side has not sent it, or not as its next one.
+            TunnelError: the other side has not sent this message, or not as its next message.
         """
         try:
             return self._opening.decrypt(next(self._opened).to_bytes(12), sealed, None)
@@ -102,7 +111,7 @@ class TunnelKeys:
         signatures = [data for kind, _, data in frames if kind == _SIGNATURE]
         if len(signatures) != 1 or not 1 <= len(chain) <= _MAX_CERTIFICATES:
             raise TunnelError("it has sent an invalid proof")
-        name_in(security, chain)
+        name_in(security, chain)  # This raises unless the certificates are valid in the cluster.
         signed = self._other_role + self._challenges + _encode_chain(chain)
         if not is_signed(chain[0], int.from_bytes(signatures[0][:2]), signed, signatures[0][2:]):
             raise TunnelError("it has not signed this challenge with the key of its certificate", CLOSE_UNAUTHENTICATED)
@@ -110,7 +119,7 @@ class TunnelKeys:
 
 
 def name_in(security: Security, chain: list[bytes]) -> str:
-    """Return the name in a certificate, by the authorities and the time of this moment.
+    """Verify a chain of certificates, with the current authorities and time, and return the name that it proves.
 
     Raises:
         TunnelError: the certificate is not valid in the cluster.

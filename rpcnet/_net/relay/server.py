@@ -1,16 +1,26 @@
-"""The relay: admits the clients of a cluster, and lends each a UDP port.
+"""The relay: admits the clients of a cluster over WebSocket, and lends each client a UDP port.
+
+A client that cannot use UDP opens a *tunnel* to the relay. It first sends a *proof* of its credentials (``proof.py``).
+The relay then binds a UDP port for it, and moves datagrams between the tunnel and that port. QUIC runs end to end, so
+the relay cannot read any call::
+
+    client  <== WebSocket ==>  relay  <-- UDP -->  members of the cluster
+
+In a tunnel, a member is identified by its *text*: the ``host:port`` that it advertises, as bytes.
 
 The rules of this file:
 
-* Before its proof, a connection has a limit of time and of bytes, and no UDP port. If there are too many, the oldest
-  one from the address with the most is closed, so idle connections cannot lock clients out. IPv6 addresses count
-  by their first 64 bits.
-* A request with an ``Origin`` comes from a web page, and is refused: the relay has no pages.
-* Only QUIC goes out, and only to verified members. Only datagrams of the members that a client has written to go back.
-* A tunnel ends when its client is silent, or its certificate is no longer valid. It also ends when the relay reaches
-  no member, so that the client tries its other relays.
-* One name, or all under the prefix of a certificate, gets only a share of the tunnels. A relay that is full, or whose
-  certificate has expired, is not ready, so that load balancers choose another one.
+* Before its proof, a connection has a limit of time and of bytes, and no UDP port. If there are too many such
+  connections, the oldest connection of the address with the most is closed, so idle connections cannot lock clients
+  out. IPv6 addresses count by their first 64 bits.
+* A request with an ``Origin`` header comes from a web page, and is refused: the relay has no pages.
+* Only QUIC packets go out, and only to verified members (``members.py``). Only the datagrams of members that a client
+  has written to go back to that client.
+* A tunnel ends when its client is silent, or when the client's certificate is no longer valid. It also ends when the
+  relay reaches no member, so that the client tries its other relays.
+* One client name gets only a share of the tunnels. All names under the prefix of one certificate count as one name.
+* A relay that is full, or whose certificate has expired, answers ``/readyz`` with 503, so that load balancers choose
+  another relay.
 * Whatever happens on a connection ends only that connection.
 """
 
@@ -58,6 +68,7 @@ from .tunnel import Tunnel
 T = TypeVar("T")
 log = logging.getLogger("rpcnet.relay")
 _PROBE = re.compile(rb"(GET|HEAD) \S*/(livez|readyz)[ ?]")
+"""Matches the request of a health check."""
 _PUNYCODE = re.compile(rb"xn--", re.IGNORECASE)
 """The relay ignores ``Host``, but wsproto would decode such a label, which takes quadratic time."""
 _MAX_HEAD_LINES = 128
@@ -65,7 +76,9 @@ _CHECK_INTERVAL = 5.0
 _MAX_SILENT_CHECKS = 12
 _LOG_INTERVAL = 10.0
 _BURST = 64
+"""How many datagrams are read from a UDP port at a time."""
 _BURST_SECONDS = 0.25
+"""A client may be ahead of its rate limit by the bytes of this many seconds."""
 _QUIC_BIT = 0x40
 
 
@@ -95,7 +108,10 @@ class RelayCounters:
 
 
 class Refusal(Exception):
-    """The request gets an HTTP status instead of a WebSocket."""
+    """The request gets an HTTP status instead of a WebSocket.
+
+    ``outcome`` is the key under which the connection is counted. It is empty for a health check, which is not counted.
+    """
 
     def __init__(self, status: int, text: str, outcome: str = "") -> None:
         super().__init__(text)
@@ -113,7 +129,7 @@ def accept_upgrade(head: bytes, *, is_ready: bool, is_full: bool = False) -> byt
     """Return the response that opens a WebSocket for the head of a request.
 
     Raises:
-        Refusal: the request is a health check, or anything else.
+        Refusal: the request is a health check or is not acceptable, or the relay is not ready.
     """
     if probe := _PROBE.match(head):
         readiness = (503, "not ready") if not is_ready else (503, "full") if is_full else (200, "ready")
@@ -149,7 +165,7 @@ class Relay:
         self.members = VerifiedMembers()
         self.counters = RelayCounters()
         self.unauthenticated: dict[trio.CancelScope, str] = {}
-        """The address blocks of the connections before their proof, the oldest first."""
+        """For each connection before its proof, its cancel scope and the block of its address; oldest first."""
         self._clients_by_name = Counter[str]()
         self._log_at = -math.inf
 
@@ -171,6 +187,7 @@ class Relay:
     async def _admit(self, tunnel: Tunnel, host: str) -> tuple[str, list[bytes]] | None:
         """Return the name and the certificates of a client after its proof; None if the connection is refused."""
         if len(self.unauthenticated) >= self.limits.max_unauthenticated:
+            # Make room. Among the connections of the address with the most, `max` returns the first, the oldest.
             counts = Counter(self.unauthenticated.values())
             oldest = max(self.unauthenticated, key=lambda scope: counts[self.unauthenticated[scope]])
             del self.unauthenticated[oldest]
@@ -198,6 +215,7 @@ class Relay:
         return None
 
     async def _challenge(self, tunnel: Tunnel, head: bytes) -> list[bytes]:
+        """Open the WebSocket, challenge the client and check its proof; return the client's certificates."""
         is_full = self.counters.clients >= self.limits.max_clients
         is_expired = has_expired(self.security, trio.current_time(), time.time())
         tunnel.write(accept_upgrade(head, is_ready=bool(self.members.addresses) and not is_expired, is_full=is_full))
@@ -208,6 +226,7 @@ class Relay:
         return tunnel.keys.check(self.security, answer[CHALLENGE_BYTES:])
 
     async def _lend_port(self, tunnel: Tunnel, host: str, name: str, chain: list[bytes]) -> None:
+        """Bind a UDP port for a client that has proved its name, and forward its datagrams until the tunnel ends."""
         holder = holder_of(self.security, name, chain[0])
         self.counters.clients += 1
         self._clients_by_name[holder] += 1
@@ -226,7 +245,7 @@ class Relay:
             tunnel.write_message(tunnel.keys.prove(self.security, self.name))
             await _Forwarder(self, tunnel, port).run(host, name, chain)
         finally:
-            ports.close()
+            ports.close()  # First, so that the port is never open without its mark; see `marks.py`.
             marks.close()
             self.counters.clients -= 1
             self._clients_by_name[holder] -= 1
@@ -258,7 +277,9 @@ class _Forwarder:
         self._addresses = relay.members.addresses
         self._counters = relay.counters
         self._written_to: dict[Address, bytes] = {}
+        """The text of each member that the client has written to, by its IP address and port."""
         self._paid_until = -math.inf
+        """The time by which the bytes forwarded so far would have passed at the client's rate limit."""
 
     async def run(self, host: str, name: str, chain: list[bytes]) -> None:
         try:
@@ -271,17 +292,21 @@ class _Forwarder:
             log.info("the tunnel for %r from %s has ended: %s", name, host, errors.exceptions[0])
 
     async def _watch(self, chain: list[bytes]) -> None:
+        """Check the tunnel regularly, and raise TunnelError when it has to end."""
         while self._tunnel.silent_checks < _MAX_SILENT_CHECKS:
             self._tunnel.silent_checks += 1
             await trio.sleep(_CHECK_INTERVAL)
-            name_in(self._relay.security, chain)
+            name_in(self._relay.security, chain)  # This raises if the certificate is no longer valid.
             if not self._addresses:
                 raise TunnelError("the relay reaches no member")
-            self._written_to = {at: text for at, text in self._written_to.items() if self._addresses.get(text) == at}
+            # Forget the members that have gone or moved.
+            self._written_to = {
+                address: text for address, text in self._written_to.items() if self._addresses.get(text) == address
+            }
         raise TunnelError(f"it was silent for {_MAX_SILENT_CHECKS * _CHECK_INTERVAL:g} s")
 
     def _within_rate(self, direction: str, datagrams: list[tuple[bytes, T]]) -> list[tuple[bytes, T]]:
-        """Count some datagrams, and return the first ones, as far as the client's rate allows."""
+        """Return as many of the first datagrams as the client's rate limit allows, and count the rest as dropped."""
         now = trio.current_time()
         rate = self._relay.limits.max_bytes_per_second
         paid_until = max(now, self._paid_until)
@@ -298,6 +323,7 @@ class _Forwarder:
         return datagrams
 
     async def _to_members(self) -> None:
+        """Forward the client's datagrams, and answer its questions for members."""
         while True:
             await self._tunnel.wait_readable()
             datagrams = []
@@ -320,6 +346,7 @@ class _Forwarder:
                 self._tunnel.send([encode_frame(MEMBERS, data=b" ".join(self._relay.members.find(wanted)))])
 
     async def _to_client(self) -> None:
+        """Forward the members' datagrams, and the reports that a member's port is closed."""
         while True:
             await self._port.wait_readable()
             datagrams = []
@@ -338,5 +365,7 @@ class _Forwarder:
                     self._counters.dropped["queue"] += dropped
             if refused := self._port.refused():
                 self._tunnel.send(
-                    encode_frame(REFUSED, self._written_to[at]) for at in refused if at in self._written_to
+                    encode_frame(REFUSED, self._written_to[address])
+                    for address in refused
+                    if address in self._written_to
                 )

@@ -1,12 +1,19 @@
-"""One end of a tunnel: a TCP connection, with TLS or without, that carries frames.
+"""One end of a tunnel: the TCP connection between a client and a relay, with or without TLS.
 
-The rules of this file:
+A tunnel has two phases. While it is *opening*, its owner exchanges an HTTP request and the messages of the handshake,
+in which both sides prove their credentials (``proof.py``). Afterwards it carries *frames* (``frames.py``), most of
+which contain one QUIC datagram. Several frames share one encrypted WebSocket message.
 
-* Sending and receiving frames never waits, as on a UDP socket. What the kernel does not take stays in a short queue.
-* While the queue is full, datagrams are dropped, so that QUIC slows down. It has room for a burst, but very little
-  once it has not been empty for a while, as in CoDel. Short frames, such as acknowledgements, have more room.
-* The kernel keeps little that it has not sent (``TCP_NOTSENT_LOWAT``), because nothing can be dropped from there.
-* What may arrive before the proof is limited.
+QUIC expects a network that drops datagrams when it is congested. TCP would queue them without limit instead, and every
+call would wait behind that queue. So the tunnel behaves like a UDP socket:
+
+* Sending and receiving frames never waits. What the kernel does not take stays in a short queue.
+* While the queue is full, frames are dropped, so that QUIC slows down. The queue has room for a burst. But once it has
+  not been empty for a while (a *standing* queue, as in CoDel), it has very little room.
+* Short frames, such as acknowledgements, have more room than other frames.
+* The kernel may keep only little unsent data (``TCP_NOTSENT_LOWAT``), because nothing can be dropped from there.
+
+A stranger can open a tunnel, so the bytes that may arrive while it is opening are limited.
 """
 
 from __future__ import annotations
@@ -25,7 +32,9 @@ from .frames import MAX_DATAGRAM_BYTES, MAX_MESSAGE_BYTES, Frame, MessageCodec, 
 from .proof import TunnelKeys
 
 _QUEUE_BYTES = 1 << 18
+"""The room for a burst. Short frames have twice as much."""
 _STANDING_BYTES = 1 << 13
+"""The room in a queue that has not been empty for ``_STANDING_SECONDS``."""
 _STANDING_SECONDS = 0.02
 _SHORT_BYTES = 512
 _NOT_SENT_BYTES = 1 << 14
@@ -45,7 +54,7 @@ class Tunnel:
 
     Args:
         stream: a new connection; the tunnel takes its socket.
-        is_client: which end this is.
+        is_client: whether this end is the client.
     """
 
     keys: TunnelKeys
@@ -59,13 +68,16 @@ class Tunnel:
         self._socket.settimeout(0.0)
         self._codec = MessageCodec(is_client=is_client)
         self._unsent = bytearray()
+        """The queue: bytes that the kernel has not taken yet."""
         self._empty_at = 0.0
+        """When the queue was last empty."""
         self._has_unsent = trio.lowlevel.ParkingLot()
         self._after_head = b""
+        """Bytes that arrived together with the HTTP head, and belong to the WebSocket."""
         self._messages: deque[bytes] = deque()
         self._opening_bytes = 0
         self.silent_checks = 0
-        """For the owner to count up; every message of the other side resets it."""
+        """The owner increases this at each of its checks, and every message of the other side resets it."""
 
     def fileno(self) -> int:
         """Return the descriptor of the socket; -1 if it is closed."""
@@ -77,7 +89,7 @@ class Tunnel:
         return self._opening_bytes > 0
 
     def close(self, code: int | None = None) -> None:
-        """Close the connection without waiting, with a Close frame if there is a code or one has arrived."""
+        """Close the connection without waiting. Send a Close frame if there is a code, or the other side sent one."""
         if self.fileno() >= 0:
             if frame := self._codec.encode_close(code):
                 self.write(frame)
@@ -117,6 +129,7 @@ class Tunnel:
         return self._messages.popleft()
 
     async def _read_opening(self) -> bytes:
+        """Send the whole queue, and then read once, within the limit for a tunnel that is opening."""
         while self._unsent:
             await trio.lowlevel.wait_writable(self._socket)
             self._flush()
@@ -155,6 +168,7 @@ class Tunnel:
         while self._messages:
             frames += decode_frames(self.keys.open(self._messages.popleft()))
             self.silent_checks = 0
+        # Answer a WebSocket ping only while the queue is empty, so that pings cannot make the queue grow.
         if self._codec.pong and not self._unsent and self._codec.end is None:
             pong = self._codec.pong
             self._codec.pong = b""
@@ -195,6 +209,7 @@ class Tunnel:
                     await self._has_unsent.park()
 
     def _read(self) -> bytes:
+        """Read from the socket once; return no bytes if nothing has arrived, and raise TunnelError at the end."""
         if self._codec.end is not None:
             raise self._codec.end
         try:

@@ -1,4 +1,8 @@
-"""The addresses of relays. This file needs none of the relay's libraries."""
+"""Parses the ``ws://`` and ``wss://`` addresses of relays.
+
+A relay forwards the datagrams of clients that cannot use UDP. This file imports none of the relay's optional libraries,
+so an address can be checked, and a missing library reported, before anything else is imported.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +17,7 @@ from rpcnet.errors import ConfigError
 _URL = re.compile(
     r"ws(?P<tls>s?)://(?P<host>\[[\w:.]+\]|[\w.-]+)(?P<port>:\d+)?(?P<target>/[!-\"$-~]*)?", re.ASCII | re.IGNORECASE
 )
+"""The path (``target``) may contain any printable ASCII character except a space and ``#``."""
 
 
 @attrs.frozen
@@ -20,7 +25,7 @@ class RelayUrl:
     """Where a client finds a relay."""
 
     text: str
-    """As the user wrote it."""
+    """The URL as the user wrote it."""
     address: Address
     has_tls: bool
     authority: str

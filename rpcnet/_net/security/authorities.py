@@ -1,11 +1,13 @@
 """Verifies the chain of a certificate against the authorities that a node trusts.
 
+Only ``Security.files`` needs this. A *leaf* is a peer's own certificate, and its *chain* leads from there to one of the
+trusted authorities. ``certificates.py`` checks the name in the leaf.
+
 The rules of this file:
 
 * OpenSSL verifies chains (RFC 5280, section 6): signatures, validity, authorities, path lengths, name constraints and
-  critical extensions. It tolerates weak keys and broken hashes; those are rejected here.
-* Peers that reconnect show the same chains, so the results for the last chains are kept. The dates are compared every
-  time.
+  critical extensions. OpenSSL tolerates weak keys and broken hashes, so these are rejected here.
+* Peers that reconnect show the same chains, so recent successes are cached. Only the dates are compared every time.
 * This file is imported when a file of authorities is first read. A cluster with a shared secret never loads pyOpenSSL.
 """
 
@@ -24,6 +26,7 @@ from rpcnet.errors import SecurityError
 from .certificates import MAX_KNOWN, check_validity, key_flaw, utc
 
 _NO_TIME = (dt.datetime.max.replace(tzinfo=dt.UTC), dt.datetime.min.replace(tzinfo=dt.UTC))
+"""A period of validity that contains no moment, for a chain that is not in the cache."""
 _BROKEN_HASHES = ("md5", "sha1")
 
 
@@ -38,13 +41,14 @@ class TrustedAuthorities:
         self._certificates = [_for_openssl(certificate) for certificate in certificates]
         self._by_subject = _by_subject(certificates)
         self._known: OrderedDict[tuple[x509.Certificate, ...], tuple[dt.datetime, dt.datetime]] = OrderedDict()
+        """The chains that were verified, oldest first, with the period in which all their certificates are valid."""
 
     def verify(self, certificate: x509.Certificate, chain: Sequence[x509.Certificate], now: float, what: str) -> None:
         """Check that a leaf was issued by one of the authorities, directly or not.
 
         Args:
             certificate: the leaf; the identity in it is not checked.
-            chain: certificates that may lie between.
+            chain: intermediate certificates that may lie between the leaf and an authority.
             now: seconds since 1970.
             what: the leaf's description in errors.
 
@@ -73,7 +77,8 @@ class TrustedAuthorities:
             self._known.popitem(last=False)
 
     def first_to_expire(self, certificate: x509.Certificate, chain: Sequence[x509.Certificate]) -> x509.Certificate:
-        """Return the certificate that ends a leaf's validity: the leaf, or one of its issuers, found by their names."""
+        """Return the certificate that expires first, among a leaf and its issuers. This verifies nothing."""
+        # Follow the issuers by name through the chain, until one is trusted or missing.
         path = [certificate]
         between = _by_subject(chain)
         while (issuer := path[-1].issuer) in between and issuer not in self._by_subject:
@@ -100,6 +105,7 @@ def _for_openssl(certificate: x509.Certificate) -> crypto.X509:
 
 
 def _check_strength(certificate: x509.Certificate, what: str) -> None:
+    """Raise SecurityError if a certificate has a weak or unknown key, or is signed with a broken hash."""
     try:
         flaw = key_flaw(certificate.public_key())
         hashed = certificate.signature_hash_algorithm

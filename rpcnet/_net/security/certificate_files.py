@@ -1,16 +1,21 @@
-"""Identity from files: an organisation's authorities, a node's certificate and key, and the gossip keys.
+"""Reads the files behind ``Security.files``, and reloads them when they change.
+
+The files are an organisation's trusted authorities, this node's certificate and key, and the gossip keys, which encrypt
+membership datagrams. Certificates are renewed while nodes run, so a node must pick up new files without a restart.
 
 The rules of this file:
 
-* Every problem with a file is reported when it is first read, with the file's name and the rule.
-* Before a connection is opened or accepted, the files are checked, at most once a second, and changed ones are read
-  again. If one cannot be used, for instance because it is half-written, the previous content stays in force. The
-  problem is reported once, and the file is tried at every check: time or a change of its mode may make it valid.
-* The authorities, the certificate with its key, and the gossip keys are replaced independently. A peer that is no
-  longer trusted is rejected from then on, even if this node's own certificate is not from a trusted authority either.
+* Every problem with a file is reported when the file is first read, with its name and the rule that it breaks.
+* Before a connection is opened or accepted, the files are checked, at most once a second, and changed files are read
+  again.
+* If a changed file cannot be used, for instance because it is half-written, the previous content stays in force. The
+  problem is logged once, but the file is tried at every check, because time or a change of its mode may make it valid.
+* The authorities, the certificate with its key, and the gossip keys are replaced independently. So a new file of
+  authorities takes effect even if it no longer trusts this node's own certificate: a peer that has lost its trust must
+  be rejected from then on.
 * A new certificate must identify the same node of the same cluster.
-* A check warns, once a day, in the last fifth of a certificate's life, but at most 30 days ahead. Issuers such as
-  cert-manager renew with a third left, so a renewal that works causes no warning.
+* A check warns of the expiry of a certificate once a day, in the last fifth of its life, but at most 30 days ahead.
+  Issuers such as cert-manager renew with a third of the life left, so a renewal that works causes no warning.
 """
 
 from __future__ import annotations
@@ -59,18 +64,19 @@ log = logging.getLogger("rpcnet.security")
 
 T = TypeVar("T")
 Stamp = tuple[tuple[int, int, int] | None, ...]
+"""The modification time, size and inode of each of some files, or None for a missing file. Shows that they changed."""
 
 
 @attrs.define(eq=False)
 class _Watched(Generic[T]):
-    """The content of some files, and their state just before reading."""
+    """A value that is read from some files, with the stamp that the files had just before they were read."""
 
     paths: tuple[Path, ...]
     read: Callable[[], T]
     stamp: Stamp
     value: T
     reported: tuple[Stamp, str] | None = None
-    """The last state of the files that could not be used, and why."""
+    """The stamp and the error of the last failed reload, so that the same failure is logged only once."""
 
     @classmethod
     def of(cls, paths: tuple[Path, ...], read: Callable[[], T]) -> _Watched[T]:
@@ -131,14 +137,16 @@ class CertificateFiles:
         self._gossip = None if gossip_keys is None else _Watched.of((gossip_keys,), lambda: _read_keys(gossip_keys))
         self._checked_at = self._warn_at = -_NEVER
         self.generation = 0
-        """The number of replacements."""
+        """How often the content of a file has been replaced."""
         self.identity = self._identity = identity_in(self.credentials.certificate, self._what)
         """The node that the certificate identifies; never changes."""
         self._expiring = self.trusted.first_to_expire(self.credentials.certificate, self.credentials.chain)
+        """The certificate that expires first: this node's own, or that of one of its issuers."""
         self._check_issuer()
 
     @property
     def _what(self) -> str:
+        """How error messages refer to this node's certificate."""
         return f"certificate file {self._cert_path}: the certificate"
 
     @property
@@ -161,7 +169,7 @@ class CertificateFiles:
         return validity_of(self._expiring)[1]
 
     def refresh(self, now: float, wall_now: float) -> int:
-        """Read changed files again, if the last check was a second ago; return the generation.
+        """Read changed files again, unless the last check was less than a second ago; return :attr:`generation`.
 
         Args:
             now: the time of any clock, in seconds.
@@ -207,10 +215,11 @@ class CertificateFiles:
         self.trusted.verify(self.credentials.certificate, self.credentials.chain, self._now, self._what)
 
     def _read_credentials(self) -> Credentials:
+        """Read and check the certificate and its key. On a reload, the identity must not have changed."""
         cert = self._cert_path
         key = self._key_path
         certificate, *chain = read_certificates(cert, "certificate file")
-        size = sum(len(one.public_bytes(Encoding.DER)) for one in (certificate, *chain))
+        size = sum(len(member.public_bytes(Encoding.DER)) for member in (certificate, *chain))
         if size > _MAX_CHAIN_BYTES:
             raise SecurityError(f"certificate file {cert}: {size} bytes; a chain may have {_MAX_CHAIN_BYTES}")
         check_validity(certificate, self._now, self._what)
@@ -297,7 +306,7 @@ def _gossip_key(text: str, where: str) -> GossipKey:
     try:
         secret = base64.b64decode(text, validate=True)
     except ValueError:  # also raised for characters that are not ASCII
-        secret = b""
+        secret = b""  # This is rejected below, with the same message as a key of the wrong length.
     try:
         return GossipKey.of(secret)
     except SecurityError:
@@ -312,7 +321,8 @@ def path_of(value: object, field: str) -> Path:
     Raises:
         SecurityError: it is not a path.
     """
-    if isinstance(value, Collection) and not isinstance(value, str):  # may be the keys themselves
+    # The value may be the keys themselves, so this message must not show it.
+    if isinstance(value, Collection) and not isinstance(value, str):
         raise SecurityError(f"{field}: must be the path of a file, not {type(value).__name__}")
     if not isinstance(value, (str, os.PathLike)) or not os.fspath(value):
         raise SecurityError(f"{field} = {value!r}: must be the path of a file")

@@ -1,17 +1,24 @@
-"""Certificates of nodes: their requirements, and issuing them. ``authorities.py`` verifies their chains.
+"""The X.509 certificates of nodes: what they must contain, and how they are issued.
+
+``identity.py`` uses this file for both kinds of security, and ``authorities.py`` verifies chains. A *leaf* is the
+certificate of a node, a server or a client, as opposed to the certificate of an authority.
 
 The rules of this file:
 
-* The name is in the SAN as ``rpcnet://cluster/name`` and nowhere else; exactly one such name is accepted.
-* ``rpcnet://cluster/prefix*`` covers all names with a prefix. A star that belongs to a name is percent-encoded, so no
-  certificate of a single name has this form.
-* The holder of a prefix appends a *name claim* to its chain: a certificate that only carries the name that it has
-  chosen. TLS and the relay's proof sign the whole chain with the leaf's key, and tickets stand for the whole chain, so
-  the claim's own key and signature mean nothing. It never takes part in the verification of the chain.
-* A leaf must be valid for signatures, servers and clients, because every node is both, and must not be an authority.
+* A leaf has its name only in the subject alternative names (SAN), as the URI ``rpcnet://cluster/name``. It must have
+  exactly one such name.
+* ``rpcnet://cluster/prefix*`` covers all names with a prefix, so that replicas can share one certificate. A star that
+  belongs to a name is percent-encoded, so the certificate of a single name never has this form.
+* The holder of a prefix must say which name it has chosen. It appends a *name claim* to its chain: a certificate that
+  only carries that name. For example, a leaf for ``worker-*`` may be followed by a claim of ``worker-7``.
+* A claim's own key and signature mean nothing, and it takes no part in the verification of the chain. It cannot be
+  forged nevertheless, because TLS and the relay's handshake sign the whole chain with the leaf's key, and a session
+  ticket stands for the whole chain.
+* A leaf must be valid for signatures, and for both servers and clients, because every node is both. It must not be an
+  authority.
 * Issued certificates contain only what these rules require.
-* Peers that reconnect show the same certificates, so the results for the last ones are kept. The dates are compared
-  every time.
+* Peers that reconnect show the same certificates, so the results of recent checks are cached. Only the dates are
+  compared every time.
 """
 
 from __future__ import annotations
@@ -39,7 +46,7 @@ MAX_NAME = 256
 """The maximum length of a node's name, in characters, percent-encoded."""
 
 MAX_KNOWN = 1024
-"""How many certificates the results of checks are kept for."""
+"""For how many certificates the results of checks are cached."""
 
 _SCHEME = "rpcnet://"
 _CLAIM = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "rpcnet name claim")])
@@ -50,6 +57,7 @@ _NAMES = {
     x509.ExtendedKeyUsage.oid: ", the extended key usage",
     x509.SubjectAlternativeName.oid: ", the subject alternative names",
 }
+"""The end of the error message for each extension that a leaf may lack."""
 
 
 parse_certificate = lru_cache(maxsize=MAX_KNOWN)(x509.load_der_x509_certificate)
@@ -66,7 +74,7 @@ class Credentials:
     renew_after: float
     """Seconds since 1970 after which new connections should use a new certificate."""
     chain: tuple[x509.Certificate, ...] = ()
-    """The authorities between the leaf and one that the peers know, from the leaf's issuer on; then any name claim."""
+    """The intermediate authorities, beginning with the leaf's issuer, followed by the name claim if there is one."""
     issued_at: float = -math.inf
     """Seconds since 1970 at which this process made the certificate; minus infinity if it comes from a file."""
 
@@ -98,7 +106,7 @@ class NodeIdentity:
         return f"the names that begin with {self.name!r}" if self.is_prefix else f"node {self.name!r}"
 
     def covers(self, name: str) -> bool:
-        """Return whether a holder may have a name."""
+        """Return whether the holder of this identity may use a name."""
         return name.startswith(self.name) if self.is_prefix else name == self.name
 
 
@@ -139,6 +147,7 @@ def identity_in(certificate: x509.Certificate, what: str) -> NodeIdentity:
 def _parse(uri: str, what: str) -> NodeIdentity:
     cluster, _, quoted = uri.removeprefix(_SCHEME).partition("/")
     identity = NodeIdentity(cluster, unquote(quoted.removesuffix("*")), is_prefix=quoted.endswith("*"))
+    # Encoding the identity again must give the same URI, so that each name has only one valid spelling.
     if not identity.name or identity.uri != uri or len(quoted) > MAX_NAME:
         raise SecurityError(f"{what} has a malformed name")
     return identity
@@ -153,7 +162,7 @@ def proved_name(identity: NodeIdentity, claim: x509.Certificate | None) -> str:
     """Return the name of a peer, given the identity in its verified leaf.
 
     Raises:
-        SecurityError: it has claimed a name that the leaf does not cover, or none although it has to.
+        SecurityError: the peer has claimed a name that the leaf does not cover, or has a prefix and claims no name.
     """
     claimed = identity if claim is None else identity_in(claim, "the peer's name claim")
     if claimed.is_prefix or claimed.cluster != identity.cluster or not identity.covers(claimed.name):
@@ -283,7 +292,7 @@ def issue_leaf(
 
 
 def with_claim(credentials: Credentials, identity: NodeIdentity) -> Credentials:
-    """Return the credentials of a prefix with the claim of one name."""
+    """Return the credentials for a prefix, with a claim of the name in ``identity`` appended to their chain."""
     key = ed25519.Ed25519PrivateKey.generate()
     draft = _draft_leaf(identity, key, *validity_of(credentials.certificate))
     claim = draft.subject_name(_CLAIM).issuer_name(_CLAIM).sign(key, None)
@@ -308,4 +317,5 @@ def _draft_leaf(identity: NodeIdentity, key: PrivateKey, begins: float, expires:
 def _serial() -> int:
     """Return a random positive number of constant size, so that all certificates have the same size."""
     first, *rest = os.urandom(_SERIAL_BYTES)
+    # The two highest bits are 01, so the encoding neither needs a sign byte nor drops a leading zero.
     return int.from_bytes(bytes([first & 0x3F | 0x40, *rest]), "big")

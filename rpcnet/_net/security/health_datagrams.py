@@ -5,12 +5,13 @@ Trio. A health check needs none of them.
 
 The rules of this file:
 
-* The question is a type (1 byte), a random salt (16) and the sealed name of a service; an empty name asks for the whole
-  node. The answer is a type (1), a nonce (12) and a sealed byte of :class:`HealthFlags`. Both are sealed with
-  AES-256-GCM.
+* The question is a type (1 byte), a random salt (16) and the sealed name of a service; an empty name asks about the
+  whole node. The answer is a type (1), a nonce (12) and a sealed byte of :class:`HealthFlags`. *Sealed* means encrypted
+  and authenticated with AES-256-GCM.
 * The key is HKDF-SHA256(key of the cluster, salt), so only nodes and clients of the cluster can ask and answer, and an
   answer matches only one question.
-* The key comes from the process's secret or key file, not from the key ring: rotating the ring does not affect checks.
+* The cluster's key is a gossip key from the process's secret or key file. It does not come from the running node's key
+  ring, so rotating the keys of a running cluster does not affect health checks.
 * An answer is shorter than any question, so it is useless for amplification attacks. Invalid questions get no answer.
 * This file imports nothing heavy, because imports are most of the cost of a health check.
 """

@@ -1,14 +1,17 @@
 """Identity: which nodes may join a cluster, and how a node proves its name.
 
+A :class:`Security` holds the credentials of a cluster. It provides the *gossip keys*, which encrypt membership
+datagrams, and it issues and verifies the certificates with which both ends of each QUIC connection prove their names.
+There are two implementations: :class:`_SharedSecret` and :class:`_Files`.
+
 The rules of this file:
 
-* There is no mode without encryption. A :class:`Security` provides the gossip keys, and issues and verifies
-  certificates.
-* One secret is enough for a cluster: HKDF-SHA256 derives from it the first gossip key and the key of the cluster's
+* There is no mode without encryption.
+* One secret is enough for a cluster. HKDF-SHA256 derives from it the first gossip key, and the key of the cluster's
   certificate authority. The authority's certificate has fixed dates and a fixed serial number, so every process creates
-  the same one. Each node creates its own key and certificate in memory.
-* Alternatively, a cluster uses an organisation's own files: its authority decides, and the certificate names the
-  cluster.
+  the same certificate. Each process then issues itself a key and a certificate, in memory.
+* Alternatively, a cluster uses an organisation's own files. The organisation's authority then decides who may join, and
+  each certificate names the cluster and the node, or a prefix of node names (``certificates.py``).
 * Secrets never appear in a repr, an error, a log or the variables of a stack (see ``_util/hidden.py``), and cannot be
   pickled.
 """
@@ -70,8 +73,9 @@ __all__ = [
     "import_security",
 ]
 
+# The certificates that a process issues itself with a shared secret.
 _VALID_SECONDS = 7 * 86400.0
-_SKEW_SECONDS = 3600.0
+_SKEW_SECONDS = 3600.0  # A certificate is backdated by this much, for peers whose clocks are behind.
 _RENEW_AFTER_SECONDS = 5 * 86400.0
 _CA_FROM = dt.datetime(2020, 1, 1, tzinfo=dt.UTC)
 _CA_UNTIL = dt.datetime(2049, 12, 31, tzinfo=dt.UTC)
@@ -131,7 +135,7 @@ class Security(ABC):
             ConfigError: the cluster's name contains invalid characters.
         """
         hidden = Hidden(secret)
-        del secret  # the check may log
+        del secret  # The check may log, and a log handler may record the variables of this frame.
         return _SharedSecret(checked_secret(hidden, "the shared secret"), cluster, loopback_only=False)
 
     @staticmethod
@@ -205,7 +209,7 @@ class Security(ABC):
 
     @property
     def issues_per_process(self) -> bool:
-        """Whether each process has a certificate of its own, so that the same one means the same process."""
+        """Whether each process has a certificate of its own, so that the same certificate means the same process."""
         return False
 
     @property
@@ -218,15 +222,15 @@ class Security(ABC):
         """
 
     def reset_key(self, location: str) -> bytes:
-        """Return the key with which a process ends the connections of an earlier one at the same location.
+        """Return the key for stateless resets, with which a restarted process ends the connections of its predecessor.
 
         Args:
-            location: names the host and the address; two running processes never have the same.
+            location: names the host and the address; two running processes never have the same location.
         """
         return derive_key(self._lasting_secret(), self._cluster, f"stateless reset at {location}", 32)
 
     def _lasting_secret(self) -> bytes:
-        """Return a secret that the process has again after a restart, if there is one."""
+        """Return a secret that is the same after a restart; random bytes if this kind of security has none."""
         return os.urandom(32)
 
     def check_bind(self, address: str) -> None:  # noqa: B027 - most secrets are valid for every address
@@ -246,7 +250,7 @@ class Security(ABC):
         """
 
     def refresh(self, now: float, wall_now: float) -> int:
-        """Load external changes; return a number that changes with them.
+        """Reload files that have changed, and return a number that changes whenever something was reloaded.
 
         Args:
             now: the time of the caller's clock; checks are at least a second apart.
@@ -285,6 +289,7 @@ class Security(ABC):
         """
 
     def _name_in(self, certificate: x509.Certificate, claim: x509.Certificate | None = None) -> str:
+        """Return the node name in a verified certificate or in its name claim, after checking the cluster."""
         identity = identity_in(certificate, _PEER)
         if identity.cluster != self._cluster:
             raise SecurityError(f"the peer belongs to cluster {identity.cluster!r}, not to {self._cluster!r}")
@@ -305,7 +310,7 @@ class _Files(Security):
 
     @property
     def name(self) -> str | None:
-        """The name in the certificate, unless that is a prefix."""
+        """The name in the certificate; None if the certificate has a prefix of names."""
         return None if self._files.identity.is_prefix else self.name_prefix
 
     @property
@@ -348,6 +353,7 @@ class _Files(Security):
         """Return the certificate and the key from their files."""
         self.check_name(name)
         credentials = self._files.credentials
+        # A certificate for a prefix does not say which name this process has, so a claim of the name is appended.
         return credentials if self.name else with_claim(credentials, NodeIdentity(self._cluster, name))
 
     def verify(
@@ -445,18 +451,28 @@ def _check_length(name: str) -> None:
 
 
 def default_name(security: Security, stem: str, rng: Random) -> str:
-    """Return the name of a process that was given none: that in its certificate, or a random one that it may have."""
+    """Return a name for a process that was given none.
+
+    That is the name in its certificate, if it has one. Otherwise it is a random name that begins with ``stem``, behind
+    the prefix that the certificate requires.
+    """
     return security.name or random_name(security.name_prefix + stem.removeprefix(security.name_prefix), rng)
 
 
 def holder_of(security: Security, name: str, leaf: bytes) -> str:
-    """Return whom a verified peer counts as for limits: all names under the prefix of a certificate are one."""
+    """Return the name under which limits count a verified peer, given its name and its certificate as DER.
+
+    The holder of a certificate for a prefix can choose any number of names, so all of them count as ``prefix*``.
+    """
     identity = identity_in(parse_certificate(leaf), _PEER) if isinstance(security, _Files) else None
     return f"{identity.name}*" if identity is not None and identity.is_prefix else name
 
 
 def has_expired(security: Security, now: float, wall_now: float) -> bool:
-    """Look for a renewed certificate, and return whether it has expired; see :meth:`Security.refresh`."""
+    """Load a renewed certificate if there is one, and return whether the certificate has expired.
+
+    The arguments are those of :meth:`Security.refresh`.
+    """
     security.refresh(now, wall_now)
     return wall_now >= security.expires_at
 
@@ -464,7 +480,7 @@ def has_expired(security: Security, now: float, wall_now: float) -> bool:
 def export_security(security: Security) -> Hidden[Mapping[str, Any]] | None:
     """Return what a worker process needs to make calls as its node; it may contain the secret.
 
-    None for a class of the application's own.
+    Returns None for a subclass of :class:`Security` that the application has defined.
     """
     if isinstance(security, _SharedSecret):
         public = {"cluster": security.cluster, "loopback_only": security._loopback_only}  # noqa: SLF001
@@ -484,7 +500,7 @@ def import_security(exported: Mapping[str, Any]) -> Security:
 
 
 def files_of(security: Security | None) -> dict[str, Path]:
-    """Return the arguments of :meth:`Security.files` by name; nothing for another kind of security."""
+    """Return the paths that :meth:`Security.files` was given, by parameter; an empty dict for another security."""
     if not isinstance(security, _Files):
         return {}
     files = security._files  # noqa: SLF001
@@ -493,7 +509,7 @@ def files_of(security: Security | None) -> dict[str, Path]:
 
 
 def has_other_secret(security: Security | None) -> bool:
-    """Return whether the environment has a secret, and a security is known not to use it."""
+    """Return whether ``RPCNET_SECRET`` is set, although ``security`` is known to use other credentials."""
     if not (secret := os.environ.get(SECRET_VARIABLE)):
         return False
     if isinstance(security, _SharedSecret):
@@ -503,6 +519,7 @@ def has_other_secret(security: Security | None) -> bool:
 
 @lru_cache(maxsize=MAX_KNOWN)
 def _check_issuer(certificate: x509.Certificate, authority: x509.Certificate) -> None:
+    """Raise an error unless the authority has signed the certificate. Only successes are cached."""
     certificate.verify_directly_issued_by(authority)
 
 

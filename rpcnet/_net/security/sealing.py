@@ -1,22 +1,28 @@
 """Sealed membership datagrams: encrypted, authenticated, bound to one cluster, and protected against replay.
 
+Gossip travels in plain UDP datagrams, outside of QUIC, so it needs its own protection. To *seal* a payload is to
+encrypt and authenticate it with AES-GCM; to *open* a datagram is the reverse. All nodes share a *ring* of cluster keys.
+One key of the ring seals, and all of them open, which lets the keys be rotated. With sizes in bytes, a datagram is::
+
+    | type 1 | key id 1 | cluster 4 | salt 8 | counter 6 | encrypted payload | tag 16 |
+
+The first 20 bytes are the header, which is authenticated with the payload. A datagram has at most 1200 bytes.
+
 The rules of this file:
 
-* A datagram has a header of 20 bytes, the ciphertext and a tag of 16 bytes; 1200 bytes at most. The header contains the
-  type (1), key id (1), cluster (4), the sender's salt (8) and a counter (6); it is authenticated with the payload.
-* A sender's key is HKDF-SHA256(cluster key, salt), and the nonce is the counter. The salt is random for each start of a
-  node, so a nonce never repeats under one key, and any node with the cluster key can decrypt an unknown sender.
-* For each salt, a counter is rejected if it was seen before, or is 64 or more behind the highest (the window of RFC
-  4303, 3.4.3).
-* The keys may change with any datagram. The counter continues, so that a nonce does not repeat even if a key is used
-  again later. Senders' keys are derived when needed, and dropped with the key that they come from.
-* A replay window covers only datagrams that its receiver has received since it started. So a node accepts a recorded
-  datagram once if it has not received it: another node, or the same one after a restart. Preventing this would require
-  an answer before a sender can send anything. Instead, the payloads are safe to replay: records are ordered by boot id
-  and incarnation, and an answer counts only with the number of a question. Removing a key makes all recordings with it
-  useless.
-* A datagram that does not open only increases one counter per reason. A sender is remembered only after one of its
-  datagrams has opened, so that forgeries displace no real senders.
+* A nonce must never repeat under one key. So each sender has a key of its own, HKDF-SHA256(cluster key, salt), and the
+  nonce is its counter. The salt is random for each start of a node. Any node with the cluster key can derive the key of
+  an unknown sender from the header.
+* The ring may change between any two datagrams. The counter continues, so that a nonce does not repeat even if a key is
+  used again later. The keys of senders are derived when needed, and dropped with the cluster key that they come from.
+* For each salt, a counter is rejected if it was seen before, or if it is 64 or more behind the highest counter (the
+  replay window of RFC 4303, 3.4.3).
+* A node can only recognize datagrams that it has received itself since it started. So a different node, or the same
+  node after a restart, accepts a recorded datagram once. Preventing this would need a handshake before the first
+  datagram. Instead, the payloads are safe to replay: records are ordered by boot id and incarnation, and an answer
+  counts only with the number of an open question. Removing a key makes all recordings with that key useless.
+* A datagram that does not open only increases a counter for its reason. A sender is remembered only after one of its
+  datagrams has opened, so that forgeries cannot displace real senders.
 """
 
 from __future__ import annotations
@@ -42,7 +48,7 @@ SEALED_TYPES = range(0x20, 0x40)
 SALT_BYTES = 8
 
 _TYPE_SEALED = 0x20
-_HEADER = struct.Struct(">BB4s8sHI")
+_HEADER = struct.Struct(">BB4s8sHI")  # `struct` has no integer of six bytes, so the counter is in two parts.
 _HEADER_BYTES = _HEADER.size
 _TAG_BYTES = 16
 _KEY_BYTES = 16
@@ -85,21 +91,25 @@ REFUSALS = ("malformed", "too_long", "foreign_cluster", "own", "unknown_key", "f
 
 @attrs.define(eq=False, weakref_slot=False)
 class _Sender:
-    """The state of one salt: the derived key that it last used, and the counters seen.
+    """What is known about the sender with one salt: the key that it last used, and the counters that it has sent.
 
-    There is one for every member. The key is stored as bytes, because a cipher object takes 2.5 KB and 1.5 us.
+    There is one for every member. The key is stored as bytes, because a cipher object takes 2.5 KB, and creating one
+    takes only 1.5 microseconds.
     """
 
     key_id: int = -1
+    """The id of the cluster key from which ``derived`` comes; -1 if there is none."""
     derived: bytes = attrs.field(default=b"", repr=False)
     highest: int = -1
     seen: int = 0
+    """The replay window as a bitmap: bit ``n`` is set if the counter ``highest - n`` has been seen."""
 
     def is_replay(self, counter: int) -> bool:
         behind = self.highest - counter
         return behind >= 0 and (behind >= _WINDOW or bool(self.seen >> behind & 1))
 
     def accept(self, counter: int) -> None:
+        """Record a counter as seen. A new highest counter moves the window forward."""
         ahead = counter - self.highest
         if ahead > 0:
             self.seen = (self.seen << min(ahead, _WINDOW) | 1) & _WINDOW_MASK
@@ -115,8 +125,8 @@ class Sealer:
         cluster: the name of the cluster; datagrams of others are rejected.
         keys: the initial keys; the first one seals.
         salt: 8 bytes, random for every start of a node.
-        max_senders: the limit of other senders whose replay windows are kept; the least recent is dropped first. Should
-            not be below the size of the cluster: old datagrams of a dropped sender are accepted once more.
+        max_senders: for how many senders a replay window is kept; the least recent sender is dropped first. It should
+            not be below the size of the cluster, because old datagrams of a dropped sender are accepted once more.
 
     Raises:
         SecurityError: the keys do not form a valid ring.
@@ -139,11 +149,12 @@ class Sealer:
         return self._ring
 
     def adopt(self, ring: KeyRing) -> bool:
-        """Use another ring from now on; return whether it differs."""
+        """Use another ring from now on; return whether it differs from the previous ring."""
         before = self._ring
         self._ring = ring
         if ring.in_use != before.in_use:
             self._sealing = AESGCM(self._derive(ring.in_use, self._salt))
+        # Forget the senders' keys that were derived from a cluster key that has been removed or replaced.
         gone = [key.key_id for key in before.keys if key != ring.get(key.key_id)]
         for sender in self._senders.values() if gone else ():
             if sender.key_id in gone:
@@ -166,7 +177,7 @@ class Sealer:
         return header + self._sealing.encrypt(_NONCE_PREFIX + header[-_COUNTER_BYTES:], payload, header)
 
     def open(self, datagram: bytes) -> bytes | None:
-        """Return the payload of a datagram; None, and a higher counter, if it is rejected. Never raises."""
+        """Return the payload of a datagram. If it is rejected, count the reason and return None. Never raises."""
         size = len(datagram)
         if size < _HEADER_BYTES + _TAG_BYTES or datagram[0] != _TYPE_SEALED:
             self._malformed += 1
@@ -201,6 +212,7 @@ class Sealer:
         )
 
     def _open(self, datagram: bytes, key: GossipKey, salt: bytes, counter: int) -> bytes | None:
+        """Check for a replay and decrypt. The sender's state changes only after the datagram has proved authentic."""
         known = self._senders.get(salt)
         sender = known or _Sender()
         if sender.is_replay(counter):

@@ -1,19 +1,22 @@
-"""Secrets: the required strength, and the file that contains this user's secret.
+"""Checks that a secret is strong enough, and reads the files that contain secrets and keys.
+
+There are two kinds of files. The *user's file* holds the default secret for experiments on one machine, and rpcnet
+creates it. An *administrator's file* is named in the settings, and holds a private key or the gossip keys.
 
 The rules of this file:
 
-* A secret needs 128 bits. They are estimated from its characters: length times the bits of the alphabet in use, where a
-  repeated pattern counts once. At least eight different characters are required.
+* A secret needs 128 bits of entropy. The estimate is its length times the bits of the alphabet in use, where a repeated
+  pattern counts once. At least eight different characters are required.
 * The user's file is created atomically: it is written under another name and linked into place. If another process was
-  faster, its file is used.
-* A file that others may read, that belongs to another user or is not a regular file is rejected, never repaired.
-* The user's own file must not be a link, and only that user may read it. Files that an administrator names may be
-  links, belong to root and be readable by their group: this is how Kubernetes Secrets and systemd's ``LoadCredential=``
-  reach processes that do not run as root. The same rule applies to private keys and gossip keys.
+  faster, the file of that process is used.
+* A file that others may read, that belongs to another user or that is not a regular file is rejected, never repaired.
+* The user's file must not be a link, and only that user may read it. An administrator's file may be a link, belong to
+  root and be readable by its group, because this is how Kubernetes Secrets and systemd's ``LoadCredential=`` reach
+  processes that do not run as root.
 * Windows has no modes, and its access control lists are not checked. There, the user's file is in ``%LOCALAPPDATA%``,
   which other users cannot read.
-* A byte-order mark, which some editors add, is not part of the secret in a file. Whatever else saving adds is
-  reported but kept, because the nodes of a running cluster have derived their keys from it.
+* A byte-order mark, which some editors add, is not part of the secret in a file. Other stray characters that were
+  probably added by accident are reported but kept, because a running cluster has derived its keys from them.
 """
 
 from __future__ import annotations
@@ -43,7 +46,7 @@ MAX_FILE_BYTES = 1 << 20
 """The read limit of files with keys or certificates."""
 
 _NEEDED_BITS = 128
-_NEEDED_KINDS = 8
+_NEEDED_KINDS = 8  # of different characters
 _ROOT = 0
 _O_NOFOLLOW, _O_NONBLOCK = getattr(os, "O_NOFOLLOW", 0), getattr(os, "O_NONBLOCK", 0)  # not on Windows
 _ADVICE = 'use what `python -c "import secrets; print(secrets.token_urlsafe(32))"` prints'
@@ -52,9 +55,9 @@ _HEXADECIMAL = frozenset(string.hexdigits)
 _LOWER = frozenset(string.ascii_lowercase)
 _UPPER = frozenset(string.ascii_uppercase)
 _BASE64 = _DIGITS | _LOWER | _UPPER | frozenset("+/-_=")
-_OTHER_CHARACTERS = 33
+_OTHER_CHARACTERS = 33  # The printable ASCII characters that are neither letters nor digits.
 _KEY_TEXT = re.compile(r"-----BEGIN|LS0tLS1CRUdJT|[A-Za-z0-9+/]{38,}=(?![\w/.])")
-"""PEM, the same in base64, or a gossip key, in which ``Path`` may have merged slashes."""
+"""Matches a key: PEM, PEM encoded as base64, or a gossip key, which is shorter if ``Path`` has merged its slashes."""
 
 
 def check_strength(secret: str | bytes, what: str) -> bytes:
@@ -80,7 +83,7 @@ def check_strength(secret: str | bytes, what: str) -> bytes:
 
 
 def checked_secret(secret: Hidden[str | bytes], what: str) -> bytes:
-    """Do what :func:`check_strength` does, and log what saving has probably added to the secret."""
+    """Do what :func:`check_strength` does, and warn of characters that were probably added by accident."""
     material = Hidden(check_strength(secret.reveal(), what))
     if mistake := mistake_in_secret(material.reveal(), what):
         log.warning("%s", mistake)
@@ -98,7 +101,7 @@ def refuse_key_as_path(path: Path, setting: str) -> None:
 
 
 def mistake_in_default_secret() -> str:
-    """Return a sentence about stray characters in the variable's or the user's secret; empty if it has none."""
+    """Return a sentence about stray characters in ``RPCNET_SECRET``, or else in the user's file; empty for none."""
     if os.environ.get(SECRET_VARIABLE):
         return mistake_in_variable()
     try:
@@ -119,6 +122,7 @@ def _without_repetition(material: bytes) -> bytes:
 
 
 def _bits(material: bytes) -> float:
+    """Estimate the entropy of a secret in bits. Anything but printable text counts as random bytes."""
     try:
         text = material.decode()
     except UnicodeDecodeError:
@@ -127,6 +131,7 @@ def _bits(material: bytes) -> float:
 
 
 def _alphabet_size(used: set[str]) -> int:
+    """Guess the size of the alphabet from which a secret with these characters was drawn."""
     if used <= _DIGITS:
         return 10
     if used <= _HEXADECIMAL:
@@ -139,6 +144,7 @@ def _alphabet_size(used: set[str]) -> int:
 
 
 def secret_path() -> Path:
+    """Return the path of the user's file."""
     directory = Path(os.environ.get("XDG_DATA_HOME", ""))
     if not directory.is_absolute():
         if sys.platform == "win32":
@@ -164,6 +170,7 @@ def read_or_create_secret(path: Path | None = None) -> bytes:
 
 
 def _create(location: Path) -> None:
+    """Create the user's file with a random secret, unless another process does so first."""
     location.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     draft = location.with_name(f"{location.name}.{os.getpid()}.{secrets.token_hex(4)}")
     descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
@@ -184,12 +191,13 @@ def _create(location: Path) -> None:
 
 
 def _read(location: Path) -> bytes:
+    """Return the secret in the user's file."""
     if sys.platform == "win32" and location.is_symlink():
         raise SecurityError(f"secret file {location}: must be a regular file")
     descriptor = os.open(location, os.O_RDONLY | _O_NOFOLLOW | _O_NONBLOCK)
     forbidden = stat.S_IRWXG | stat.S_IRWXO
-    found = _read_checked(descriptor, f"secret file {location}", location, forbidden, allows_root=False)
-    return without_bom(found).strip()
+    content = _read_checked(descriptor, f"secret file {location}", location, forbidden, allows_root=False)
+    return without_bom(content).strip()
 
 
 def read_private(location: Path, what: str) -> bytes:
@@ -211,7 +219,7 @@ def read_private(location: Path, what: str) -> bytes:
 
 
 def read_key_lines(path: Path) -> Iterator[tuple[str, str]]:
-    """Yield each gossip key in a file as base64, after its location for messages.
+    """Yield a pair for each key in a file of gossip keys: its file and line for messages, and its text in base64.
 
     Raises:
         SecurityError: the file cannot be read, or others may read or change it.
@@ -237,6 +245,15 @@ def without_bom(data: bytes) -> bytes:
 
 
 def _read_checked(descriptor: int, what: str, location: Path, forbidden: int, *, allows_root: bool) -> bytes:
+    """Check the type, owner and mode of an open file, and return its content. Always closes the descriptor.
+
+    Args:
+        descriptor: the open file.
+        what: its description in errors.
+        location: its path, for the advice in an error.
+        forbidden: the permission bits that it must not have.
+        allows_root: whether it may belong to root instead of this user.
+    """
     try:
         about = os.fstat(descriptor)
         if not stat.S_ISREG(about.st_mode):
@@ -253,6 +270,7 @@ def _read_checked(descriptor: int, what: str, location: Path, forbidden: int, *,
 
 
 def _how_to_close(location: Path, forbidden: int) -> str:
+    """Return advice on how to take the forbidden permissions from a file."""
     if (location.parent / "..data").is_symlink():  # how Kubernetes mounts a Secret, read-only
         return "mount the Secret with `defaultMode: 0440`, and set `fsGroup` for the pod"
     return f"run `chmod {600 if forbidden & stat.S_IRGRP else 640} {location}`"

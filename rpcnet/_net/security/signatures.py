@@ -1,7 +1,7 @@
 """The signatures with which the two sides of a handshake prove that they hold their keys (RFC 8446, 4.4.3).
 
-The native engine makes and checks most of them itself, and calls these functions for keys and certificates that its
-libraries do not support.
+The native QUIC engine makes and checks most of these signatures itself. It calls the functions here for keys and
+certificates that its libraries do not support. The handshake with a relay (``relay/proof.py``) always uses them.
 """
 
 from __future__ import annotations
@@ -25,14 +25,17 @@ def sign(key: PrivateKey, message: bytes) -> tuple[int, bytes]:
     if isinstance(key, ed25519.Ed25519PrivateKey):
         return _ED25519, key.sign(message)
     if isinstance(key, rsa.RSAPrivateKey):
-        scheme, digest = next(iter(_RSA_PSS.items()))
+        scheme, digest = next(iter(_RSA_PSS.items()))  # with SHA-256
         return scheme, key.sign(message, _padding(digest), digest)
     scheme = next(scheme for scheme, (curve, _) in _ECDSA.items() if key.curve.name == curve)
     return scheme, key.sign(message, ec.ECDSA(_ECDSA[scheme][1]))
 
 
 def is_signed(certificate: bytes, scheme: int, message: bytes, signature: bytes) -> bool:
-    """Return whether a message was signed with the key of a certificate, given as DER, that is of an accepted kind."""
+    """Return whether a message was signed with the key of a certificate, which is given as DER.
+
+    The result is also False if the key is of a kind that is not accepted, or does not match the scheme.
+    """
     try:
         key = parse_certificate(certificate).public_key()
         if key_flaw(key) is not None:
