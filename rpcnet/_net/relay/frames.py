@@ -32,7 +32,15 @@ MAX_LISTED = 8
 """The most addresses in a frame of the kind ``MEMBERS``."""
 _MAX_WEBSOCKET_FRAMES = 256
 
-DATAGRAM, REFUSED, FIND, MEMBERS = range(4)
+# The kinds of frames.
+DATAGRAM = 0
+"""A QUIC datagram to or from the member at the address."""
+REFUSED = 1
+"""From the relay: the host of the member at the address reports that its port is closed."""
+FIND = 2
+"""From the client: asks for the member whose name is the data, or for any members if the data is empty."""
+MEMBERS = 3
+"""From the relay: the answer to ``FIND``. The data is a list of addresses, separated by spaces."""
 Frame = tuple[int, bytes, bytes]
 """The kind, the address and the data."""
 _HEAD = struct.Struct(">BHH")
@@ -139,7 +147,9 @@ class MessageCodec:
         messages = []
         self._websocket.receive_data(data)
         for event in self._websocket.events():
-            self._frames += not isinstance(event, BytesMessage) or event.frame_finished
+            # wsproto reports a long data frame in pieces. Any other event is a whole frame.
+            if not isinstance(event, BytesMessage) or event.frame_finished:
+                self._frames += 1
             if self._frames > _MAX_WEBSOCKET_FRAMES:
                 raise TunnelError(f"it has sent more than {_MAX_WEBSOCKET_FRAMES} WebSocket frames for one message")
             if isinstance(event, BytesMessage):

@@ -75,9 +75,11 @@ class VerifiedMembers:
 
         current = set(self._by_name.values())
         now = trio.current_time()
-        for text, at in list(self._verified_at.items()):
-            if now > at + (_UNVERIFIED_SECONDS if text in current else _GONE_SECONDS):
-                del self._verified_at[text], self.addresses[text]
+        for text, verified_at in list(self._verified_at.items()):
+            lifetime = _UNVERIFIED_SECONDS if text in current else _GONE_SECONDS
+            if now > verified_at + lifetime:
+                del self._verified_at[text]
+                del self.addresses[text]
 
     async def _verify(self, node: NodeInfo, endpoint: Endpoint) -> None:
         with contextlib.suppress(RpcNetError):
@@ -88,7 +90,8 @@ class VerifiedMembers:
         """Record the IP address of a session on which a member has proved its name."""
         if session.far_end is not None:
             text = _text_of(node)
-            self.addresses[text], self._verified_at[text] = session.far_end, trio.current_time()
+            self.addresses[text] = session.far_end
+            self._verified_at[text] = trio.current_time()
             if node.state is NodeState.ALIVE and not session.is_draining:
                 self._healthy.append(text)
 

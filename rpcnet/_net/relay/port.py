@@ -81,10 +81,12 @@ class AliasEnvironment(RealEnvironment):
 
     async def resolve(self, host: str) -> list[str]:
         await trio.lowlevel.checkpoint()
-        if is_literal(host) and ":" not in host and not _ALIAS.match(host):
+        is_ipv4 = is_literal(host) and ":" not in host
+        if is_ipv4 and not _ALIAS.match(host):  # A real address that looks like an alias needs an alias too.
             return [host]
         if host not in self._aliases:
-            self._aliases[host] = alias = str(_ALIASES[next(self._numbers) % _ALIASES.num_addresses])
+            alias = str(_ALIASES[next(self._numbers) % _ALIASES.num_addresses])
+            self._aliases[host] = alias
             self.hosts[alias] = host
         return [self._aliases[host]]
 
@@ -122,7 +124,10 @@ class RelayPort:
         self._tunnel: Tunnel | None = None
         self._tunnel_scope = trio.CancelScope()
         self._has_changed = trio.Event()
-        self._is_closed = self._may_read = False
+        """Set when a tunnel has opened, or the port was closed."""
+        self._is_closed = False
+        self._may_read = False
+        """Whether the tunnel has become readable since it was last read."""
         self._lost_at = -math.inf
         self._arrived: deque[tuple[bytes, Address]] = deque()
         self._kept: deque[bytes] = deque(maxlen=_KEPT_DATAGRAMS)
@@ -130,7 +135,12 @@ class RelayPort:
         # The text of each address that QUIC has sent to, and the reverse.
         self._texts: BoundedDict[Address, bytes] = BoundedDict(_MAX_ADDRESSES)
         self._sources: BoundedDict[bytes, Address] = BoundedDict(_MAX_ADDRESSES)
-        self._received = self._received_bytes = self._sent = self._sent_bytes = self._dropped = self._refusals = 0
+        self._received = 0
+        self._received_bytes = 0
+        self._sent = 0
+        self._sent_bytes = 0
+        self._dropped = 0
+        self._refusals = 0
         self._note_retry = environment.note_retry
         self.environment = AliasEnvironment()
         """The environment for the endpoint of this port."""
@@ -184,7 +194,8 @@ class RelayPort:
 
         async with trio.open_nursery() as nursery:
             for url in list(self._urls):
-                nursery.start_soon(attempt, url, is_over := trio.Event())
+                is_over = trio.Event()
+                nursery.start_soon(attempt, url, is_over)
                 with trio.move_on_after(_HEAD_START):
                     await is_over.wait()
         if self._tunnel is not None:
@@ -214,9 +225,10 @@ class RelayPort:
                 await tunnel.wait_readable()
                 frames = tunnel.receive()
             if self._tunnel is None and not self._is_closed:
-                self._take(frames)  # first, because it may raise
-                self._tunnel, self._tunnel_scope = tunnel, trio.CancelScope()
-                self._urls.sort(key=lambda other: other != url)
+                self._take(frames)  # First, because it may raise.
+                self._tunnel = tunnel
+                self._tunnel_scope = trio.CancelScope()
+                self._urls.sort(key=lambda candidate: candidate != url)  # This moves the relay to the front.
                 self._has_changed.set()
         finally:
             if self._tunnel is not tunnel:
@@ -258,15 +270,17 @@ class RelayPort:
 
     def _lose(self, error: TunnelError) -> None:
         log.warning("the tunnel to the relay %r has ended: %s", self, error)
-        self.failures[self._urls[0].text], self._lost_at = error, trio.current_time()
-        self._urls.append(self._urls.pop(0))
+        self.failures[self._urls[0].text] = error
+        self._lost_at = trio.current_time()
+        self._urls.append(self._urls.pop(0))  # Try the other relays first.
         self._end_tunnel()
 
     def _end_tunnel(self) -> None:
         self._tunnel_scope.cancel()
         if self._tunnel is not None:
             self._tunnel.close(CLOSE_NORMAL)
-            self._tunnel, self._has_changed = None, trio.Event()
+            self._tunnel = None
+            self._has_changed = trio.Event()
 
     def close(self) -> None:
         self._is_closed = True
@@ -319,7 +333,9 @@ class RelayPort:
             self._sent_bytes += len(data)
         if self._tunnel is None:
             self._kept.extend(frames)
-        dropped = len(frames) if self._tunnel is None else self._tunnel.send(frames)
+            dropped = len(frames)
+        else:
+            dropped = self._tunnel.send(frames)
         self._dropped += dropped
         self._sent += len(frames) - dropped
         return len(frames) - dropped
@@ -327,7 +343,8 @@ class RelayPort:
     def _text_of(self, address: Address) -> bytes:
         """Return the text for an address, whose host may be an alias, and remember the pair."""
         ip, port = address
-        self._texts[address] = text = format_address((self.environment.hosts.get(ip, ip), port)).encode()
+        text = format_address((self.environment.hosts.get(ip, ip), port)).encode()
+        self._texts[address] = text
         self._sources[text] = address
         return text
 
@@ -340,5 +357,12 @@ class RelayPort:
         return SAFE_DATAGRAM_BYTES
 
     def statistics(self) -> PortStatistics:
-        counts = self._received, self._received_bytes, self._sent, self._sent_bytes, self._dropped
-        return PortStatistics(*counts, datagrams_overflowed=0, refusals=self._refusals)
+        return PortStatistics(
+            datagrams_received=self._received,
+            bytes_received=self._received_bytes,
+            datagrams_sent=self._sent,
+            bytes_sent=self._sent_bytes,
+            datagrams_refused=self._dropped,
+            datagrams_overflowed=0,
+            refusals=self._refusals,
+        )

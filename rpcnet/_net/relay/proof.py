@@ -69,13 +69,22 @@ class TunnelKeys:
             secret = key.exchange(X25519PublicKey.from_public_bytes(challenge))
         except ValueError:
             raise TunnelError("it has sent an invalid challenge") from None
-        self._challenges = challenge + challenge_of(key) if is_client else challenge_of(key) + challenge
-        self._own_role, self._other_role = (_CLIENT, _RELAY) if is_client else (_RELAY, _CLIENT)
+        # Both sides must join the challenges in the same order: the relay's challenge comes first.
+        if is_client:
+            self._challenges = challenge + challenge_of(key)
+            self._own_role = _CLIENT
+            self._other_role = _RELAY
+        else:
+            self._challenges = challenge_of(key) + challenge
+            self._own_role = _RELAY
+            self._other_role = _CLIENT
+        # Each direction has its own key, and counts its messages. The count is the nonce.
         self._sealing, self._opening = (
             AESGCM(HKDF(hashes.SHA256(), 32, salt=self._challenges, info=role).derive(secret))
             for role in (self._own_role, self._other_role)
         )
-        self._sealed, self._opened = itertools.count(), itertools.count()
+        self._sealed = itertools.count()
+        self._opened = itertools.count()
 
     def seal(self, message: bytes) -> bytes:
         """Encrypt the next message. It must then be sent, because the other side counts the messages too."""
@@ -96,7 +105,8 @@ class TunnelKeys:
         """Return this side's proof, encrypted."""
         security.refresh(trio.current_time(), time.time())
         credentials = security.issue(name)
-        chain = _encode_chain([one.public_bytes(Encoding.DER) for one in (credentials.certificate, *credentials.chain)])
+        certificates = (credentials.certificate, *credentials.chain)
+        chain = _encode_chain([certificate.public_bytes(Encoding.DER) for certificate in certificates])
         scheme, signature = sign(credentials.private_key, self._own_role + self._challenges + chain)
         return self.seal(chain + encode_frame(_SIGNATURE, data=scheme.to_bytes(2) + signature))
 
@@ -113,7 +123,9 @@ class TunnelKeys:
             raise TunnelError("it has sent an invalid proof")
         name_in(security, chain)  # This raises unless the certificates are valid in the cluster.
         signed = self._other_role + self._challenges + _encode_chain(chain)
-        if not is_signed(chain[0], int.from_bytes(signatures[0][:2]), signed, signatures[0][2:]):
+        scheme = int.from_bytes(signatures[0][:2])
+        signature = signatures[0][2:]
+        if not is_signed(chain[0], scheme, signed, signature):
             raise TunnelError("it has not signed this challenge with the key of its certificate", CLOSE_UNAUTHENTICATED)
         return chain
 

@@ -132,9 +132,13 @@ def accept_upgrade(head: bytes, *, is_ready: bool, is_full: bool = False) -> byt
         Refusal: the request is a health check or is not acceptable, or the relay is not ready.
     """
     if probe := _PROBE.match(head):
-        readiness = (503, "not ready") if not is_ready else (503, "full") if is_full else (200, "ready")
-        status, text = (200, "live") if probe[2] == b"livez" else readiness
-        raise Refusal(status, text)
+        if probe[2] == b"livez":
+            raise Refusal(200, "live")
+        if not is_ready:
+            raise Refusal(503, "not ready")
+        if is_full:
+            raise Refusal(503, "full")
+        raise Refusal(200, "ready")
     if head.count(b"\n") > _MAX_HEAD_LINES:
         raise Refusal(431, f"the request has more than {_MAX_HEAD_LINES} lines", "invalid")
     handshake = WSConnection(ConnectionType.SERVER)
@@ -161,7 +165,9 @@ class Relay:
     """
 
     def __init__(self, security: Security, name: str, limits: RelayLimits) -> None:
-        self.security, self.name, self.limits = security, name, limits
+        self.security = security
+        self.name = name
+        self.limits = limits
         self.members = VerifiedMembers()
         self.counters = RelayCounters()
         self.unauthenticated: dict[trio.CancelScope, str] = {}
@@ -177,8 +183,10 @@ class Relay:
             return
         tunnel = Tunnel(stream, is_client=False)
         try:
-            if (proved := await self._admit(tunnel, host)) is not None:
-                await self._lend_port(tunnel, host, *proved)
+            proved = await self._admit(tunnel, host)
+            if proved is not None:
+                name, chain = proved
+                await self._lend_port(tunnel, host, name, chain)
         except Exception:
             log.exception("the connection from %s has failed", host)
         finally:
@@ -327,10 +335,10 @@ class _Forwarder:
         while True:
             await self._tunnel.wait_readable()
             datagrams = []
-            wanted = None
+            wanted_name = None
             for kind, text, data in self._tunnel.receive():
                 if kind == FIND:
-                    wanted = data
+                    wanted_name = data
                 elif kind != DATAGRAM:
                     continue
                 elif (address := self._addresses.get(text)) is None:
@@ -342,8 +350,8 @@ class _Forwarder:
                     datagrams.append((data, address))
             if datagrams:
                 self._port.send_in_runs(self._within_rate("to_members", datagrams))
-            if wanted is not None:
-                self._tunnel.send([encode_frame(MEMBERS, data=b" ".join(self._relay.members.find(wanted)))])
+            if wanted_name is not None:
+                self._tunnel.send([encode_frame(MEMBERS, data=b" ".join(self._relay.members.find(wanted_name)))])
 
     async def _to_client(self) -> None:
         """Forward the members' datagrams, and the reports that a member's port is closed."""
@@ -351,9 +359,10 @@ class _Forwarder:
             await self._port.wait_readable()
             datagrams = []
             for _ in range(_BURST):
-                if (got := self._port.receive()) is None:
+                datagram = self._port.receive()
+                if datagram is None:
                     break
-                data, source = got
+                data, source = datagram
                 text = self._written_to.get(source)
                 if text is None or text not in self._addresses or len(data) > MAX_DATAGRAM_BYTES:
                     self._counters.dropped["stranger"] += 1

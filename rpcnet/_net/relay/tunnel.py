@@ -61,7 +61,9 @@ class Tunnel:
     """Set by the handshake."""
 
     def __init__(self, stream: trio.SocketStream, *, is_client: bool) -> None:
-        if option := getattr(socket, "TCP_NOTSENT_LOWAT", _LINUX_NOTSENT_LOWAT if sys.platform == "linux" else None):
+        fallback = _LINUX_NOTSENT_LOWAT if sys.platform == "linux" else None
+        option = getattr(socket, "TCP_NOTSENT_LOWAT", fallback)
+        if option:
             with contextlib.suppress(OSError):
                 stream.setsockopt(socket.IPPROTO_TCP, option, _NOT_SENT_BYTES)
         self._socket = socket.socket(fileno=stream.socket.detach())
@@ -184,7 +186,8 @@ class Tunnel:
         queued = len(self._unsent)
         dropped = 0
         for frame in frames:
-            if queued + size >= limit and (len(frame) > _SHORT_BYTES or queued + size >= 2 * _QUEUE_BYTES):
+            backlog = queued + size
+            if backlog >= limit and (len(frame) > _SHORT_BYTES or backlog >= 2 * _QUEUE_BYTES):
                 dropped += 1
                 continue
             message.append(frame)
@@ -225,7 +228,8 @@ class Tunnel:
     def _flush(self) -> None:
         try:
             while self._unsent:
-                del self._unsent[: self._socket.send(self._unsent)]
+                n_sent = self._socket.send(self._unsent)
+                del self._unsent[:n_sent]
         except _WOULD_BLOCK:
             return
         except OSError:  # the reader reports the end

@@ -45,7 +45,8 @@ def check_relay(setting: str, text: str) -> RelayUrl:
     url = _URL.fullmatch(text)
     if url is None:
         raise ConfigError(f"{setting} = {text!r}: write 'ws://host:port' or 'wss://host:port', and a path if needed")
-    address = url["host"] + (url["port"] or (":443" if url["tls"] else ":80"))
+    default_port = ":443" if url["tls"] else ":80"
+    address = url["host"] + (url["port"] or default_port)
     check_setting(f"{setting} = {text!r}", address, is_dialled=True)
     authority = url["host"] + (url["port"] or "")
     if not all(0 < len(label) < 64 for label in authority.removesuffix(".").split(".")):

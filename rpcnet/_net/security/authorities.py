@@ -63,11 +63,11 @@ class TrustedAuthorities:
         leaf = _for_openssl(certificate)
         between = [_for_openssl(other) for other in chain]
         try:
-            found = crypto.X509StoreContext(self._store_at(now), leaf, between).get_verified_chain()
+            verified = crypto.X509StoreContext(self._store_at(now), leaf, between).get_verified_chain()
         except crypto.X509StoreContextError as error:
             raise SecurityError(f"{what} was not issued by an authority that is trusted here: {error}") from None
-        links = [link.to_cryptography() for link in found]
-        for link in links[:-1]:
+        links = [link.to_cryptography() for link in verified]
+        for link in links[:-1]:  # The last link is the trusted authority itself.
             _check_strength(link, what)
         self._known[shown] = (
             max(link.not_valid_before_utc for link in links),
@@ -81,9 +81,13 @@ class TrustedAuthorities:
         # Follow the issuers by name through the chain, until one is trusted or missing.
         path = [certificate]
         between = _by_subject(chain)
-        while (issuer := path[-1].issuer) in between and issuer not in self._by_subject:
+        issuer = certificate.issuer
+        while issuer in between and issuer not in self._by_subject:
             path.append(between.pop(issuer))
-        return min(*path, self._by_subject.get(issuer, certificate), key=lambda one: one.not_valid_after_utc)
+            issuer = path[-1].issuer
+        if issuer in self._by_subject:
+            path.append(self._by_subject[issuer])
+        return min(path, key=lambda link: link.not_valid_after_utc)
 
     def _store_at(self, now: float) -> crypto.X509Store:
         """Return a new store for each moment, because OpenSSL keeps the first time that is set on a store."""
@@ -96,8 +100,9 @@ class TrustedAuthorities:
 
 
 def _by_subject(certificates: Sequence[x509.Certificate]) -> dict[x509.Name, x509.Certificate]:
-    """Return the certificate of each subject that expires last."""
-    return {one.subject: one for one in sorted(certificates, key=lambda one: one.not_valid_after_utc)}
+    """Return certificates by their subject. Of several with the same subject, the one that expires last is used."""
+    by_expiry = sorted(certificates, key=lambda certificate: certificate.not_valid_after_utc)
+    return {certificate.subject: certificate for certificate in by_expiry}
 
 
 def _for_openssl(certificate: x509.Certificate) -> crypto.X509:

@@ -135,7 +135,9 @@ class CertificateFiles:
         self._trusted = _Watched.of((ca,), lambda: _read_authorities(ca))
         self._credentials = _Watched.of((cert, key), self._read_credentials)
         self._gossip = None if gossip_keys is None else _Watched.of((gossip_keys,), lambda: _read_keys(gossip_keys))
-        self._checked_at = self._warn_at = -_NEVER
+        self._checked_at = -_NEVER
+        self._warn_at = -_NEVER
+        """The wall-clock time before which the expiry is not logged again."""
         self.generation = 0
         """How often the content of a file has been replaced."""
         self.identity = self._identity = identity_in(self.credentials.certificate, self._what)
@@ -175,7 +177,8 @@ class CertificateFiles:
             now: the time of any clock, in seconds.
             wall_now: seconds since 1970.
         """
-        if not 0.0 <= now - self._checked_at < _CHECK_INTERVAL:
+        was_just_checked = 0.0 <= now - self._checked_at < _CHECK_INTERVAL
+        if not was_just_checked:
             self._checked_at = now
             self._now = wall_now
             self._reload()
@@ -183,7 +186,10 @@ class CertificateFiles:
         return self.generation
 
     def _reload(self) -> None:
-        replaced = self._trusted.reload() + self._credentials.reload()
+        replaced = 0
+        for watched in (self._trusted, self._credentials):
+            if watched.reload():
+                replaced += 1
         if replaced:
             self._expiring = self.trusted.first_to_expire(self.credentials.certificate, self.credentials.chain)
             self._warn_at = -_NEVER
@@ -191,14 +197,17 @@ class CertificateFiles:
                 self._check_issuer()
             except SecurityError as error:
                 log.warning("%s; nodes with the same file of authorities will refuse this one", error)
-        self.generation += replaced + (self._gossip is not None and self._gossip.reload())
+        if self._gossip is not None and self._gossip.reload():
+            replaced += 1
+        self.generation += replaced
 
     def _warn_of_expiry(self, now: float) -> None:
         begins, expires = validity_of(self._expiring)
         was_clock_set_back = self._warn_at > now + _DAY
         if was_clock_set_back:
             self._warn_at = now + _DAY
-        if now < max(self._warn_at, expires - min(_WARN_PART * (expires - begins), _MAX_WARN_SECONDS)):
+        warning_period = min(_WARN_PART * (expires - begins), _MAX_WARN_SECONDS)
+        if now < max(self._warn_at, expires - warning_period):
             return
         what = self._what
         when = f"{self._expiring.not_valid_after_utc:%Y-%m-%d %H:%M:%S} UTC"
@@ -228,9 +237,11 @@ class CertificateFiles:
             raise SecurityError(f"key file {key}: does not match the first certificate in {cert}")
         if not can_sign(private_key, certificate):
             raise SecurityError(f"key file {key}: its signatures cannot be verified with the certificate in {cert}")
-        if self._identity is not None and (found := identity_in(certificate, self._what)) != self._identity:
+        if self._identity is not None and (identity := identity_in(certificate, self._what)) != self._identity:
             was = self._identity.uri
-            raise SecurityError(f"certificate file {cert}: now belongs to {found.uri}, not to {was}; restart the node")
+            raise SecurityError(
+                f"certificate file {cert}: now belongs to {identity.uri}, not to {was}; restart the node"
+            )
         return Credentials(certificate, private_key, _NEVER, tuple(chain))
 
 

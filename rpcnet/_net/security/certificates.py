@@ -100,7 +100,8 @@ class NodeIdentity:
     @property
     def uri(self) -> str:
         """The identity as a URI, in its only valid form."""
-        return f"{_SCHEME}{self.cluster}/{quote(self.name, safe='')}{'*' * self.is_prefix}"
+        star = "*" if self.is_prefix else ""
+        return f"{_SCHEME}{self.cluster}/{quote(self.name, safe='')}{star}"
 
     def __str__(self) -> str:
         return f"the names that begin with {self.name!r}" if self.is_prefix else f"node {self.name!r}"
@@ -154,8 +155,10 @@ def _parse(uri: str, what: str) -> NodeIdentity:
 
 
 def split_claim(chain: Sequence[x509.Certificate]) -> tuple[Sequence[x509.Certificate], x509.Certificate | None]:
-    """Return the authorities among the certificates after a leaf, and the name claim, if there is one."""
-    return (chain[:-1], chain[-1]) if chain and chain[-1].subject == _CLAIM else (chain, None)
+    """Split the certificates that follow a leaf into the authorities and the name claim, which may be None."""
+    if chain and chain[-1].subject == _CLAIM:
+        return chain[:-1], chain[-1]
+    return chain, None
 
 
 def proved_name(identity: NodeIdentity, claim: x509.Certificate | None) -> str:

@@ -50,7 +50,14 @@ class HealthFlags(enum.IntFlag):
     @classmethod
     def of(cls, *, live: bool, ready: bool, draining: bool) -> HealthFlags:
         """Return the flags that are true."""
-        return cls(live * cls.LIVE | ready * cls.READY | draining * cls.DRAINING)
+        flags = cls(0)
+        if live:
+            flags |= cls.LIVE
+        if ready:
+            flags |= cls.READY
+        if draining:
+            flags |= cls.DRAINING
+        return flags
 
 
 class HealthQuestion:

@@ -141,8 +141,14 @@ class Sealer:
         self._sealing = AESGCM(self._derive(self._ring.in_use, salt))
         self._counter = 0
         self._senders: BoundedDict[bytes, _Sender] = BoundedDict(max_senders)
-        self._opened = self._malformed = self._too_long = self._foreign = self._own = 0
-        self._unknown_key = self._forged = self._replayed = 0
+        self._opened = 0
+        self._malformed = 0
+        self._too_long = 0
+        self._foreign = 0
+        self._own = 0
+        self._unknown_key = 0
+        self._forged = 0
+        self._replayed = 0
 
     @property
     def ring(self) -> KeyRing:
@@ -156,10 +162,11 @@ class Sealer:
             self._sealing = AESGCM(self._derive(ring.in_use, self._salt))
         # Forget the senders' keys that were derived from a cluster key that has been removed or replaced.
         gone = [key.key_id for key in before.keys if key != ring.get(key.key_id)]
-        for sender in self._senders.values() if gone else ():
-            if sender.key_id in gone:
-                sender.key_id = -1
-                sender.derived = b""
+        if gone:
+            for sender in self._senders.values():
+                if sender.key_id in gone:
+                    sender.key_id = -1
+                    sender.derived = b""
         return ring != before
 
     def seal(self, payload: bytes) -> bytes:
@@ -228,7 +235,8 @@ class Sealer:
             self._forged += 1
             return None
         sender.accept(counter)
-        sender.key_id, sender.derived = key.key_id, derived
+        sender.key_id = key.key_id
+        sender.derived = derived
         self._senders.renew(salt, sender)
         self._opened += 1
         return payload

@@ -48,7 +48,8 @@ MAX_FILE_BYTES = 1 << 20
 _NEEDED_BITS = 128
 _NEEDED_KINDS = 8  # of different characters
 _ROOT = 0
-_O_NOFOLLOW, _O_NONBLOCK = getattr(os, "O_NOFOLLOW", 0), getattr(os, "O_NONBLOCK", 0)  # not on Windows
+_O_NOFOLLOW = getattr(os, "O_NOFOLLOW", 0)  # Windows lacks both flags.
+_O_NONBLOCK = getattr(os, "O_NONBLOCK", 0)
 _ADVICE = 'use what `python -c "import secrets; print(secrets.token_urlsafe(32))"` prints'
 _DIGITS = frozenset(string.digits)
 _HEXADECIMAL = frozenset(string.hexdigits)
@@ -117,8 +118,11 @@ def derive_key(material: bytes, cluster: str, purpose: str, size: int) -> bytes:
 
 
 def _without_repetition(material: bytes) -> bytes:
-    periods = range(1, len(material) // 2 + 1)
-    return material[: next((period for period in periods if material.startswith(material[period:])), len(material))]
+    """Return the pattern of a secret that repeats one at least twice, such as ``abc`` for ``abcabcab``; else all."""
+    for period in range(1, len(material) // 2 + 1):
+        if material.startswith(material[period:]):
+            return material[:period]
+    return material
 
 
 def _bits(material: bytes) -> float:
@@ -127,7 +131,9 @@ def _bits(material: bytes) -> float:
         text = material.decode()
     except UnicodeDecodeError:
         return 8.0 * len(material)
-    return math.log2(_alphabet_size(set(text))) * len(text) if text.isprintable() else 8.0 * len(material)
+    if not text.isprintable():
+        return 8.0 * len(material)
+    return math.log2(_alphabet_size(set(text))) * len(text)
 
 
 def _alphabet_size(used: set[str]) -> int:
