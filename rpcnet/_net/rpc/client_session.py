@@ -167,11 +167,13 @@ class ClientSession(Session):
         self.methods: Mapping[tuple[str, str], MethodEntry] = {}
         """The server's description of each method, by ``(service name, method name)``."""
         self.slots: dict[int, RemoteSlots] = {}
-        """The slots of the methods that have been called, by number."""
+        """For each method that limits its concurrent calls with *slots*, what is known of them; by method number."""
         self.path: Path = Path()
+        """How quickly the server answers a demand for slots."""
         self.reads_notes: bool = False
+        """Whether the server's version understands notes; see ``_core/calls/notes.py``."""
         self._lanes: list[int] = []
-        self._lane = -1
+        self._lane = -1  # The lane that the latest call has used.
         self._max_calls = 0
         self._next_lanes: Iterator[int] = iter(())
         self._blocked: deque[trio.Event] = deque()
@@ -314,7 +316,11 @@ class ClientSession(Session):
         return len(body) <= self._lane_limit and len(self._calls) < self._max_calls
 
     def send_call(self, waiter: PendingCall, kind: int, number: int, body: bytes, timeout_ms: int) -> None:
-        """Send a call that :meth:`can_send` allows. If the connection was about to close, the call fails at once."""
+        """Send a small call that :meth:`can_send` allows; its answer goes to ``waiter``.
+
+        A lone call is sent immediately, for latency. If more calls may follow, it waits for the next flush, so that the
+        calls share packets. If the connection was about to close, the call fails as soon as it has closed.
+        """
         waiter.session = self
         waiter.is_in_flight = True
         waiter.call_id = call_id = self._calls.begin(waiter)
@@ -337,7 +343,7 @@ class ClientSession(Session):
         if more_may_follow:
             self.write(lane, frame)
         elif self._link is None or not pump.send_at_once(self._link, lane, frame):
-            # Other output waits. A lone call takes it along, which is sooner than waking the flusher.
+            # Other output is waiting. Flushing it now, with this call, is sooner than waking the pump's flusher.
             pump.cork()
             self.write(lane, frame)
             pump.finish()
@@ -689,7 +695,8 @@ class ClientSession(Session):
         calls_left = len(calls)
         woken = calls_before - calls_left
         if woken >= _MIN_SPLIT_CALLS and woken > 2 * calls_left:
-            # The server is nearly idle now. It can begin with half of the next calls while the others are made.
+            # The server is nearly idle now, and the woken tasks will probably call again. Send the first half of their
+            # calls early, so that the server can begin with them while the other half is being made.
             self._flush_after = woken // 2
         else:
             self._flush_after = 0

@@ -182,13 +182,15 @@ class IncomingCall:
     """The bytes that the call takes of the connection's ``max_request_bytes``; 0 for a call on a lane."""
     metadata: bytes = b""
     note: Note = Note(stays=True)
+    """What only the caller knows about the call, such as how deeply it is nested in other calls."""
     affinity: Affinity | None = None
-    """What the caller says about its key. It only chooses among worker processes, and is not checked."""
+    """What the caller says about the call's routing key. This only selects a worker process, and is not checked."""
     deadline: float = math.inf
     binding: Binding = BOUND
     is_tentative: bool = False
-    """Whether it may only start when its caller has confirmed it."""
+    """Whether the call may start only after its caller has confirmed it."""
     scope: HandlerScope | None = None
+    """Cancels the call while it waits for a slot, or while its handler is suspended."""
     is_cancelled: bool = False
     is_early: bool = False
     """Whether it arrived before the handshake was complete."""
@@ -208,10 +210,13 @@ class IncomingCall:
     may_have_run: bool = False
     """Whether its arguments have been decoded for the handler, or passed on to a worker process."""
     context: object = None
+    """The object that describes the call to the application, once something has asked for it."""
     attributes: dict[str, object] | None = None
     """What the application has set on ``context``, which is created again for a task that outlives the call."""
     waits_since: float | None = None
+    """When the call was first found waiting, in the queue or for a slot."""
     arrived_at: float | None = None
+    """When the call arrived; only set if calls are measured."""
     started_at: float | None = None
     """When its handler started; only reliable if it is measured."""
     timeout: float | None = None
@@ -356,10 +361,12 @@ class ServerSession(Session):
         self.results: dict[int, Sent] = {}
         """The transfer of the latest large result, by the number of a method with a demand."""
         self.arrivals: dict[int, Arrivals] = {}
+        """How long the client's large requests take to arrive, by method number; for ``_core/scheduling/slots.py``."""
         self.distance: Distance = Distance()
+        """The round trip of the connection when nothing queues on its path."""
         self._unread_offers = 0
         """How many offers in a row were written while the client was behind with reading."""
-        self._implied_note = IncomingCall.note
+        self._implied_note = IncomingCall.note  # For calls that carry no note; depends on the client's version.
         self._watermark = config.send_watermark_bytes
         self._held: deque[Callable[[], None]] = deque()
         """One function for each request that is held back, which passes the request to its sink."""
