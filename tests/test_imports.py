@@ -160,8 +160,9 @@ def imported_by(program: str) -> set[str]:
     return set(done.stdout.split())
 
 
-PARTS = {each.name for each in (ROOT / "rpcnet").iterdir() if each.is_dir()} - {"_services", "_types", "_util"}
-"""The folders of the implementation; the other three are in the lowest layer, with the public types."""
+LOWEST_LAYER = {"_middleware", "_services", "_types", "_util"}
+PARTS = {each.name for each in (ROOT / "rpcnet").iterdir() if each.is_dir()} - LOWEST_LAYER
+"""The folders of the implementation, except for those that share the lowest layer with the public types."""
 
 
 @pytest.mark.slow
