@@ -52,7 +52,8 @@ class ArgumentSource:
                 arguments went to a function of the application that has created the pools, and that does not run again.
         """
         try:
-            keys, arguments = keys_in(self._file), self._read()  # Both must succeed before anything changes.
+            keys = keys_in(self._file)
+            arguments = self._read()
         except Exception as error:  # noqa: BLE001 - a mistake in the file must not end the node
             # Log only the text. The frames of the exception hold the content of the file, which may be secret.
             log.warning("%s; the previous settings stay in force", str(error))

@@ -93,7 +93,8 @@ def _methods(version: Version) -> Mapping[str, Any]:
 
 async def _text(version: Version, nodes: list[str], *, as_cddl: bool) -> str:
     """Return the text for a version. A single method is shown as a service that has only this method."""
-    name, description = version.name, version.description
+    name = version.name
+    description = version.description
     if "methods" not in description:
         name, _, method = name.rpartition(".")
         description = await described(version.members[0].stub_of, name)

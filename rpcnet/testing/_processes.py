@@ -5,6 +5,8 @@ async function of the user. The *scenario* is the test's own async function. A *
 seeded randomness from the standard library too. Programs are always strict, and ``run(strict=True)`` makes the scenario
 and all nodes strict.
 
+A *host* is the ``SimulatedNode`` on which a process runs. The host stays the same at a restart, and gets a new process.
+
 A real crash runs no ``finally``, but the only way to end a Trio task is to let it unwind. So a process dies in stages:
 
 1. ``_kill`` takes the host off the network and freezes the tasks (``_pausing.py``), so that they run no more code.
@@ -210,7 +212,8 @@ class Processes(HostFaults):
         text = described(error) if process.is_strict else type(error).__name__
         self._note(name, f"raises {text}, in {where}", "call" if cause else "log", cause)
         unexpected = [leaf for leaf in leaves_of(error) if not isinstance(leaf, run.allowed)]
-        if run.failure is None and any(process.is_strict or _is_assertion(leaf) for leaf in unexpected):
+        fails_run = any(process.is_strict or _is_assertion(leaf) for leaf in unexpected)
+        if fails_run and run.failure is None:  # Only the first failure is raised.
             error.add_note(f"Raised on {name}, in {where}. If the test expects this, name its class in allow_errors=.")
             run.failure = error
             run.patches.enter_context(keeping_frames(error))
@@ -221,7 +224,7 @@ class Processes(HostFaults):
     async def _bring_up(self, host: SimulatedNode) -> None:
         """Start a process, and wait until its node has joined or its program has begun."""
         self._n_processes += 1
-        process = host.environment.process = Process(
+        process = Process(
             host.name,
             host.environment,
             background=self._nursery,
@@ -231,6 +234,7 @@ class Processes(HostFaults):
             is_strict=self._supervision.is_strict or host.program is not None,
             seed=f"{self._supervision.seed} {self._n_processes}",
         )
+        host.environment.process = process
         self._trees[process] = None
         self._nursery.start_soon(self._live, host, process)
         try:
@@ -362,7 +366,7 @@ class Processes(HostFaults):
         unplug(host.host)  # The last step of the process may have opened another port.
         process.cancel()
         if process.task is not None and process in self._trees:
-            open_shields(process.task)
+            open_shields(process.task)  # The cancellation must also reach the tasks that wait in shielded scopes.
         process.close()
         self._recently_dead.append(process)
         if len(self._recently_dead) > _MAX_INTACT:
@@ -383,7 +387,7 @@ class Processes(HostFaults):
         while process.exit_callbacks:
             try:
                 process.exit_callbacks.pop()()
-            except Exception as error:  # noqa: BLE001 - it fails the run
+            except Exception as error:  # noqa: BLE001 - reported below
                 # This fails the run even if the process is not strict.
                 self._report(attrs.evolve(process, is_strict=True), process.name, error, "a callback of on_exit")
 

@@ -560,9 +560,9 @@ class World:
         live = [host for host in self.live() if self.now - host.started_at > host.gaps.bound]
         for host in live:
             alive = {node.id for node in host.machines.swim.members() if node.state is NodeState.ALIVE}
-            for other in live:
-                if other is not host and other.id in alive and host.gaps.is_overdue(other.number, self.now):
-                    raise InvariantBroken(f"{host.local.name} probes {other.local.name} no more, at {self.now}")
+            for peer in live:
+                if peer is not host and peer.id in alive and host.gaps.is_overdue(peer.number, self.now):
+                    raise InvariantBroken(f"{host.local.name} probes {peer.local.name} no more, at {self.now}")
 
     # --- running a host
 
@@ -630,10 +630,10 @@ class World:
 
 @attrs.define(eq=False)
 class _StreamExchange:
-    """One open stream, on which ``host`` sends requests and ``other`` replies."""
+    """One open stream, on which ``host`` sends requests and ``peer`` replies."""
 
     host: Host
-    other: Host
+    peer: Host
     key: Hashable
     """The entry in ``host.streams``."""
     take: Take
@@ -753,26 +753,26 @@ class Streams:
     ) -> bool:
         """Open a stream and send its first request. Return False if no stream can be opened; ``fail`` is not called."""
         world = self._world
-        other = world.host_at(address)
-        if other is None or key in host.streams or len(host.streams) >= _MAX_STREAMS:
+        peer = world.host_at(address)
+        if peer is None or key in host.streams or len(host.streams) >= _MAX_STREAMS:
             return False
-        exchange = _StreamExchange(host, other, key, take, fail, world.now + _TIMEOUT)
+        exchange = _StreamExchange(host, peer, key, take, fail, world.now + _TIMEOUT)
         host.streams[key] = None
         world.at(exchange.ends_at, lambda: self._give_up(exchange))
-        self._ask(exchange, request, world.network.opening(host.number, other.number, world.now))
+        self._ask(exchange, request, world.network.opening(host.number, peer.number, world.now))
         return True
 
     def _ask(self, exchange: _StreamExchange, request: bytes, opening: float) -> None:
         """Send one request, which is delayed by ``opening`` seconds, and continue the exchange with its reply."""
         world = self._world
         host = exchange.host
-        other = exchange.other
+        peer = exchange.peer
 
         def answer() -> None:
-            world.mark(other.number, crc32(request))
-            reply, effects = other.machines.swim.answer_exchange(request, world.now)
-            world.perform(other, effects)
-            world.deliver(other, host, world.network.transfer(len(reply)), lambda: hear(reply))
+            world.mark(peer.number, crc32(request))
+            reply, effects = peer.machines.swim.answer_exchange(request, world.now)
+            world.perform(peer, effects)
+            world.deliver(peer, host, world.network.transfer(len(reply)), lambda: hear(reply))
 
         def hear(reply: bytes) -> None:
             if exchange.is_over:
@@ -784,10 +784,10 @@ class Streams:
             else:
                 self._ask(exchange, next_request, 0.0)
 
-        if other.refuses:  # The refusal takes one round trip.
+        if peer.refuses:  # The refusal takes one round trip.
             world.at(world.now + 2 * world.network.delay(), lambda: self._give_up(exchange))
         else:
-            world.deliver(host, other, opening + world.network.transfer(len(request)), answer)
+            world.deliver(host, peer, opening + world.network.transfer(len(request)), answer)
 
     def _end(self, exchange: _StreamExchange) -> None:
         exchange.is_over = True

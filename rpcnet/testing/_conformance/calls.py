@@ -82,10 +82,11 @@ class _Outcome:
         """Return a phrase that can follow "did" in an error message, such as "give 3" or "raise KeyError"."""
         if self.is_late:
             return f"not end within {_WITHIN:g} virtual seconds"
-        given = f"give {shown(self.results[0] if len(self.results) == 1 else self.results)}"
+        result = self.results[0] if len(self.results) == 1 else self.results
+        give_result = f"give {shown(result)}"
         if self.error is None:
-            return given
-        return f"{given} and raise {shown(self.error)}" if self.results else f"raise {shown(self.error)}"
+            return give_result
+        return f"{give_result} and raise {shown(self.error)}" if self.results else f"raise {shown(self.error)}"
 
 
 def run_calls(calls: Calls, seed: int) -> None:
@@ -251,33 +252,36 @@ def _is_bare_status(expected: BaseException | None, status: object) -> bool:
     )
 
 
-def _outcome_difference(method: MethodDefinition, one: _Outcome, other: _Outcome) -> str:
-    if one.is_late or other.is_late:
+def _outcome_difference(method: MethodDefinition, expected: _Outcome, actual: _Outcome) -> str:
+    if expected.is_late or actual.is_late:
         return "one of them did not end"
-    return _results_difference(method, one.results, other.results) or _error_difference(one.error, other.error)
+    if mismatch := _results_difference(method, expected.results, actual.results):
+        return mismatch
+    return _error_difference(expected.error, actual.error)
 
 
-def _results_difference(method: MethodDefinition, one: Sequence[Any], other: Sequence[Any]) -> str:
-    if len(one) != len(other):
-        return f"{len(one)} results and {len(other)}"
-    for number, (first, second) in enumerate(zip(one, other, strict=True), 1):
+def _results_difference(method: MethodDefinition, expected: Sequence[Any], actual: Sequence[Any]) -> str:
+    if len(expected) != len(actual):
+        return f"{len(expected)} results and {len(actual)}"
+    for number, (first, second) in enumerate(zip(expected, actual, strict=True), 1):
         if mismatch := difference(method.result, first, second, f"result {number}"):
             return mismatch
     return ""
 
 
-def _error_difference(one: BaseException | None, other: BaseException | None) -> str:
-    """Return how two errors differ for a caller. If the first error has no message, any message matches."""
-    if one is None or other is None:
-        is_same = one is other
-    elif isinstance(one, ApplicationError) and isinstance(other, ApplicationError):
-        is_same = one == other
+def _error_difference(expected: BaseException | None, actual: BaseException | None) -> str:
+    """Return how two errors differ for a caller. If the expected error has no message, any message matches."""
+    if expected is None or actual is None:
+        is_same = expected is actual
+    elif isinstance(expected, ApplicationError) and isinstance(actual, ApplicationError):
+        is_same = expected == actual
     else:
         # A caller gets any other exception as `Internal`, so the messages of that status are not compared.
-        first = one.status if isinstance(one, StatusError) else Internal.status
-        second = other.status if isinstance(other, StatusError) else Internal.status
-        is_same = first == second and (first == Internal.status or _message(one) in ("", _message(other)))
-    return "" if is_same else f"{shown(one)} and {shown(other)}"
+        expected_status = expected.status if isinstance(expected, StatusError) else Internal.status
+        actual_status = actual.status if isinstance(actual, StatusError) else Internal.status
+        message_matches = expected_status == Internal.status or _message(expected) in ("", _message(actual))
+        is_same = expected_status == actual_status and message_matches
+    return "" if is_same else f"{shown(expected)} and {shown(actual)}"
 
 
 def _message(error: BaseException) -> str:
