@@ -1,4 +1,4 @@
-"""One call to each of many workers, with the results available when the time is up.
+"""Implements ``call_all_workers``: one call to each of many workers, with whatever results have arrived in time.
 
 The rules of this file:
 
@@ -34,7 +34,8 @@ def warn_of_processes(endpoint: Endpoint, target: Target, nodes: Sequence[NodeIn
     for node in nodes:
         session = endpoint.session(node.address, node.name)
         entry = None if session is None else session.methods.get(target.name)
-        # Only a method in worker processes takes keys. HELLO does not count them, but each has at least one slot.
+        # Only a method in worker processes takes keys. Each of these processes has at least one slot,
+        # so a node with a single slot is known to have a single process.
         if entry is not None and entry.takes_key and (entry.slots is None or entry.slots.slots > 1):
             log.warning(
                 "call_all_workers makes one call per node, so %s has reached only one worker process of %s; "
@@ -75,7 +76,7 @@ async def call_each(
     _check_within(within)
     results: dict[NodeInfo, Any] = {}
     called: set[NodeInfo] = set()
-    waiting = iter(nodes)
+    waiting = iter(nodes)  # all tasks share this iterator, so each node is called once
 
     async def work() -> None:
         for node in waiting:

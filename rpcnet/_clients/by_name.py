@@ -1,4 +1,4 @@
-"""Calls by name, ``"service.method"``, for callers without a contract."""
+"""Calls by name, ``"service.method"``, for callers that do not have the class of the service."""
 
 from __future__ import annotations
 
@@ -45,6 +45,7 @@ class MethodsByName:
     def __init__(self, config: RpcConfig) -> None:
         self._config = config
         self._codecs: dict[object, MethodCodec] = {}
+        """By the name of the method and the annotations that were derived from the arguments."""
 
     def target(
         self,
@@ -83,6 +84,7 @@ class MethodsByName:
         )
 
     def _compile(self, service: str, method: str, annotations: tuple[Any, ...]) -> MethodCodec:
+        """Make up a definition of the method that fits the arguments, and return its codec."""
         parameters = tuple(Parameter(f"argument {i}", kind) for i, kind in enumerate(annotations, 1))
         definition = MethodDefinition(method, service, Shape.UNARY, parameters, Any, idempotent=False)
         depth = self._config.max_depth

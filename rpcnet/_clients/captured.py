@@ -1,15 +1,19 @@
-"""Calls that start later than they were requested, with the arguments as they were then.
+"""Captures the arguments of calls that start later than they were requested, in ``scatter`` and in cluster nurseries.
 
-A generator may fill one buffer again and again, and a loop may change one object for each child of a nursery.
+A call must send its arguments as they were when the application handed them over. But a generator may fill one buffer
+again and again, and a loop may change one object for each child of a nursery.
 
 The rules of this file:
 
-* A call that needs nothing else keeps its encoded arguments. Middleware and streams need objects, so those are copied.
-* A nursery may have any number of waiting children, which may share a huge array. So it copies within a budget.
-* Arguments beyond the budget, and those that cannot be copied, are not: the call fails if they have changed when it
-  starts.
-* Bulky arguments are left to a thread wherever the application waits for it: in ``scatter`` and ``nursery.start``.
-  ``start_soon`` cannot wait, and the application may change any part of its arguments next, so it converts them itself.
+* An ordinary call keeps its encoded arguments. A call with *layers*, which are middleware and streams, needs objects,
+  so its arguments are copied.
+* A nursery may have any number of waiting children, which may all share one huge array. So it only copies up to
+  ``MAX_COPIED_BYTES``.
+* Arguments beyond that budget, and arguments that cannot be copied, are kept as they are, with a checksum. The call
+  fails if they have changed by the time it starts.
+* *Bulky* arguments have so many objects that encoding them would block the event loop. ``scatter`` and
+  ``nursery.start`` leave them to a thread, because the application waits meanwhile. ``start_soon`` cannot wait, and the
+  application may change the arguments in its next statement, so it encodes them on the spot.
 """
 
 from __future__ import annotations
@@ -58,10 +62,10 @@ def prepare_call(
         item_may_change: whether the last argument, an item of ``scatter``, may change before a task makes the call.
 
     Returns:
-        The encoded arguments for ``Caller.start_call``, or a function for a task.
+        The encoded arguments for ``Caller.start_call`` or, if the call needs a Trio task, the function that makes it.
 
     Raises:
-        Bulky: a thread must repeat this.
+        Bulky: the arguments are bulky, and ``may_block`` is False. A thread must call this function again.
         InvalidArgument: the arguments are invalid, and no middleware has to see that.
     """
     if not remote.has_layers:
@@ -70,6 +74,7 @@ def prepare_call(
         except Exception as error:
             if isinstance(error, Bulky) or not remote.caller.middleware:
                 raise
+            # Let the hooks see the error: the call fails inside them.
             return partial(_without_attempts, remote.caller.unencoded(remote.target, error, args, kwargs))
     if not item_may_change:
         return partial(_with_originals, remote, (args, kwargs))
@@ -79,6 +84,7 @@ def prepare_call(
 
 
 def _without_attempts(fail: Callable[[], Awaitable[object]], _: OnAttempt | None) -> Awaitable[object]:
+    """Make a call that fails before its first attempt."""
     return fail()
 
 
@@ -87,6 +93,7 @@ def _with_originals(remote: RemoteMethod, arguments: Arguments, on_attempt: OnAt
 
 
 def _with_copies(remote: RemoteMethod, copies: Callable[[], Arguments], on_attempt: OnAttempt | None) -> Any:
+    """Make a call with the result of :func:`_snapshot`, which need not be copied again."""
     args, kwargs = copies()
     return remote.watched(on_attempt, copies=False)(*args, **kwargs)
 
@@ -94,13 +101,13 @@ def _with_copies(remote: RemoteMethod, copies: Callable[[], Arguments], on_attem
 def _snapshot(
     remote: RemoteMethod, args: tuple[object, ...], kwargs: Mapping[str, object], *, fixed: Arguments = ((), {})
 ) -> Callable[[], Arguments]:
-    """Return a function that returns the arguments of a call as they are now, ready for middleware.
+    """Return a function that later provides the arguments of a call as they are now, ready for middleware.
 
     Args:
         remote: the method.
         args: the arguments. A stream of requests is not copied.
         kwargs: the keyword arguments.
-        fixed: more arguments, which come first. They are shared by many calls, and only copied when one starts.
+        fixed: further arguments, which come first. Many calls share them, so they are only copied when a call starts.
     """
     codec = remote.target.codec
 
@@ -111,19 +118,23 @@ def _snapshot(
         first, named = for_middleware(fixed)
         return (*first, *copies[0]), {**named, **copies[1]}
 
+    # Try the native copier first, and then `copy.deepcopy`.
     _, _, requests = codec.split_requests(args, kwargs)
-    if requests is None and (made := codec.copier.copy((args, kwargs))) is not NotImplemented:
-        return partial(with_fixed, made)
+    if requests is None and (native_copy := codec.copier.copy((args, kwargs))) is not NotImplemented:
+        return partial(with_fixed, native_copy)
     with suppress(Exception):  # a class may refuse to be copied in any way
         copies = tuple(value if value is requests else _copy(value) for value in args)
         named = {name: value if value is requests else _copy(value) for name, value in kwargs.items()}
         return partial(with_fixed, (copies, named))
+
+    # The arguments cannot be copied. Keep them, and check later that they have not changed.
     arguments = (*fixed[0], *args), {**fixed[1], **kwargs}
     checksum = _checksum(_encode(remote, arguments))
     return lambda: for_middleware(_if_unchanged(remote, arguments, checksum))
 
 
 def _check_not_bulky(remote: RemoteMethod, arguments: Arguments) -> None:
+    """Raise ``Bulky`` if the arguments are too bulky to be copied in the event loop."""
     try:
         _encode(remote, arguments, may_block=False)
     except Exception as error:
@@ -132,7 +143,7 @@ def _check_not_bulky(remote: RemoteMethod, arguments: Arguments) -> None:
 
 
 def _copy(value: object) -> object:
-    if type(value) is memoryview and value.itemsize == 1:
+    if type(value) is memoryview and value.itemsize == 1:  # `deepcopy` cannot copy a memoryview
         return memoryview(value.tobytes())
     return value if type(value) in _IMMUTABLE else copy.deepcopy(value)
 
@@ -154,7 +165,7 @@ class ArgumentCopies:
         self._size = 0
 
     def capture(self, remote: RemoteMethod, arguments: Arguments, *, caller_waits: bool = False) -> CapturedCall:
-        """Check arguments, and return a call with them as they are now. Pass it to :meth:`run`.
+        """Check the arguments, and return a call that will send them as they are now. Pass that call to :meth:`run`.
 
         Args:
             remote: the method.
@@ -163,8 +174,8 @@ class ArgumentCopies:
                 as in an ordinary call: only their outer parts are copied now, and the call checks them in a thread.
 
         Raises:
-            InvalidArgument: they do not match the annotations of the method.
-            ResourceExhausted: they are too large to send.
+            InvalidArgument: the arguments do not match the annotations of the method.
+            ResourceExhausted: the arguments are too large to send.
         """
         try:
             body = _encode(remote, arguments, may_block=not caller_waits)
@@ -174,8 +185,9 @@ class ArgumentCopies:
         args, kwargs = arguments
         if all(type(value) in _IMMUTABLE for value in (*args, *kwargs.values())):
             return CapturedCall(partial(remote, *args, **kwargs))
+        # Encoded calls share the bytes of a long argument that repeats, so those bytes do not count.
         size = len(body) if remote.has_layers else own_bytes(body)
-        if self._size + size > MAX_COPIED_BYTES:
+        if self._size + size > MAX_COPIED_BYTES:  # over the budget, so keep only a checksum
             unchanged = partial(_if_unchanged, remote, arguments, _checksum(body))
             return CapturedCall(lambda: _with_originals(remote, unchanged(), None))
         self._size += size
@@ -184,7 +196,7 @@ class ArgumentCopies:
         return CapturedCall(partial(_with_copies, remote, _snapshot(remote, args, kwargs), None), size)
 
     async def run(self, child: Callable[..., Awaitable[None]], call: CapturedCall, *more: object) -> None:
-        """Run a child with the function that makes its call and more arguments; then its copies no longer count."""
+        """Await ``child(call.start, *more)``. Afterwards, the call's copies no longer count against the budget."""
         try:
             await child(call.start, *more)
         finally:
@@ -192,6 +204,7 @@ class ArgumentCopies:
 
 
 def _if_unchanged(remote: RemoteMethod, arguments: Arguments, checksum: int) -> Arguments:
+    """Return the arguments if their encoding still has this checksum; otherwise raise ``InvalidArgument``."""
     if _checksum(_encode(remote, arguments)) != checksum:
         raise InvalidArgument(
             f"{remote.name}: an argument was changed before its call started. It was not copied, because it cannot be "

@@ -1,16 +1,31 @@
 """Chooses the worker for each call in a cluster, and counts the calls on each worker.
 
+:class:`ClusterCaller` is the part of a ``ClusterClient`` that knows the cluster. Its base classes send and retry the
+calls (``caller.py``, ``hedging.py``). The methods that it overrides are documented in ``peer_choice.py``.
+
+Terms:
+
+* A *worker* is a node that advertises the service. A node is *degraded* if it is alive, but slow to respond.
+* A node is *ejected* while this client avoids it, because it has failed too many calls; see ``watch.py``.
+* A call may have a *key*. All calls with that key go to one node, its *owner*, unless the owner is so busy that they
+  *spill over* to another node.
+* A *slot* is a worker's capacity for one call. A *job* is a call of a method that declares ``concurrency``.
+* A *loose* call could go to any worker. If all are full, it waits in this client until a worker *offers* a slot.
+* A *place* is where a job runs, as far as its failures are concerned: a node, or one of the node's worker processes.
+
 The rules of this file:
 
-* The balancing strategy chooses among the nodes that advertise the service and match the selector.
-* A call with a key goes to its owner, unless the strategy uses keys itself. A strategy that does not still chooses for
-  the key of a stub, which it may read without saying so; that is logged.
-* If the chosen node has no room, the strategy chooses among those that have, or the call waits (``waiting.py``).
-* ``caller.py`` makes the calls and decides when to retry.
-* A node that is ejected (``watch.py``), not ready, or was unreachable a moment ago is called only if there is no other.
-* A degraded node is better than those, and keeps its keys. A suspected one keeps them for two seconds.
-* A handler also reaches the services of its own node while that drains, if no other node is left to try.
-* A node whose version of a method is incompatible with the caller's gets no calls of that method while it runs; see
+* The balancing strategy chooses among the workers that match the stub's selector.
+* A call with a key goes to its owner, unless the strategy declares ``uses_keys``. If the key was given to the stub, the
+  application's strategy chooses in any case, because it may read the key without declaring so. That is logged.
+* If the chosen node has no free slot, the strategy chooses again among the nodes that have one. If all are full, the
+  call waits; see ``waiting.py``.
+* Healthy nodes are preferred to degraded nodes. A node that is ejected, is not ready, or was unreachable a moment ago
+  is only called if there is no other node.
+* The state of a key is at its owner. So a degraded node keeps its keys, and a suspected node keeps them for two
+  seconds.
+* A draining node no longer advertises its services. Its own handlers can still call them, if no other node is left.
+* Once a node's version of a method has proved incompatible, that process gets no more calls of the method; see
   ``_core/balancing/versions.py``.
 """
 
@@ -69,6 +84,8 @@ _NEW, _BOUND, _SHARED = JobState.NEW, JobState.BOUND, SlotKind.SHARED  # looking
 
 @attrs.define(eq=False)
 class _Counts:
+    """The attempts that have ended on one node."""
+
     done: int = 0
     failed: int = 0
 
@@ -104,7 +121,7 @@ class Host(Protocol):
 
 
 class ClusterCaller(HedgingCaller):
-    """Makes the calls of a :class:`ClusterClient`, which describes the arguments."""
+    """Makes the calls of a :class:`ClusterClient`. The arguments are documented there."""
 
     __slots__ = (  # for speed, as in `ServerSession`
         "_active",
@@ -147,14 +164,16 @@ class ClusterCaller(HedgingCaller):
         self._registry = host.registry
         self._compatibility = Compatibility()
         self._active: dict[str, int] = {}
+        """The number of attempts in flight, by node id. A node without any has no entry."""
         self._view: WorkerView | None = None
-        """The latest one, which most calls can use again."""
+        """The latest view that was given to the strategy. Most calls can use it again."""
         self._counts: dict[str, _Counts] = {}
         self.waiting = WaitingCalls(
             self, host.endpoint, host.listeners, host.rng, limit=self._limit, active=self._active, demand=host.demand
         )
         self._with_slots = self.waiting.methods
         self._lane_limit = host.endpoint.config.lane_limit_bytes
+        """A call with more bytes than this is large: it is uploaded on a QUIC stream of its own."""
 
     def counts_by_node(self) -> dict[str, tuple[int, int, int]]:
         """Return the numbers of active, successful and failed attempts, by node id."""
@@ -172,14 +191,14 @@ class ClusterCaller(HedgingCaller):
         counts = self._counts.get(node_id) or self._count_for(node_id)
         if error is None:
             counts.done += 1
-        elif not isinstance(error, (Incompatible, Returned)):
+        elif not isinstance(error, (Incompatible, Returned)):  # these two are not failures, since nothing has run
             counts.failed += 1
         if left := active[node_id] - 1:
             active[node_id] = left
         else:
             del active[node_id]
         if self.waiting.groups:
-            self.waiting.on_worker(peer)
+            self.waiting.on_worker(peer)  # a waiting call may be able to use this worker now
 
     def load_of(self, node: NodeInfo) -> int:
         return self.view_of((node,)).load(node.id)
@@ -199,7 +218,7 @@ class ClusterCaller(HedgingCaller):
         """Return the text of a stub's key, and warn once if the strategy does not use it.
 
         Raises:
-            ConfigError: it cannot be a key.
+            ConfigError: the value cannot be used as a key.
         """
         text = key_text(key)
         if key is not None and text is None:
@@ -233,7 +252,10 @@ class ClusterCaller(HedgingCaller):
         return self._registry.snapshot().ready_workers(target.name[0], target.where, degraded=True)
 
     def _candidates(self, target: Target, body: bytes) -> Nodes:
-        """Return the nodes that a call may use now, whatever their load; the same tuple as long as nothing changes."""
+        """Return the nodes that a call may use now, whatever their load.
+
+        While nothing changes, the same tuple object is returned, so that other code can cache by its identity.
+        """
         has_key = target.keys.are_used and target.keys.of(body) is not None
         if has_key or target.node is not None:
             return self._with_degraded(target, body)  # a degraded node keeps the calls that belong to it
@@ -253,10 +275,11 @@ class ClusterCaller(HedgingCaller):
         return self.watch.usable(target, self._serving(target, body), self.tie_of(target, body))
 
     def _serving(self, target: Target, body: bytes) -> Nodes:
+        """Return the compatible workers of a call, including degraded and ejected nodes."""
         if target.keys.of(body) is None:
             nodes = self.workers_of(target)
         else:
-            since = self.pump.clock.current_time() - KEYS_STAY
+            since = self.pump.clock.current_time() - KEYS_STAY  # nodes that became suspected later keep their keys
             nodes = self._registry.snapshot().key_owners(target.name[0], target.where, since)
         if self._compatibility.known:
             nodes = self.compatible(target, count_arguments(body), nodes)
@@ -266,13 +289,14 @@ class ClusterCaller(HedgingCaller):
         self.waiting.refresh()
 
     def _reachable(self, nodes: Nodes) -> Nodes:
-        """Return the nodes whose last dial has not failed, or else all; the others are dialled in the background."""
+        """Leave out the nodes whose last dial has failed, unless that is all. They are dialled in the background."""
         reachable, unreachable = self._endpoint.redialling.divide(nodes)
         for node in unreachable:
             self._endpoint.avoids(node.address, node.name)
         return reachable or nodes
 
     def _select(self, target: Target, body: bytes, state: RetryState | None = None) -> NodeInfo | None:
+        # First, narrow down the nodes.
         nodes = self._candidates(target, body)
         if state is not None and target.node is None and all(state.avoids(node.id) for node in nodes):
             nodes = self._with_degraded(target, body)  # the call has tried every healthy node
@@ -287,6 +311,8 @@ class ClusterCaller(HedgingCaller):
             nodes = self._reachable(nodes)
         if len(nodes) < 2:
             return nodes[0] if nodes else None
+
+        # Then let the strategy choose, or find the owner of the key.
         if not target.keys.are_used:
             return self._balancing.select(self.view_of(nodes))
         key = target.keys.of(body)
@@ -299,7 +325,7 @@ class ClusterCaller(HedgingCaller):
         return self._owners.choose(self.view_of(nodes), key, target.keys.spill_over)
 
     def compatible(self, target: Target, n_arguments: int, nodes: Nodes) -> Nodes:
-        """Return those of the nodes whose version is compatible, as far as is known."""
+        """Leave out the nodes whose version is known to be incompatible with a call that has so many arguments."""
         return self._compatibility.compatible_nodes(target.contracted, n_arguments, nodes)
 
     def usable(self, target: Target, n_arguments: int) -> Nodes:
@@ -308,11 +334,11 @@ class ClusterCaller(HedgingCaller):
         nodes = self.compatible(target, n_arguments, snapshot.workers(service, target.where))
         if nodes or target.contracted not in self._compatibility.known:
             return nodes
-        # The other workers are alive, but this call can only go to one that is slow or suspected.
+        # All healthy workers are incompatible, so this call can only go to a worker that is slow or suspected.
         return best_of(self.compatible(target, n_arguments, snapshot.all_workers(service, target.where)))
 
     def _matching(self, target: Target, body: bytes) -> Nodes:
-        """Return the nodes that may receive a call, whatever their load."""
+        """Return the best nodes that match a call, whatever their load. The last resort is a draining own node."""
         if target.node is None:
             service = target.name[0]
             count = count_arguments(body)
@@ -350,19 +376,21 @@ class ClusterCaller(HedgingCaller):
         rule = waiting.methods[target.name].rule
         if not waiting.is_loose(target, rule, attempt.deadline - attempt.begun):
             if rule.kind is _SHARED:
-                attempt.move(_BOUND)
+                attempt.move(_BOUND)  # it waits for a thread or a handler at its node
             return peer
         slots = waiting.reach(target, peer)
         if isinstance(slots, RemoteSlots) and slots.rule.kind is not rule.kind:
             return peer  # this worker's own rule decides, when the call is sent
+
+        # A new call may only look for a free slot if no older call is waiting for one.
         if not (waiting.groups and waiting.has_backlog(target)):
             if isinstance(slots, RemoteSlots):
                 if self._take(attempt, peer, slots):
                     return peer
             elif self._has_room(peer, slots):
                 return peer  # its slot is decided when the call is sent
-            if attempt.preferred is None and (other := self._other_with_room(attempt, peer)) is not None:
-                return other
+            if attempt.preferred is None and (other_node := self._other_with_room(attempt, peer)) is not None:
+                return other_node
         waiting.add(attempt, attempt.preferred)
         return None
 
@@ -370,24 +398,28 @@ class ClusterCaller(HedgingCaller):
         """Let a loose attempt take a slot without an offer, and return whether it has got one."""
         if slots.take(attempt, is_large=len(attempt.body) > self._lane_limit):
             return True
+        # A large call needs an offer even if the peer has room. That peer is then the first to be asked.
         attempt.preferred = peer if slots.has_room else None
         return False
 
     def start_granted(self, attempt: Attempt[NodeInfo], node: NodeInfo) -> None:
+        """Start a waiting attempt on the node that has granted it a slot."""
         attempt.begun = self.pump.clock.current_time()
         attempt.preferred = None
         self._launch(attempt, node, is_first=False)
-        if attempt.session is None:
+        if attempt.session is None:  # it could not be sent immediately, so its owner continues it in `finish`
             attempt.hand_back()
         elif attempt.request is not None:  # the task of a further attempt only waits for its start
             attempt.wake()
 
     def _has_room(self, node: NodeInfo, slots: RemoteSlots | Reach) -> bool:
+        """Return whether a node can take a call now. If its slots are unknown, it is assumed to have a single one."""
         if isinstance(slots, RemoteSlots):
             return slots.has_room
         return slots is Reach.UNLIMITED or node.id not in self._active
 
     def _other_with_room(self, attempt: Attempt[NodeInfo], full: NodeInfo) -> NodeInfo | None:
+        """Return another node that has a free slot for an attempt; None if none was found."""
         reach = partial(self.waiting.reach, attempt.target)
         nodes = self.askable(attempt.target, attempt.body, ())
         if len(nodes) > _SAMPLE:
@@ -399,6 +431,15 @@ class ClusterCaller(HedgingCaller):
     def askable(
         self, target: Target, body: bytes, avoided: tuple[str, ...], *, degraded: bool = False, since: float = 0.0
     ) -> Nodes:
+        """Return the workers that a waiting call may ask for a slot.
+
+        Args:
+            target: what is called.
+            body: the encoded arguments.
+            avoided: the ids of the nodes that the call has tried. They are only returned if there is no other choice.
+            degraded: whether degraded nodes count like healthy nodes.
+            since: when the call began to wait.
+        """
         if avoided and self.is_job(target):
             nodes = self._reachable(self._serving(target, body))
             is_last = len(avoided) + 1 >= self._retry.max_attempts
@@ -415,9 +456,9 @@ class ClusterCaller(HedgingCaller):
             return
         self.waiting.learn(attempt.target, slots.rule)
         if method.concurrency:
-            self.watch.places_of(attempt.target)
-        left = attempt.deadline - self.pump.clock.current_time()
-        if not self.waiting.is_loose(attempt.target, slots.rule, left):
+            self.watch.places_of(attempt.target)  # from now on, the calls of this method are judged as jobs
+        time_left = attempt.deadline - self.pump.clock.current_time()
+        if not self.waiting.is_loose(attempt.target, slots.rule, time_left):
             return
         if not self._take(attempt, attempt.peer, slots):
             attempt.move(JobState.DONE)
@@ -425,14 +466,17 @@ class ClusterCaller(HedgingCaller):
 
     def _goes_back(self, attempt: Attempt[NodeInfo], peer: NodeInfo, error: StatusError) -> bool:
         target = attempt.target
-        if attempt.state not in (_NEW, _BOUND):
+        if attempt.state not in (_NEW, _BOUND):  # the call has had a slot, or has tried to take one
             self.waiting.note_work(target)
             if isinstance(error, Returned):
+                # The node was full. Choose the node that the call asks first when it is back in the queue.
                 if attempt.preferred is None and not self.waiting.has_backlog(target):
                     attempt.preferred = self._other_with_room(attempt, peer)
                 if attempt.preferred is None and self.waiting.is_draining(peer):
                     attempt.preferred = peer  # as a last resort
                 return True
+
+        # Otherwise, a call only goes back if its node disappeared before the call could run.
         is_gone = isinstance(error, Unavailable) and self._endpoint.session(peer.address, peer.name) is None
         if not (is_gone and error.never_ran):
             return False
@@ -451,6 +495,9 @@ class ClusterCaller(HedgingCaller):
             return super()._prospect(request, peer, error)
         if isinstance(error, Unavailable):
             return Prospect.JOB
+
+        # The job has run and failed, because of its input or because of its place. By default, it therefore gets one
+        # attempt for each place. A policy with more attempts than the default insists on using all of them.
         workers = self.workers_of(target)
         has_untried = any(tried.count(node.id) < self._places_on(target, node) for node in workers)
         runs = sum([any(node.id == each.place[0] for node in workers) for each in request.failures])
@@ -461,7 +508,7 @@ class ClusterCaller(HedgingCaller):
         return Prospect.JOB if is_useful and self._endpoint.config.outlier_detection else Prospect.NONE
 
     def _places_on(self, target: Target, node: NodeInfo) -> int:
-        """Return in how many processes a node may run a job, at most. Only a method in worker processes takes keys."""
+        """Return in how many processes a node may run a job, at most."""
         entry = self.watch.entry_of(target, node)
         return max(entry.slots.slots, 1) if entry is not None and entry.slots is not None and entry.takes_key else 1
 
@@ -511,7 +558,7 @@ class ClusterCaller(HedgingCaller):
         until = trio.current_time() + target.wait_for_worker
         node = None
         while node is None:
-            if self._limit is not None and self._matching(target, body):  # they are at their limit
+            if self._limit is not None and self._matching(target, body):  # there are workers, but all are at the limit
                 node = await self.waiting.wait_for_limit(target, body, self._limit)
             else:
                 with trio.move_on_at(until) as scope:
@@ -533,8 +580,8 @@ class ClusterCaller(HedgingCaller):
     async def _compatible_peer(self, request: Request, peer: NodeInfo, refusal: Incompatible) -> NodeInfo | None:
         target = request.target
         body = request.body
-        here = [node.id for node in self._registry.snapshot().nodes]
-        self._compatibility.learn(target.contracted, peer, refusal.boot_id, refusal.limit, here=here)
+        known_ids = [node.id for node in self._registry.snapshot().nodes]
+        self._compatibility.learn(target.contracted, peer, refusal.boot_id, refusal.limit, here=known_ids)
         if target.node is not None:
             return None
         return self._select(target, body, request.state) or await self._wait_for_peer(target, body)

@@ -1,14 +1,18 @@
-"""Check whether a caller's contract is compatible with a server: once per connection and method, if the hashes differ.
+"""Checks whether a server's version of a method is compatible with the caller's.
+
+A *contract* describes the parameters and results of a service's methods. During a rolling upgrade, callers and servers
+have different contracts. A server lists a hash of each method in its HELLO, the first message of a connection.
+``Caller`` uses this file before it sends a call.
 
 The rules of this file:
 
-* Equal hashes are compatible, and cost one comparison per call. The server is only asked for its description if they
-  differ.
-* Incompatible calls are rejected here, before anything is sent; the error names the method and each difference. A
-  caller that can choose another server does so: see :class:`Incompatible`.
-* A server that knows fewer parameters accepts calls that do not use the others.
-* Compatible changes that may change what a value means are logged, once for each contract.
-* Without reflection, the contract is assumed to match: the server still checks the values itself.
+* Equal hashes mean that the versions are compatible, which costs one comparison per call. If the hashes differ, the
+  caller fetches the server's description of the method, once per connection, and stores the verdict as a ``Limit``.
+* An incompatible call is rejected before anything is sent, and the error names the method and each difference. A
+  caller that can choose another server does so; see :class:`Incompatible`.
+* A server whose method has fewer parameters still accepts the calls that do not use the additional parameters.
+* A compatible change that may alter what a value means is logged, once for each contract.
+* If the server has no reflection service, the contract is assumed to match. The server still checks the values itself.
 """
 
 from __future__ import annotations
@@ -63,11 +67,11 @@ class Incompatible(StatusError):
         """What the server accepts."""
         hello = session.peer_hello
         self.boot_id = 0 if hello is None else hello.boot_id
-        """Identifies the process that said so."""
+        """Identifies the server's process, because a restarted server may have another version."""
 
 
 class KeyAnnounced(Incompatible):
-    """The chosen server announces a key that the caller did not know of, so the choice has to be made again."""
+    """The server routes this method by a key that the caller did not know of, so the node must be chosen again."""
 
     def __init__(self, session: ClientSession, rule: KeyRule) -> None:
         answer = Unavailable(f"the method has the key {str(rule)!r}; the call goes to its owner", never_ran=True)
@@ -105,7 +109,7 @@ def is_compatible(session: ClientSession, target: Target, method: MethodEntry, b
     """Return whether a call is known to be compatible; False if the server has to be asked.
 
     Raises:
-        Incompatible: it is known to be incompatible; the message names the method and the differences.
+        Incompatible: the call is known to be incompatible. The message names the method and the differences.
     """
     limit = session.verdicts.get((method.number, target.schema))
     if limit is None:
@@ -146,12 +150,15 @@ async def explain_refusal(
 
 
 async def _compare(session: ClientSession, target: Target, method: MethodEntry, timeout_ms: int) -> Limit:
+    """Compare the server's description of a method with the caller's, and return which calls the server accepts."""
     version = _version(session, target)
     if target.contract is not None and target.contract.asks_for_json:
+        # Such a caller always gets here, even with an equal contract, because older servers cannot write JSON.
         if ("rpcnet.Reflection", "describe_json") not in session.methods:
             return Limit(-1, version, "its version of rpcnet cannot answer with JSON")
         if method.schema == target.contract.hashes[target.name[1]]:
             return Limit(ANY_NUMBER, version, "")
+
     theirs = await _describe(session, target, timeout_ms)
     if theirs is None:
         return Limit(ANY_NUMBER, version, "")
@@ -180,7 +187,7 @@ def _problems(session: ClientSession, contract: Contract, method: str, theirs: M
 
 
 async def _describe(session: ClientSession, target: Target, timeout_ms: int) -> dict[str, Any] | None:
-    """Return the server's description of a method; None if it has none."""
+    """Fetch the server's description of a method; None if the server does not provide one."""
     contract = contract_of(definition_of(Reflection))
     codec = contract.codecs(_MAX_DEPTH, session.message_limit)["describe"]
     try:
@@ -196,7 +203,7 @@ async def _describe(session: ClientSession, target: Target, timeout_ms: int) -> 
 
 
 def _version(session: ClientSession, target: Target) -> int | None:
-    """Return the version of the target's service on the server; None if it has none or has not reported it."""
+    """Return the version of the target's service on the server; None if the server does not list that service."""
     hello = session.peer_hello
     services = () if hello is None else hello.services
     return next((service.version for service in services if service.name == target.name[0]), None)

@@ -1,12 +1,19 @@
-"""Calls that no worker counts, above all those that wait for one to appear. An autoscaler must see each once.
+"""Counts the waiting calls that would appear in no metric, so that an autoscaler sees each waiting call exactly once.
+
+Calls wait at their caller until a worker has a free slot. The caller normally reports their number to one worker,
+whose metrics then include them. But if a service has no worker at all, there is nobody to report to, and that is when
+an autoscaler most needs to know.
 
 The rules of this file:
 
-* A caller reports its backlog to a worker if it can. The rest is in its own metrics if it has some: as the default
-  client of a node or of a worker process, or as a gateway that is being scraped.
-* All other calls are :class:`UnseenDemand`, and so is the rest of a ``scatter``. A node counts its own, and a client
-  that is not a member reports them to the node that it follows.
-* A report expires unless it is repeated, so a caller that has died, or follows another node, soon counts no more.
+* A caller reports its waiting calls to a worker if it can.
+* Otherwise, the calls appear in the caller's own metrics, if it has any. That is true of the default client of a node
+  or of a worker process, and of a gateway that is being scraped.
+* All other waiting calls are :class:`UnseenDemand`, and so are the items that a ``scatter`` has yet to send. A node
+  counts the unseen calls of its own clients. A client that is not a member of the cluster is a *follower*: it gets its
+  view of the cluster from one node, and reports its unseen calls to that node.
+* A report expires unless it is repeated. So a follower that has died, or has moved to another node, soon stops
+  counting.
 """
 
 from __future__ import annotations
@@ -21,34 +28,39 @@ from rpcnet.errors import InvalidArgument, ResourceExhausted
 
 REPORT_INTERVAL = 1.0
 MAX_SERVICES = 100
-"""In one report, and in the sum of all."""
+"""The largest number of services in one report, and in the sum of all reports."""
 _LIFETIME = 5 * REPORT_INTERVAL
+"""The seconds after which a report expires."""
 _MAX_CALLERS = 4096
 _MAX_NAME_LENGTH = 128
 
 
 class Source(Protocol):
-    """Has waiting calls."""
+    """The queue of a client, in which calls wait."""
 
     def unseen_calls(self) -> Mapping[str, int]:
-        """Return by service those that nothing else counts; a service has an entry while any of its calls waits."""
+        """Return the number of unseen calls by service.
+
+        A service has an entry, maybe 0, while any of its calls waits.
+        """
 
 
 class UnseenDemand:
-    """The waiting calls of the clients that share a port, and of those that follow its node."""
+    """The unseen calls of all clients that share a port, and of the followers of that port's node."""
 
     def __init__(self) -> None:
         self.sources: weakref.WeakSet[Source] = weakref.WeakSet()
         self.on_wait: Callable[[], None] = lambda: None
         """A source calls this when a call begins to wait."""
         self._reports: dict[str, tuple[float, Mapping[str, int]]] = {}
-        """The expiry and the calls of each caller, the oldest first."""
+        """By follower: when its report expires, and its calls by service. The oldest report comes first."""
         self._known = BoundedDict[str, int](MAX_SERVICES)
+        """The services that have appeared in the metrics, each with a count of 0."""
 
     @property
     def has_waiting_calls(self) -> bool:
         """Whether any call waits at a source, seen or not."""
-        return any(each.unseen_calls() for each in self.sources)
+        return any(source.unseen_calls() for source in self.sources)
 
     def take_report(self, caller: str, waiting: Mapping[str, int], now: float) -> None:
         """Replace the report of a follower, or raise a status if it exceeds a limit."""
@@ -64,7 +76,7 @@ class UnseenDemand:
         self._reports[caller] = now + _LIFETIME, waiting
 
     def total(self, now: float) -> dict[str, int]:
-        """Return the calls of the services that have the most."""
+        """Return the number of unseen calls by service, for the ``MAX_SERVICES`` services that have the most."""
         self._expire(now)
         found = Counter[str]()
         for part in (*(each.unseen_calls() for each in self.sources), *(each for _, each in self._reports.values())):
@@ -72,7 +84,10 @@ class UnseenDemand:
         return dict(sorted((+found).items(), key=lambda item: (-item[1], item[0]))[:MAX_SERVICES])
 
     def for_metrics(self, now: float) -> dict[str, int]:
-        """Return the total, with 0 for earlier services: an average over time ignores the samples that are missing."""
+        """Return :meth:`total`, with a 0 for each service that had unseen calls earlier.
+
+        Without the zeros, an average over time would be too high, because it ignores missing samples.
+        """
         total = self.total(now)
         for service in total:
             self._known[service] = 0

@@ -1,6 +1,10 @@
-"""Gives the slots of a new connection to the oldest jobs that wait for it, although Trio wakes them in any order.
+"""Gives the slots of a new connection to the oldest jobs that wait for that connection.
 
-Sorting all of them in the backlog instead would cost a round trip.
+A *job* is a call of a method with ``concurrency``, and a worker has a limited number of *slots* for such calls. When
+a dial ends, Trio wakes the waiting tasks in any order, so late jobs could take the slots from early jobs. Therefore,
+if the worker has three slots, all tasks but the three oldest wait here until those three have gone ahead.
+
+Putting all jobs into the client's queue would order them too, but would cost a round trip.
 """
 
 from __future__ import annotations
@@ -16,10 +20,12 @@ from rpcnet._core.scheduling.job import Job
 
 
 class _Waiters:
+    """The jobs of one method that wait for the same connection."""
+
     def __init__(self) -> None:
         self.all: set[Job] = set()
         self.oldest: set[Job] | None = None
-        """Those that go first, and have not gone yet; None until the number of slots is known."""
+        """The jobs that go first, and have not gone yet; None until the number of slots is known."""
         self.oldest_have_gone = trio.Event()
 
 
@@ -31,7 +37,11 @@ class DialOrder:
 
     @contextmanager
     def waiting(self, key: Hashable, job: Job) -> Iterator[Callable[[int], Awaitable[None]]]:
-        """Count a job among those with a key; yield a function that lets so many of the oldest leave first."""
+        """Count a job as waiting during the block. ``key`` identifies the node and the method.
+
+        The block gets an async function. Given the number of slots, it returns immediately for so many of the oldest
+        jobs. For the other jobs, it returns when the oldest have left their blocks.
+        """
         waiters = self._waiters[key]
 
         async def let_oldest_pass(slots: int) -> None:

@@ -1,4 +1,7 @@
-"""The attributes that :class:`ClusterClient` used to inherit from its caller; they still work, with a warning."""
+"""Keeps old programs working that use internal attributes of :class:`ClusterClient`, with a deprecation warning.
+
+In earlier releases, the client inherited these attributes from ``Caller``. Its ``__getattr__`` now looks them up here.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +22,7 @@ from .targets import Peer, Target
 _OF_THE_CALLER = frozenset(
     {"close", "deadline", "explain", "middleware", "open", "send_all", "send_requests", "thread", "unary"}
 )
+"""The attributes that ``Caller`` still has. ``_FormerMethods`` imitates the others."""
 _ADVICE = {
     "close": "a client ends with the block that opened it",
     "call": 'write await client.stub(Service).method(...), or await client.call_worker("Service.method", ...)',

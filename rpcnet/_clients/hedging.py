@@ -1,15 +1,21 @@
-"""Hedging: an attempt that takes too long gets another one beside it, on another node.
+"""Hedging: if an attempt takes too long, a second attempt of the same call races against it on another node.
+
+:class:`HedgingCaller` lies between ``Caller``, which makes and retries attempts, and ``ClusterCaller``, which chooses
+nodes. It also owns the client's ``Watch``, which observes all attempts, and *ejects* bad nodes so that calls avoid
+them. The watch calls an attempt *overdue* if it is much slower than usual, or if its node is *silent*, which means that
+it has stopped acknowledging packets.
 
 The rules of this file:
 
-* Only a client with a ``HedgePolicy`` does so, because the attempt that loses can land after the caller's next call.
-* A further attempt starts when all running ones are overdue (``watch.py``), at the cost of a retry, or after the delay
-  of the policy, from its own budget. Both count against ``max_attempts``, which only limits the first kind.
-* The attempts race, and none is given up. The first result ends the race, and so does an error that another node would
-  return too. If all attempts fail, the call is retried like any other.
-* Most calls end before a second attempt is due, so a race only begins when the first one wakes its owner.
-* Whatever ends a call, its other attempts are cancelled, on their servers too, and have ended when it returns.
-* An attempt that still waits for the dial of a silent node has sent nothing, so it moves even if it may not run twice.
+* Only a client with a ``HedgePolicy`` hedges, because the losing attempt can take effect after the caller's next call.
+* A hedge starts in two cases. If the policy's delay has passed, the policy's own budget pays for it. If all running
+  attempts are overdue, the retry budget pays. Both kinds count as attempts, but ``max_attempts`` only stops the second.
+* A slow attempt is not given up, since it may still win. The first result ends the race, and so does an error that
+  another node would return too. If all attempts fail, the call is retried like any other.
+* Most calls end before a hedge is due. So the nursery of a race is only opened when it may be needed.
+* However a call ends, its other attempts are cancelled, on their servers too, and have ended when the call returns.
+* An attempt that is still dialling a silent node has sent nothing. So it can move to another node, even if its method
+  is not idempotent.
 """
 
 from __future__ import annotations
@@ -53,7 +59,9 @@ class _Race:
     nursery: trio.Nursery
     running: list[Attempt[NodeInfo]] = attrs.Factory(list)
     changed: trio.Event = attrs.Factory(trio.Event)
+    """Set when an attempt ends or becomes overdue. ``_add_attempts`` replaces the event before each wait."""
     outcome: list[tuple[NodeInfo, bytes | BaseException]] = attrs.Factory(list)
+    """Empty until the race ends. Then its only entry has the deciding node, and that node's result or error."""
 
     def add(self, attempt: Attempt[NodeInfo], peer: NodeInfo) -> None:
         self.request.state.avoid(peer.id)
@@ -86,9 +94,9 @@ class HedgingCaller(Caller[NodeInfo]):
         self._on_begin = self.watch.begin if self._hedging is None else partial(self._begin_hedged, self._hedging)
         self._dial_order = DialOrder()
         self.hedges: int = 0
-        """How many attempts were made beside another."""
+        """How many hedges were started."""
         self.hedges_won: int = 0
-        """How many of them returned the result."""
+        """How many hedges have returned the result of their call."""
 
     @abstractmethod
     def workers_of(self, target: Target) -> Nodes:
@@ -100,7 +108,7 @@ class HedgingCaller(Caller[NodeInfo]):
 
     @abstractmethod
     def is_job(self, target: Target) -> bool:
-        """Return whether some worker has declared ``concurrency`` for a call that can choose among them."""
+        """Return whether a call is a *job*: its method declares ``concurrency``, and the call can choose its worker."""
 
     @abstractmethod
     def _workers_changed(self) -> None:
@@ -121,7 +129,7 @@ class HedgingCaller(Caller[NodeInfo]):
         return Tie.STRICT_KEY if spill_over == NEVER else Tie.KEY
 
     def on_overdue(self, attempt: Attempt[NodeInfo]) -> None:
-        """Start a race, if there may be one, because an attempt is late or its node is silent."""
+        """Mark an attempt as overdue and wake its owner, if the call may get a hedge."""
         if self._hedging is not None and attempt.deadline != inf and self.is_repeatable(attempt.target):
             attempt.is_overdue = True
             attempt.wake()
@@ -152,9 +160,11 @@ class HedgingCaller(Caller[NodeInfo]):
                 attempt.leave_dial = None
             attempt.begun = self.pump.clock.current_time()  # a handshake does not make a call late
             return session
+        # `_leave_dial` has cancelled the scope.
         raise Unavailable(f"{peer.name} does not answer", never_ran=True)
 
     def _leave_dial(self, attempt: Attempt[NodeInfo], scope: trio.CancelScope) -> None:
+        """Stop waiting for the dial of a silent node, if another worker is connected and the call can be retried."""
         others = (node for node in self.workers_of(attempt.target) if not self.watch.is_ejected(attempt.target, node))
         has_choice = any(self._endpoint.session(node.address, node.name) for node in others)
         if has_choice and self.request_of(attempt).state.has_attempts_left():
@@ -163,6 +173,7 @@ class HedgingCaller(Caller[NodeInfo]):
     # --- the delay of a policy
 
     def _begin_hedged(self, hedging: Hedging, attempt: Attempt[NodeInfo], peer: NodeInfo) -> None:
+        """Watch an attempt. If it is the first of its call, set the timer that wakes its owner for a hedge."""
         self.watch.begin(attempt, peer)
         is_first = attempt.request is None or not (attempt.request.state.failures or attempt.request.state.hedges)
         if is_first and self._can_race(attempt.target):
@@ -180,6 +191,7 @@ class HedgingCaller(Caller[NodeInfo]):
         peer: NodeInfo,
         error: StatusError | None,
     ) -> None:
+        """Judge a first attempt, and give its duration to the policy, which derives later delays from it."""
         self.watch.end(attempt, peer, error)
         if timer is not None:
             withdraw(timer)
@@ -218,8 +230,9 @@ class HedgingCaller(Caller[NodeInfo]):
         return outcome
 
     async def _add_attempts(self, hedging: Hedging, race: _Race, first: Attempt[NodeInfo], peer: NodeInfo) -> None:
-        """Start a further attempt whenever one is due."""
+        """Start a hedge whenever one is due, until the race has ended."""
         count = hedging.policy.max_hedges
+        # The times at which the policy starts hedges, as a stack: the next time is last, and infinity always remains.
         times = [inf, *[first.begun + number * first.hedge_delay for number in range(count, 0, -1)]]
         try:
             while not race.outcome and all(each.result is None for each in race.running):
@@ -232,7 +245,7 @@ class HedgingCaller(Caller[NodeInfo]):
                 race.changed = trio.Event()
                 with trio.move_on_at(times[-1]):
                     await race.changed.wait()
-        except (Exception, KeyboardInterrupt) as error:  # noqa: BLE001 - of a strategy; raised without a group
+        except (Exception, KeyboardInterrupt) as error:  # noqa: BLE001 - a strategy's error is raised without a group
             race.end(peer, error)
 
     def _add_attempt(self, race: _Race, pay: Callable[[], bool]) -> None:
@@ -252,12 +265,12 @@ class HedgingCaller(Caller[NodeInfo]):
         except (Exception, KeyboardInterrupt) as error:  # noqa: BLE001 - raised for the caller, without a group
             status = status_of(error)
             if len(race.running) > 1 and (status.never_ran or isinstance(status, (Unavailable, Internal))):
-                race.request.failed.add(peer.name, status)
+                race.request.failed.add(peer.name, status)  # another attempt may still succeed
             else:
                 race.end(peer, error)
             del status  # its traceback refers to this frame
         else:
-            self.watch.overtaken(race.running[0])
+            self.watch.overtaken(race.running[0])  # does nothing if the oldest attempt is the winner
             race.end(peer, result)
         finally:
             attempt.on_wake = None

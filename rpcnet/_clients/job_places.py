@@ -1,11 +1,22 @@
-"""The nodes as the places of one method's jobs: applies the verdicts of ``_core/balancing/places.py`` to a client.
+"""Keeps a broken node from failing a whole batch of jobs. A client has one :class:`JobPlaces` for each method.
+
+A *job* is a call of a method that declares ``concurrency``. A broken node fails jobs in milliseconds, so it always has
+a free slot, and would receive most of a batch. The state machine ``Places`` (``_core/balancing/places.py``), here
+called the *judge*, tells such a node from a row of bad inputs. This file applies its decisions to a client.
+
+Terms:
+
+* A *place* is where jobs run. Here it is one process of a node, so a node that restarts begins without failures.
+* A node that is to blame *pauses*: it gets no jobs for a while, and then a few *trials*.
+* A *cooldown* holds all retries back briefly while every node fails, as during an outage of a shared database.
 
 The rules of this file:
 
-* A node that pauses is in the table of ejections, like any other that is avoided. Its trials are granted here.
-* A place is one process of a node, so a node that restarts begins without failures.
-* A job that would miss its deadline ends the pauses. A cooldown only holds while all retries have plenty of time.
-* If a retry waits, its error is logged.
+* A node that pauses is put into the client's table of ejections, like any other node that calls avoid. But its trials
+  and the end of its pause come from the judge, and not from that table.
+* Deadlines come first. A job that would miss its deadline ends the pauses, and a cooldown only applies while all
+  retries have plenty of time.
+* If a retry has to wait, its error is logged, because the caller will only see that error much later, or never.
 """
 
 from __future__ import annotations
@@ -34,7 +45,10 @@ log = logging.getLogger("rpcnet.client")
 _LOG_INTERVAL = 45.0
 _LOG_AFTER = 1.0
 _RESERVE_IN_JOBS = 1.5
-"""The time that a job keeps before its deadline. More suits jobs that vary, and sends more to doubtful nodes."""
+"""The time that a job keeps in reserve before its deadline, as a multiple of the usual duration of a job.
+
+A larger reserve suits jobs whose durations vary, but sends more jobs to doubtful nodes.
+"""
 
 
 def place_of(node: NodeInfo) -> Place:
@@ -46,9 +60,9 @@ class JobPlaces:
     """What one client knows about the jobs of one method.
 
     Args:
-        method: its full name.
-        ejections: gets the nodes that pause.
-        running: the attempts in flight, with their nodes.
+        method: the full name of the method.
+        ejections: the client's table of avoided nodes, to which the pausing nodes are added.
+        running: the attempts in flight, with their nodes. ``Watch`` keeps this up to date.
     """
 
     def __init__(self, method: str, ejections: Ejections, running: dict[Attempt[NodeInfo], NodeInfo]) -> None:
@@ -57,8 +71,9 @@ class JobPlaces:
         self._running = running
         self.judge: Places[Place] = Places()
         self.workers: Callable[[], Nodes] = tuple
-        """Returns those of the job that has failed last."""
+        """Returns the workers that the most recently failed job could use."""
         self._failing: dict[Place, tuple[NodeInfo, Reason]] = {}
+        """The places that have failed jobs lately, each with its node and the kind of its latest failure."""
         self._report_at = -inf
         self._cooldown = Cooldown()
         self._resting = trio.lowlevel.ParkingLot()
@@ -66,7 +81,7 @@ class JobPlaces:
         self.retrying = self.backing_off = 0
         """How many jobs are between two attempts, and how many of those do not wait for a slot yet."""
         self._first_deadline = self._last_deadline = inf
-        """The earliest and the latest of such a job, since there last was none."""
+        """The earliest and the latest deadline of the retrying jobs. Both start afresh when no job is retrying."""
 
     def succeeded(self, attempt: Attempt[NodeInfo], node: NodeInfo, now: float) -> None:
         """Count a job with a result."""
@@ -83,16 +98,17 @@ class JobPlaces:
         self._failing[place] = node, reason
 
     def review(self, now: float) -> float:
-        """Pause and resume nodes; return when to do so again."""
+        """Bring the table of ejections in line with the judge's decisions. Return the time of the next review."""
         if not self._failing:
             return inf
-        jobs = [(place_of(node), each.begun) for each, node in self._running.items() if each.leave_dial is None]
+        # An attempt that still waits for a connection is not running in its place.
+        jobs = [(place_of(node), job.begun) for job, node in self._running.items() if job.leave_dial is None]
         places = dict.fromkeys(map(place_of, self.workers()))
         table = self._ejections
         due = self.judge.review(places, jobs, now)
         for place, (node, reason) in list(self._failing.items()):
             ejection = table.get(node, self._method)
-            trials = self.judge.paused.get(place)
+            trials = self.judge.paused.get(place)  # None unless the place pauses
             if ejection is None and trials is not None:
                 table.add(Ejection(node, self._method, reason, now, inf, trials=trials))
             elif ejection is not None and not ejection.is_timed:
@@ -102,10 +118,11 @@ class JobPlaces:
         return min(due, self._review_cooldown(places, now))
 
     def _review_cooldown(self, places: Collection[Place], now: float) -> float:
+        """Begin or end a cooldown. Return when the current cooldown ends; infinity if there is none."""
         cooldown = self._cooldown
         before = self._cooldown.until
         if before is not None:
-            has_earlier_job = any(each.begun < cooldown.failing_since for each in self._running)
+            has_earlier_job = any(attempt.begun < cooldown.failing_since for attempt in self._running)
             if now >= before or not has_earlier_job or any(map(self.judge.works, places)):
                 cooldown.end()
         elif (since := self.judge.all_fail_since(places)) is not None:
@@ -124,7 +141,10 @@ class JobPlaces:
         return (_RESERVE_IN_JOBS + self.retrying / nodes) * (self.judge.job_seconds or 0.0)
 
     async def back_off(self, request: Request, seconds: float) -> None:
-        """Let a failed job wait for as long as its policy and then the judge demand. A checkpoint."""
+        """Let a failed job wait for the ``seconds`` of its retry policy, and then as the judge demands.
+
+        A checkpoint.
+        """
         self._first_deadline = min(request.deadline, self._first_deadline if self.retrying > 1 else inf)
         self._last_deadline = max(request.deadline, self._last_deadline if self.retrying > 1 else -inf)
         self.backing_off += 1
@@ -133,6 +153,7 @@ class JobPlaces:
             begun = trio.current_time()
             with trio.CancelScope() as rest:
                 while delay := self.judge.delay_after(request.failures):
+                    # The rest takes at most a quarter of the job's remaining time.
                     rest.deadline = begun + min(delay, (request.deadline - begun) / 4)
                     await self._resting.park()
         finally:
@@ -148,7 +169,16 @@ class JobPlaces:
         is_last: bool,
         slots_of: Callable[[NodeInfo], int],
     ) -> Nodes:
-        """Return the nodes for whose slots a failed job waits, given the ids of those that it has tried."""
+        """Return the nodes for whose slots a failed job waits.
+
+        Args:
+            nodes: the workers to choose from.
+            tried: the ids of the nodes on which the job has been tried.
+            since: when the job began to wait.
+            now: the current time.
+            is_last: whether the next attempt is the job's last.
+            slots_of: returns the number of slots of a node.
+        """
         by_id = {node.id: place_of(node) for node in nodes}
 
         def is_busy(place: Place) -> bool:
@@ -178,7 +208,7 @@ class JobPlaces:
         return timeout / 4 / usual if usual else 0
 
     def broken(self) -> list[NodeInfo]:
-        """Return the nodes that pause, or keep failing jobs which succeed elsewhere."""
+        """Return the nodes that pause, or that keep failing jobs which succeed elsewhere."""
         return [node for place, (node, _) in self._failing.items() if self.judge.is_broken(place)]
 
     def cannot_wait(self, waited: float, time_left: float) -> bool:
@@ -188,7 +218,7 @@ class JobPlaces:
 
     @contextmanager
     def between_attempts(self, endpoint: Endpoint, node: NodeInfo, error: str) -> Iterator[None]:
-        """Count a job that has failed on a node as retrying, and log its error if the block lasts."""
+        """Count a failed job as retrying during the block, and log its error if the block lasts more than a second."""
         report_at = trio.current_time() + _LOG_AFTER
         timer = endpoint.expiries.add(report_at, partial(self._report_wait, node, error, report_at))
         self.retrying += 1

@@ -1,10 +1,13 @@
-"""The keys of calls, from their arguments to their frames.
+"""Finds the routing key of each call. All calls with the same key go to the same node, which has the key's state.
+
+The key is either fixed for a whole stub, or is read from the arguments by a *rule* that the method declares.
 
 The rules of this file:
 
-* A key is read when the arguments are encoded, and stays with their bytes. So every attempt has the same one.
-* A client without the rule in its contract learns it from the first server that announces it, before it sends the call.
-  Only such a call is decoded again for its key.
+* The key is read when the arguments are encoded, and is attached to the encoded bytes. So every attempt of a call has
+  the same key.
+* A client's version of the service may lack the rule. The client then learns it from the first server that announces
+  it, before the call is sent. Only the arguments of such a call are decoded again, to find its key.
 """
 
 from __future__ import annotations
@@ -21,10 +24,14 @@ from rpcnet.errors import StatusError
 
 
 class _KeyedBytes(bytes):
+    """Encoded arguments with their key."""
+
     key: str | None
 
 
 class _KeyedParts(Parts):
+    """The same for arguments that are encoded in several parts."""
+
     key: str | None
 
 
@@ -38,9 +45,9 @@ class Keys:
     """Encodes the arguments of one method of a stub, and knows the key of each call.
 
     Args:
-        codec: that of the method.
-        fixed: the key of the stub, which takes the place of a declared one.
-        shares: whether the arguments may share their long parts with those of other calls.
+        codec: the codec of the method.
+        fixed: the key of the stub, which takes the place of a key that the method declares.
+        shares: whether long arguments that repeat in several calls may be sent only once.
     """
 
     __slots__ = ("_codec", "_encode", "are_used", "encode_arguments", "fixed", "rule", "spill_over")
@@ -53,14 +60,15 @@ class Keys:
         self.fixed: str | None = fixed
         self.rule: KeyRule | None = None
         self.spill_over: int = DEFAULT_SPILL_OVER
+        """How busy the owner of a key may be before the key's calls spill over to another node."""
         self.are_used: bool = fixed is not None
         """Whether any call may have a key."""
         self.encode_arguments: Callable[..., bytes] = self._encode
-        """Works like the method of the codec."""
+        """Like ``MethodCodec.encode_arguments``. Once there is a rule, it also attaches the key."""
         self.use(codec.definition.key)
 
     def use(self, rule: KeyRule | None) -> None:
-        """Follow a rule from now on, unless there is one already."""
+        """Read keys by this rule from now on, unless the method already has a rule."""
         if rule is not None and self.rule is None:
             self.rule = rule
             self.spill_over = rule.spill_over
@@ -79,15 +87,15 @@ class Keys:
         return self._codec.key_in(cast(KeyRule, self.rule), args, kwargs) if self.fixed is None else self.fixed
 
     def of(self, body: bytes) -> str | None:
-        """Return the key of a call, if it has one."""
+        """Return the key of the call with these encoded arguments; None if it has no key."""
         return getattr(body, "key", self.fixed)
 
     def is_missing_from(self, body: bytes) -> bool:
-        """Return whether arguments were encoded before the rule, with its threshold, was known."""
+        """Return whether these arguments were encoded before the method's rule was known."""
         return not hasattr(body, "key")
 
     async def added_to(self, body: bytes) -> bytes:
-        """Return arguments that were encoded before the rule was known, with their key. A checkpoint if bulky."""
+        """Attach the key to arguments that were encoded before the rule was known. A checkpoint if they are large."""
         if self.fixed is not None:
             return _with_key(body, self.fixed)
         try:

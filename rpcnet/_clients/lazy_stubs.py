@@ -3,10 +3,10 @@
 A handler makes a stub for each call, as in ``current_node().stub(Store).product(sku)``, so the cost of a stub must not
 depend on the number of its methods. The rules of this file:
 
-* A stub makes a method when that is first used, and keeps it as an ordinary attribute.
-* Every stub is a new object, so patching one changes no other.
-* ``vars``, ``dir``, copies, protocols and mocks see all methods. Some of them look without running any code, so the
-  methods are descriptors in a class for each service, rather than the results of ``__getattr__``.
+* A stub makes a method when that method is first used, and keeps it as an ordinary attribute.
+* Every stub is a new object, so patching one stub changes no other stub.
+* ``vars``, ``dir``, copies, protocols and mocks must see all methods. Some of these tools look without running any
+  code, so ``__getattr__`` would not do. Instead, each service gets a class with a descriptor for each method.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Any
 from rpcnet._util.context import AnyStub
 
 MAX_SERVICES = 256
-"""For so many services, a process keeps the classes of stubs, and a client keeps their methods."""
+"""For how many services a process caches the classes of stubs, and a client caches the prepared methods."""
 
 
 class Stub(AnyStub):
@@ -63,7 +63,7 @@ class LazyStub(Stub):
 
 
 class _UnusedMethod(functools.partial[Any]):
-    """Makes a method of a stub at its first use. It is a partial function so that mocks see whether that is async."""
+    """A descriptor that makes a method at its first use. It is a ``partial``, so that mocks see whether it is async."""
 
     def __set_name__(self, owner: type, name: str) -> None:
         self._name = name
@@ -76,6 +76,7 @@ class _UnusedMethod(functools.partial[Any]):
         return method
 
 
+# What the descriptors wrap: one stand-in for plain methods, and one for async methods.
 def _plain(*_args: object, **_kwargs: object) -> None:
     raise TypeError("call this method on a stub, not on its class")
 

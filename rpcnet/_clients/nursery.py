@@ -7,8 +7,8 @@ The rules of this file:
   call.
 * The client chooses the node for each child, and restarts a child on another node if its node dies.
 * A child ends when its handler has ended, even if it is cancelled; a handler has ``cleanup_timeout`` seconds for that.
-* A remote method reports that it has started with its first value: it is an async generator that yields once, and then
-  works.
+* A remote method cannot get a ``task_status``. For ``start``, it is an async generator instead: it yields one value to
+  report that it has started, and then goes on working.
 * The deadline of a task that waits in ``start`` is not sent with the call, because the child outlives the wait.
 """
 
@@ -51,7 +51,7 @@ class ChildSettings:
 
     async def run(self, call: Callable[[], Awaitable[_T]]) -> _T:
         """Make a child's call when it is its turn, and return when the handler has ended, whatever ended the call."""
-        cleanup = Cleanup(self.cleanup_timeout)
+        cleanup = Cleanup(self.cleanup_timeout)  # collects the cancelled calls whose handlers are still running
         cleanup.open()
         async with self.limiter:
             try:
@@ -72,6 +72,7 @@ class RemoteTask(Generic[_T]):
         self._thread = get_ident()
         self._ended = trio.Event()
         self._values: list[_T] = []
+        """Empty until the child has a result, which may be None."""
         self._error: BaseException | None = None
 
     def __repr__(self) -> str:
@@ -134,7 +135,9 @@ class StartingChild:
     def __init__(self, method: str) -> None:
         self._method = method
         self._settled = trio.Event()
+        """Set when the child has yielded its first value, or has ended."""
         self._values: list[Any] = []
+        """Empty until the child has yielded its first value, which may be None."""
         self._error: Exception | None = None
         self._scope = trio.CancelScope()
 
@@ -288,6 +291,7 @@ class ClusterNursery:
         return await starting.wait()
 
     def _remote(self, method: Callable[..., Any]) -> RemoteMethod:
+        """Return the remote method for what was passed to ``start_soon`` or ``start``, with the nursery's selector."""
         check_thread(self._thread)
         remote = self._methods.get(method)
         if remote is None:

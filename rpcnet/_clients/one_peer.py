@@ -1,9 +1,8 @@
-"""Calls to a single peer at one address.
+"""Makes calls to a single peer at one address, as for ``rpcnet.connect``.
 
-The rules of this file:
-
-* There is no other peer, so calls can wait for the connection to come back, and for a draining server to be replaced.
-  The connection logic does this, not the retries: a call whose wait has timed out is not retried.
+There is no other peer to turn to. So a call can wait for the connection to come back, or for a draining server to be
+replaced. That waiting happens in ``Endpoint.connect``, and not through retries: a call whose wait has timed out is not
+retried.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""Connections that are opened before they are needed.
+"""Opens connections to workers before they are needed, and keeps them open during a ``keep_warm`` block.
+
+The first call to a worker then need not wait for a handshake.
 
 The rules of this file:
 
@@ -33,7 +35,7 @@ class ConnectionPrewarmer:
     endpoint: Endpoint
     """Owns the connections."""
     blocks: dict[WarmBlock, None] = attrs.field(factory=dict)
-    """The active blocks."""
+    """The ``keep_warm`` blocks that are open."""
 
     def kept(self) -> int:
         """Return how many open connections are kept by a block."""
@@ -58,6 +60,7 @@ class WarmBlock:
     salt: int
     """Makes different clients choose different workers."""
     _dialling: set[str] = attrs.field(factory=set, init=False)
+    """The ids of the workers that are being dialled."""
 
     @asynccontextmanager
     async def kept(self) -> AsyncGenerator[None, None]:
@@ -86,6 +89,7 @@ class WarmBlock:
         return choose_warm_nodes(self.workers(), self.policy.max_connections, self.salt)
 
     async def _run(self, ready: trio.Event) -> None:
+        """Open the first connections. Then check them after each change of the cluster, and at every interval."""
         limiter = trio.CapacityLimiter(self.policy.max_dials)
         async with self.subscribe() as events, trio.open_nursery() as nursery:
             nursery.start_soon(self._begin, ready, limiter)
@@ -99,6 +103,7 @@ class WarmBlock:
                 self._open_session(nursery, limiter)
 
     async def _begin(self, ready: trio.Event, limiter: trio.CapacityLimiter) -> None:
+        """Open the first connections, and set ``ready`` when all of these dials have ended."""
         async with trio.open_nursery() as nursery:
             self._open_session(nursery, limiter)
         ready.set()

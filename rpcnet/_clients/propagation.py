@@ -1,13 +1,17 @@
-"""Metadata that follows a request from the call that a handler serves to the calls that it makes.
+"""Passes metadata, such as a request id, from the call that a handler serves to the calls that the handler makes.
+
+:class:`Propagation` is a hook in the clients of a node with ``propagate_metadata``.
 
 The rules of this file:
 
-* Only the clients of a node have this hook, and it only reads calls that the same node serves. The identity of objects
-  decides that, because any cluster can have any name.
-* Nothing is passed on to a built-in service, or once the call has ended. A batch, a loader and a periodic method serve
-  no call with metadata.
-* It is the outermost middleware, so that others see the values and can remove them. The stub's own values stay.
-* If it is the only hook, nothing else looks at the values, so all calls of a handler share their encoding.
+* Metadata must not leak into another cluster. So only a node's own clients have this hook, and it only reads calls that
+  the same node serves. The identity of the node's objects decides that, because any cluster can have any name.
+* Nothing is passed on to a built-in service, or after the served call has ended. The handler of a batch, a loader and
+  a periodic method have no metadata to pass on.
+* This hook is the outermost middleware, so that other middleware sees the values and can remove them. A value that the
+  stub sets itself is not overwritten.
+* If it is the only hook, nothing else looks at the values. They are then encoded once for all calls of a handler; see
+  :meth:`Propagation.applied_to`.
 """
 
 from __future__ import annotations
@@ -26,8 +30,8 @@ class Propagation(Hook):
     """Adds metadata to outgoing calls.
 
     Args:
-        inherited: yields the keys and values that the current task may pass on, given the call's own.
-        encoded: returns all of them, encoded.
+        inherited: yields the keys and values that the current task may pass on, given the outgoing call's own metadata.
+        encoded: returns all metadata that the current task may pass on, encoded.
     """
 
     def __init__(
@@ -43,11 +47,11 @@ class Propagation(Hook):
         try:
             metadata = self._encoded()
         except StatusError:
-            return None  # the hook fails the call
+            return None  # the hook will raise the same error, and so fail the call
         if not metadata:
             return target
         if target.metadata:
-            return None  # the two must be merged
+            return None  # the hook must merge the stub's metadata with the inherited metadata
         return target.changed(metadata=metadata)
 
     def _around(self, call: ClientCall) -> None:

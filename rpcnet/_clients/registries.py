@@ -24,7 +24,10 @@ P = ParamSpec("P")
 
 
 def _internal(n_parts: int, advice: str) -> Callable[[Callable[P, None]], Callable[P, None]]:
-    """Let a constructor that takes internal parts answer other calls with advice, and not with their names."""
+    """Decorate a constructor that only rpcnet calls, with ``n_parts`` arguments.
+
+    An application that calls it with another number of arguments gets the advice, instead of the names of internals.
+    """
 
     def decorate(init: Callable[P, None]) -> Callable[P, None]:
         @wraps(init)
@@ -57,13 +60,13 @@ class NodeRegistry:
 
     def crowded(self, now: float) -> dict[str, float]:
         """Return, by node id, how many calls a node reports above twice the average of the other nodes."""
-        told = self._latest(ReportedLoads)
-        return {} if told is None else told.crowded(len(self.snapshot().workers(None, Selector())), now)
+        reports = self._latest(ReportedLoads)
+        return {} if reports is None else reports.crowded(len(self.snapshot().workers(None, Selector())), now)
 
     def _reported_load(self, node_id: str, now: float) -> int:
         """Return the load that a node reports by gossip."""
-        told = (self._latest(ReportedLoads) or ReportedLoads()).by_node.get(node_id)
-        return 0 if told is None or told.until < now else told.calls
+        report = (self._latest(ReportedLoads) or ReportedLoads()).by_node.get(node_id)
+        return 0 if report is None or report.until < now else report.calls
 
     def nodes(self) -> tuple[NodeInfo, ...]:
         """Return every remembered node, sorted by name."""
@@ -104,13 +107,13 @@ class NodeRegistry:
             return tuple(node for node in self.nodes() if node.state is state and selector.matches(node.tags))
 
         async with self.subscribe() as events:
-            while len(found := matching()) < n:
+            while len(nodes := matching()) < n:
                 if await anext(events, None) is None:
                     raise RuntimeError("the node has stopped, or the client was closed")
         if self._await_proof is not None:
             await self._await_proof()  # Programs wait for their quorum in this way, and then expect to be writable.
         await trio.lowlevel.checkpoint()
-        return found
+        return nodes
 
     def subscribe(self, *kinds: type[ClusterEvent]) -> AbstractAsyncContextManager[EventStream]:
         """Subscribe to events of these kinds, or of all kinds if none is given; see ``Node.events``.
@@ -118,7 +121,8 @@ class NodeRegistry:
         Raises:
             ConfigError: a kind is not a class of events.
         """
-        wanted = tuple(member for kind in flattened(kinds) for member in get_args(kind) or [kind])  # as for isinstance
+        # Tuples and unions of classes are accepted, as by `isinstance`.
+        wanted = tuple(member for kind in flattened(kinds) for member in get_args(kind) or [kind])
         for kind in wanted:
             if not isinstance(kind, type) or not (issubclass(kind, ClusterEvent) or kind is object):
                 raise ConfigError(f"events: {kind!r} is not a class of events, such as rpcnet.NodeFailed")

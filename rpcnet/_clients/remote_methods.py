@@ -1,10 +1,10 @@
-"""References to remote methods: resolves a function that the application passes, such as ``Hashing.digest``.
+"""Resolves the methods that the application passes to ``scatter`` or to a cluster nursery, such as ``Hashing.digest``.
 
 The rules of this file:
 
-* A method is named by its class, ``Hashing.digest``, or by a stub, ``node.stub(Hashing).digest``. A class only
-  determines what is called, and the code that calls it chooses the nodes. A stub's method determines both.
-* Selectors are combined: both the one given for the call and that of the stub must match.
+* A method can be named by its class, ``Hashing.digest``, or by a stub, ``node.stub(Hashing).digest``. The first form
+  only says what to call, and the code that gets it chooses the nodes. A stub's method determines the nodes too.
+* If both the call and the stub have a selector, a node must match both.
 * Arguments are checked where the method is named, so that the traceback shows the line with the mistake.
 """
 
@@ -31,8 +31,8 @@ StubMaker: TypeAlias = Callable[[type], object]
 class NamedByClass(Protocol[_P, _T_co]):
     """The type of ``Hashing.digest`` for type checkers, if it is awaited.
 
-    The first parameter is called ``self``, which distinguishes it from a stub's method, where the first one is an
-    argument.
+    The first parameter is named ``self``. That distinguishes such a function from a stub's method, whose first
+    parameter is an ordinary argument.
     """
 
     def __call__(this, self: Any, *args: _P.args, **kwargs: _P.kwargs) -> Coroutine[Any, Any, _T_co]:  # noqa: N805
@@ -59,7 +59,7 @@ def remote_method(method: object, stub_of: StubMaker | None = None) -> RemoteMet
         stub_of: makes the stub for a method of a service class.
 
     Raises:
-        ConfigError: it is neither; the message says what it is, and what to pass instead.
+        ConfigError: it is neither kind of method. The message says what it is, and what to pass instead.
     """
     if isinstance(method, RemoteMethod):
         return method

@@ -1,12 +1,17 @@
-"""Finds the nodes that have stopped acknowledging, long before membership or ``silence_timeout`` does.
+"""Finds the nodes that have stopped acknowledging packets, long before membership or ``silence_timeout`` does.
+
+Until a dead node is noticed, every call that is sent to it is stuck. But a live node acknowledges data within a few
+round trips, however long its handlers take. ``Watch`` therefore calls :meth:`Silence.tick` every ``TICK`` seconds.
 
 The rules of this file:
 
-* A node is silent if it acknowledges no data for two ticks and three round trips, or leaves a dial unanswered. It is
-  ejected until it answers. Its connection stays open, because a blocked event loop is silent too.
-* It keeps its keys for two seconds, and those that never spill over until membership decides.
-* Silence is counted in ticks, so that a stall of this process accuses no node.
-* Only nodes that were called, and have not acknowledged everything since, are checked.
+* A node is *silent* if it acknowledges no data for two ticks and three round trips, or leaves a dial unanswered. It is
+  then *ejected*: the client avoids it until it answers. Its connection stays open, because a node whose event loop is
+  blocked for a while is silent too.
+* Calls with a key need the state at the key's owner. So they stay with a silent node for two seconds. If their key may
+  never spill over to another node, they stay until membership declares the node failed.
+* Silence is counted in ticks rather than in seconds, so that a stall of this process is not blamed on a node.
+* A node is only checked if it was called, and has not acknowledged everything since.
 """
 
 from __future__ import annotations
@@ -22,16 +27,21 @@ from rpcnet.errors import Unavailable
 from rpcnet.events import NodeInfo
 
 TICK = 0.05
+"""The seconds between two checks."""
 _DIAL_TICKS = 5
+"""The ticks that a node gets to answer a dial, in addition to the round trips."""
 _ROUND_TRIPS = 3
 
 
 @attrs.define(eq=False)
 class _Wait:
+    """The wait for a sign of life from one node: an acknowledgement, or the end of a dial."""
+
     node: NodeInfo
     session: ClientSession | None
-    """None during a dial."""
+    """The connection; None during a dial."""
     progress: int
+    """The connection's ``progress`` when the wait began. Any change shows that the node is alive."""
     since: float
     ticks: int = 0
     is_silent: bool = False
@@ -65,6 +75,8 @@ class Silence:
                     called.setdefault(node_id, wait.node)
             elif self._loses_keys(wait, now) or node_id in called if wait.is_silent else self._falls_silent(wait, now):
                 silent.add(node_id)
+
+        # Begin to wait for the nodes that were called, and are being dialled or have unacknowledged data.
         for node in [node for node_id, node in called.items() if node_id not in self._waits]:
             session = self._endpoint.session(node.address, node.name)
             if session is not None:
@@ -78,12 +90,13 @@ class Silence:
         if session is None:
             return not endpoint.is_dialling(key)
         if session.is_closed and wait.is_silent and endpoint.session(*key) is None:
-            # It is then dialled in the background, and not by a call.
+            # Mark the node as unreachable. It is then dialled in the background, and not by a call.
             endpoint.redialling.failed(key, Unavailable(f"{wait.node.name} does not answer", never_ran=True), now)
-        # Data that is not in flight waits for the node's flow control.
+        # If no data is in flight, the rest waits for the node's flow control, and there is nothing to acknowledge.
         return session.is_closed or session.progress != wait.progress or not session.link.statistics().bytes_in_flight
 
     def _falls_silent(self, wait: _Wait, now: float) -> bool:
+        """Count a tick without an answer. If the node has had enough time, eject it and return True."""
         wait.ticks += 1
         spare, rtt = (_DIAL_TICKS, self._rtt) if wait.session is None else (1, wait.session.link.statistics().rtt)
         wait.is_silent = (wait.ticks - spare) * TICK > _ROUND_TRIPS * rtt
@@ -92,6 +105,10 @@ class Silence:
         return wait.is_silent
 
     def _loses_keys(self, wait: _Wait, now: float) -> bool:
+        """Move the keys of a node that has been silent for ``KEYS_STAY`` seconds.
+
+        Return whether they moved just now.
+        """
         ejection = self._ejections.get(wait.node, ALL_METHODS)
         if ejection is None or ejection.breaks is not Tie.NONE or now < ejection.since + KEYS_STAY:
             return False

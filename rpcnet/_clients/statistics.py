@@ -42,7 +42,7 @@ class ClientStatistics:
     waiting: int = 0
     """Calls that are waiting because all matching workers are at their limit."""
     shed: int = 0
-    """Calls rejected for the same reason, before anything was sent."""
+    """Calls that were rejected before anything was sent, because all matching workers were at their limit."""
     cold: int = 0
     """Attempts that first had to wait for a connection."""
     warm: int = 0
@@ -50,11 +50,12 @@ class ClientStatistics:
     waiting_calls: Mapping[str, int] = attrs.field(factory=dict, hash=False)
     """Calls that wait for a worker to appear or to have a free slot, by service; services without any are missing."""
     reported_calls: Mapping[str, int] = attrs.field(factory=dict, hash=False, kw_only=True)
-    """Those of them that a node counts among its own ``waiting_calls``."""
+    """The part of ``waiting_calls`` that is reported to a worker, which counts it among its own ``waiting_calls``."""
     avoided: tuple[tuple[str, str, str], ...] = ()
-    """The name of each ejected node, its method or ``"*"`` for all, and the reason."""
+    """For each ejected node: its name, the method that avoids it or ``"*"`` for all methods, and the reason."""
     waiting_reasons: Mapping[str, int] = attrs.field(factory=dict, hash=False, kw_only=True)
-    """Why calls wait, and items of ``scatter`` are not read yet: their number by reason. See "Troubleshooting"."""
+    """The number of waiting calls, and of items that ``scatter`` has not read yet, by reason. See "Troubleshooting"."""
 
 
-NodeCalls.__module__ = ClientStatistics.__module__ = "rpcnet.statistics"  # which also imports the parts of a node
+# The classes are public in `rpcnet.statistics`, but are defined here because that module imports the parts of a node.
+NodeCalls.__module__ = ClientStatistics.__module__ = "rpcnet.statistics"

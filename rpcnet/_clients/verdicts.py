@@ -1,4 +1,9 @@
-"""Lets a caller whose failures travel inside results, as the executor's do, tell the judge of places about them."""
+"""Lets a caller report that a call has failed although it has returned a result.
+
+A client avoids nodes that keep failing jobs (``job_places.py``), and normally counts every result as a success. But the
+executor returns the exceptions of its tasks inside ordinary results. So it sets ``Target.hold_verdict`` to
+:meth:`Verdict.hold`, reads the result, and then calls :meth:`Verdict.give`.
+"""
 
 from __future__ import annotations
 
@@ -15,10 +20,11 @@ from .targets import Place, Request
 
 
 class Verdict:
-    """That on one call, whose result counts for nothing until :meth:`give` is called.
+    """The verdict on one call. The call's result counts neither for nor against its node until :meth:`give` is called.
 
     Args:
-        earlier: that on an earlier call for the same job. A success then proves that the earlier place is broken.
+        earlier: the verdict on an earlier call that ran the same work. If that call has failed and this call succeeds,
+            the earlier node is proved to be broken.
     """
 
     def __init__(self, earlier: Verdict | None = None) -> None:
@@ -32,15 +38,18 @@ class Verdict:
         request: Request,
         judge: Callable[[Attempt[NodeInfo], StatusError | None], None],
     ) -> None:
-        """Keep an attempt that has a result, as ``Target.hold_verdict``."""
+        """Keep an attempt that has returned a result, and the function that judges it. This is ``hold_verdict``."""
         if self._earlier is not None:
             request.failures[:0] = self._earlier._failures  # noqa: SLF001 - of this class
-        # Its node is compared with all others, including those that the call has avoided.
+        # Drop the selector, so that the node is compared with all workers, including those that the call has avoided.
         attempt.target = attempt.target.changed(where=Selector(), hold_verdict=None)
         self._failures, self._judge = request.failures, partial(judge, attempt)
 
     def give(self, *, has_failed: bool | None) -> None:
-        """Judge the attempt, in the thread of its run; None if it says nothing about its place."""
+        """Judge the attempt. This must run in the thread of the client's Trio run.
+
+        ``has_failed`` is None if the result says nothing about the health of its node.
+        """
         judge = self._judge
         self._judge = None
         if judge is not None and has_failed is not None:

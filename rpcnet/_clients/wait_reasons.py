@@ -1,11 +1,15 @@
-"""Why jobs wait at their caller, for ``statistics()`` and the log. docs/troubleshooting.md has the remedies.
+"""Explains why jobs wait at their caller, for ``statistics()`` and the log. docs/troubleshooting.md has the remedies.
+
+A *job* is a call of a method that declares ``concurrency``. It waits in a *backlog* at its caller until a worker
+*offers* it a free slot. When a batch of jobs *stalls*, so that none of them starts, its user needs to know why.
 
 The rules of this file:
 
-* A reason is worked out when somebody asks, so it costs a job nothing, and it decides nothing.
-* If a worker seems to have a free slot, the reason is why the jobs do not get that one.
-* A batch that stands beside such a slot is logged. That is a warning, unless the program or other callers cause it.
-* A reason has to last before it is logged, because a worker that has just joined has no connection either.
+* A reason is only worked out when somebody asks. So it costs a job nothing, and no decision depends on it.
+* If a worker seems to have a free slot, the reason says why the jobs do not get that slot.
+* A batch that stalls although a slot is free is logged. The message is a warning, unless the program's own settings or
+  other callers are the cause.
+* A reason has to last before it is logged. For example, a worker that has just joined has no connection for a moment.
 """
 
 from __future__ import annotations
@@ -21,13 +25,14 @@ from rpcnet.events import NodeInfo
 
 log = logging.getLogger("rpcnet.client")
 STALL = 10.0
-"""A batch stands if none of its jobs has started for so many seconds."""
+"""A batch has stalled if none of its jobs has started for so many seconds."""
 LASTING = 5.0
+"""The seconds for which a reason must stay the same before it is logged."""
 _LOG_INTERVAL = 60.0
 
 
 class WaitReason(enum.StrEnum):
-    """What keeps a job from starting. If several apply, the first one says most."""
+    """What keeps a job from starting. If several reasons apply, the first in this list is the most informative."""
 
     NO_WORKER = "no_worker"
     PAUSED = "paused"
@@ -58,10 +63,11 @@ _TEXTS = {
     WaitReason.TIMEOUT: (logging.INFO, "in scatter, because more calls might not end within their timeout"),
     WaitReason.WINDOW: (logging.INFO, "in scatter, because of its concurrency or of results that are not read"),
 }
+"""The log level for each reason, and the text that follows "3 jobs of Service.method wait"."""
 
 
 class Explanation(NamedTuple):
-    """A reason, with the node that it concerns, and the seconds for which that pauses."""
+    """A reason, the name of the node concerned, and for ``PAUSED`` the seconds until that node is tried again."""
 
     reason: WaitReason
     node: str = ""
@@ -75,7 +81,14 @@ def explain(
     *,
     has_failed: bool,
 ) -> Explanation:
-    """Return why the calls of a backlog wait, given all workers of their method, and whether they are retries."""
+    """Return why the calls of a backlog wait.
+
+    Args:
+        backlog: the waiting calls.
+        workers: all workers of the method, each with its slots, or with the reason why it cannot be asked for slots.
+        pause_of: returns the seconds for which the client still avoids a node; None if it does not avoid the node.
+        has_failed: whether the calls are retries.
+    """
     usable = {node.id for node in backlog.workers.usable()}
 
     def on(node: NodeInfo, slots: RemoteSlots | Reach) -> Explanation:
@@ -100,7 +113,7 @@ def explain(
 
 
 def report_stall(count: int, method: str, why: Explanation) -> float:
-    """Log why a batch stands beside a free slot; return the seconds after which to do so again."""
+    """Log why ``count`` jobs wait although a slot is free. Return the seconds until that may be logged again."""
     level, text = _TEXTS[why.reason]
     jobs = f"1 job of {method} waits" if count == 1 else f"{count} jobs of {method} wait"
     fields = {"method": method, "reason": why.reason.value} | ({"peer": why.node} if why.node else {})

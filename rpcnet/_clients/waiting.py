@@ -1,17 +1,36 @@
-"""The one queue of a client: calls wait here for a worker to appear, for their ``LoadLimit``, or for a slot.
+"""The queue in which the calls of a client wait: for a worker to appear, for their ``LoadLimit``, or for a slot.
 
-``_core/scheduling/backlog.py`` has the rules of the queue. The rules of this file:
+A call that waits at a busy node cannot move to a node that becomes free, and is lost if its node dies. So it waits at
+its caller until some node can start it. ``ClusterCaller`` puts such calls into :class:`WaitingCalls`. This file
+connects that queue to connections and timers; the state machine is ``Backlog`` in ``_core/scheduling/backlog.py``.
 
-* A call that waits for a slot needs no task. The queue starts it, in the context in which it was made.
-* A call with a key or a fixed node has no choice, and waits at its node.
-* Every other *job*, which is a call of a method with ``concurrency``, waits here. A call that only needs a thread or a
-  handler does so unless it has little time, is a part of another call, or has a ``LoadLimit`` that decides instead.
+Terms:
+
+* A *slot* is a worker's capacity for one call. A worker sends an *offer* to a waiting caller when it has a free slot.
+* A *job* is a call of a method that declares ``concurrency``. A variable ``job`` may hold any waiting call.
+* A *loose* call waits here for a slot. A call that is not loose is sent immediately, and waits at its node.
+* A *group* has the calls that wait for the same thing on the same workers. Each group has one ``Backlog``.
+* The *owner* of a call is the task or the callback that waits for its result. To *hand back* a call is to resume its
+  owner without having sent the call.
+* A call is *patient* if its deadline is more than ``PATIENT_AFTER`` seconds away, and *nested* if a handler makes it.
+
+The route of a call that waits for a slot::
+
+    add -> _queue -> Backlog ... an offer arrives ... -> wake -> _settle -> ClusterCaller.start_granted
+
+The rules of this file:
+
+* A call that waits for a slot needs no task. The queue starts the call, in the context in which it was made.
+* A call with a key or a fixed node cannot choose its worker, so it is never loose. Every other job is loose.
+* A call that only needs a thread or a handler is loose if it is patient, is not nested, and its client has no
+  ``LoadLimit``. A call with little time is better off at its node, which sheds load best.
 * A job with large arguments is only sent on an offer. So is the retry of a job, which thus never goes to a dead node.
-* A retry waits for a node that it has not tried, unless the first attempt of a job has only lost its connection.
-  For a job, ``places.py`` chooses the nodes instead, and ``cooldown.py`` may hold it back.
-* If a farm was at work a moment ago, its jobs wait through an outage in which no worker can be reached. Those of
-  a handler whose own node serves them do not: that node drains then, and takes them without offers.
-* If the last workers drain, the other calls that have waited for their slots are sent, and wait there.
+* A retry waits for a node that it has not tried, unless it is a job whose first attempt has only lost its connection.
+  For a job, ``places.py`` chooses these nodes, and ``cooldown.py`` may hold the retry back while all nodes fail.
+* If the workers of a method were running jobs a moment ago, patient jobs wait through an outage in which no worker can
+  be reached. The exception is a nested job that the client's own node serves. If that node cannot be found, it is
+  draining, and takes the calls of its own handlers without offers.
+* If the last workers drain, the other calls that have waited for their slots are sent to them, and wait there.
 """
 
 from __future__ import annotations
@@ -56,6 +75,7 @@ from .watch import Watch
 log = logging.getLogger("rpcnet.client")
 MAX_WAITING = 1_000_000
 OUTAGE_TIMEOUT = 120.0
+"""Seconds for which patient jobs wait when no worker can be reached any more."""
 _MAX_METHODS = 1024
 _MAX_ASKED = 32
 _MAX_POLICIES = 64
@@ -73,11 +93,12 @@ class Need(enum.IntEnum):
 
 
 _Key: TypeAlias = tuple[Hashable, Need, int, tuple[str, ...], bool, bool]
-"""What the calls of a ``_Group`` have in common."""
+"""What the calls of a ``_Group`` have in common: their method and selector, their need, their number of arguments, the
+ids of the nodes that they have tried, whether they are patient, and whether they are nested."""
 
 
 class Client(Protocol):
-    """What the queue needs from its caller."""
+    """What the queue needs from ``ClusterCaller``, where the methods are documented."""
 
     watch: Watch
     stages: dict[Stage, None]
@@ -88,41 +109,52 @@ class Client(Protocol):
     def start_granted(self, attempt: Attempt[NodeInfo], node: NodeInfo) -> None: ...
 
     def askable(self, target: Target, body: bytes, avoided: tuple[str, ...], *, degraded: bool, since: float) -> Nodes:
-        """Return the workers for a call that waits since a time, and only the avoided ones if there is no other."""
+        """Return the workers that a waiting call may ask. The ``avoided`` workers are only the last resort."""
 
 
 @attrs.define(eq=False)
 class _Method:
+    """What the queue knows about a method for which a worker has announced slots."""
+
     rule: SlotRule
-    """The latest announcement of the kind for which most calls wait."""
+    """The latest announcement of its slots. If workers differ, :meth:`WaitingCalls.learn` chooses among them."""
     policies: BoundedDict[_Key, QueuePolicy] = attrs.field(factory=lambda: BoundedDict(_MAX_POLICIES))
-    """They outlast their groups. A shared one would miss the overload of a group while another keeps running empty."""
+    """The policy of each group, which refuses calls that would be late. It is kept here to outlast its group.
+
+    A shared policy would miss the overload of one group while another group keeps running empty.
+    """
     reached_at: float = -inf
-    """When it was last known to be at work."""
+    """When a worker was last known to be working on the method."""
     is_local: bool = False
     """Whether the client's own node has been among its workers."""
     has_warned: bool = False
+    """Whether the warning that the method calls itself has been logged."""
     report_at: float = -inf
-    """When to log why its calls wait, unless one starts before."""
+    """When to log why its calls wait. Each call that starts postpones this."""
 
 
 class _Group:
-    """The calls that wait for the same thing on the same workers; see ``Workers``."""
+    """The calls that wait for the same thing on the same workers.
+
+    A group answers the questions of its ``Backlog``. ``Workers`` in ``backlog.py`` documents these methods.
+    """
 
     def __init__(self, queue: WaitingCalls, key: _Key, target: Target, usable: Callable[[], Nodes]) -> None:
         self._queue, self.key, self.target, self.usable = queue, key, target, usable
         _, self.need, self.n_arguments, self.avoided, self.is_patient, self.is_nested = key
         self.in_flight, self.admits, self.wake = queue.in_flight, queue.admits, queue.wake
         self.method = queue.methods.get(target.name) if self.need is Need.SLOT else None
+        """None unless the calls wait for slots."""
         self.policy: QueuePolicy | None = None
         if self.method is not None:
             self.policy = self.method.policies[key] = self.method.policies.get(key) or QueuePolicy(1)
         self.backlog = Backlog(self, queue.rng, self.policy)
         self.timer: Expiry | None = None
+        """The timer of the next review."""
         self.asked: BoundedDict[str, NodeInfo] = BoundedDict(_MAX_ASKED)
-        """Workers for whose slots it has waited, by id."""
+        """The workers for whose slots the group has waited, by id."""
         self.stands_for = Explanation(WaitReason.BUSY), inf
-        """Why its calls have waited at the latest reviews, and since when."""
+        """Why the calls have been waiting at the latest reviews, and since when that has been the reason."""
 
     def postpone_report(self, now: float) -> None:
         if self.method is not None and self.method.report_at < now + STALL:
@@ -138,12 +170,13 @@ class _Group:
         if isinstance(reach, Reach):
             return reach
         self.asked[node.id] = node
+        # Only a client with a `LoadLimit` waits for the slots of `method_limits`.
         is_refusing = reach.rule.kind is SlotKind.LIMIT and self._queue.limit is None
         return Reach.UNANNOUNCED if is_refusing else reach
 
     def is_at_limit(self, node: NodeInfo) -> bool:
         if (limit := self._queue.limit) is None:
-            return bool(self.avoided) and self._queue.cools_down(self, node)
+            return bool(self.avoided) and self._queue.cools_down(self, node)  # a cooldown only holds retries
         return self.need is not Need.WORKER and self.in_flight(node) >= limit.max_in_flight
 
     def slots_under_repair(self) -> int:
@@ -152,13 +185,15 @@ class _Group:
 
 @attrs.define(eq=False)
 class _Wait:
-    """What the queue keeps for a call."""
+    """What the queue keeps for one waiting call."""
 
     group: _Group
     context: Context
+    """The context in which the call was made, and in which it is started."""
     timer: Expiry | None = None
+    """Ends the wait at the call's deadline, or at a limit on waiting."""
     node: NodeInfo | None = None
-    """The worker that it has got, and on which it has not started yet."""
+    """The worker that the call has been granted, until the call starts there."""
 
 
 class WaitingCalls:
@@ -170,8 +205,8 @@ class WaitingCalls:
         listeners: are called when workers join, leave or change.
         rng: chooses the workers to ask.
         limit: the client's own limit.
-        active: its attempts in flight, by node id.
-        demand: counts the calls that no worker does.
+        active: the number of the client's attempts in flight, by node id.
+        demand: counts the waiting calls that no worker knows of, for autoscalers.
     """
 
     def __init__(
@@ -195,10 +230,11 @@ class WaitingCalls:
         self.groups: dict[Hashable, _Group] = {}
         self._waits: dict[Job, _Wait] = {}
         self._woken: dict[str, int] = {}
-        """The calls that have a worker, and have not started yet, by node id."""
+        """The number of calls that have been granted a worker, and have not started yet, by node id."""
         self._checked: tuple[Nodes, set[str]] = (), set()
-        """The latest workers of a woken call, with their ids."""
+        """A cache for :meth:`_still_holds`: the latest tuple of workers, and the set of their ids."""
         self._dials: dict[str, None] = {}
+        """The ids of the nodes that are being dialled for waiting calls."""
         self._turns = UploadTurns()
         self.shed = 0
         """How many calls were refused."""
@@ -241,6 +277,7 @@ class WaitingCalls:
         return dict(+found)
 
     def _explain(self, group: _Group) -> Explanation:
+        """Return why the calls of a group are waiting."""
         if group.need is not Need.SLOT:
             return Explanation(WaitReason.NO_WORKER if group.need is Need.WORKER else WaitReason.LOAD_LIMIT)
         nodes = self._client.compatible(group.target, group.n_arguments, self._client.workers_of(group.target))
@@ -253,6 +290,8 @@ class WaitingCalls:
         return explain(group.backlog, workers, pause_of, has_failed=bool(group.avoided))
 
     def _report_stall(self, group: _Group, method: _Method, count: int, now: float) -> None:
+        """Log why ``count`` calls of a group wait, if none has started for a while and the reason has lasted."""
+        # The reason is only worked out when a report is almost due.
         why = self._explain(group) if now >= method.report_at - LASTING else Explanation(WaitReason.BUSY)
         before, since = group.stands_for
         if (why.reason, why.node) != (before.reason, before.node):
@@ -282,7 +321,7 @@ class WaitingCalls:
         return tuple([node for node in nodes if self.in_flight(node) < limit.max_in_flight])
 
     def reach(self, target: Target, node: NodeInfo) -> RemoteSlots | Reach:
-        """Return the slots of a method on a node; ``DIALLING`` if it needs a connection."""
+        """Return the slots of a method on a node or, if there are none to ask for, a ``Reach`` that says why."""
         session = self._endpoint.session(node.address, node.name)
         if session is None:
             return Reach.DIALLING
@@ -297,6 +336,7 @@ class WaitingCalls:
         if self._endpoint.session(node.address, node.name) is None:
             return self._endpoint.is_peer_draining(node.address, node.name)
         latest = self._client.latest(node.id)
+        # Gossip may say so before the connection does: the same process is alive, but advertises no service.
         return latest is not None and latest.boot_id == node.boot_id and latest.is_usable and not latest.services
 
     def dial(self, node: NodeInfo) -> bool:
@@ -312,6 +352,7 @@ class WaitingCalls:
         del self._dials[node.id]
 
     def _by_age(self) -> list[_Group]:
+        """Return the groups that have calls, beginning with the group that has the oldest call."""
         groups = [group for group in self.groups.values() if group.backlog]
         return groups if len(groups) < 2 else sorted(groups, key=lambda group: group.backlog.first_order())
 
@@ -330,7 +371,11 @@ class WaitingCalls:
     # --- which calls wait for slots
 
     def learn(self, target: Target, rule: SlotRule) -> None:
-        """Record that a worker has slots for a method."""
+        """Record that a worker has slots for a method.
+
+        Workers may announce different kinds of slots, as during a deployment. The kind for which this client's calls
+        wait wins: ``concurrency`` first, then ``method_limits`` with a ``LoadLimit``, and shared slots without one.
+        """
         method = self.methods.get(target.name)
         if method is None:
             self.methods[target.name] = _Method(rule)
@@ -340,7 +385,10 @@ class WaitingCalls:
             method.rule = rule
 
     def is_loose(self, target: Target, rule: SlotRule, time_left: float) -> bool:
-        """Return whether a call with so many seconds until its deadline waits here for such slots, not at its node."""
+        """Return whether a call waits here for the slots of this rule, rather than at its node.
+
+        ``time_left`` is the number of seconds until the call's deadline.
+        """
         kind = rule.kind
         if kind is _SHARED:
             waits = time_left > PATIENT_AFTER and self.limit is None and not (served_call.get() or call_depth.get())
@@ -351,6 +399,7 @@ class WaitingCalls:
         return waits and target.node is None and not target.keys.are_used
 
     def _warn_of_recursion(self, target: Target) -> None:
+        """Warn once if the current handler calls a method that needs the same slots as the handler itself."""
         served = served_call.get()
         make = call_maker.get()
         method = self.methods.get(target.name)
@@ -380,6 +429,7 @@ class WaitingCalls:
         return is_patient and self._expects_workers(target, is_nested=served_call.get() is not None)
 
     def _expects_workers(self, target: Target, *, is_nested: bool) -> bool:
+        """Return whether the jobs of a method should keep waiting although no worker can be reached."""
         if self._endpoint.is_closed or not self.is_job(target):
             return False
         if self.expects_workers is not None:
@@ -388,27 +438,31 @@ class WaitingCalls:
         return self._now() < method.reached_at + OUTAGE_TIMEOUT and not (is_nested and method.is_local)
 
     def _for_slots_of(self, target: Target) -> list[_Group]:
-        return [each for each in self.groups.values() if each.need is Need.SLOT and each.target.name == target.name]
+        """Return the groups that wait for the slots of a method."""
+        return [group for group in self.groups.values() if group.need is Need.SLOT and group.target.name == target.name]
 
     def has_backlog(self, target: Target) -> bool:
         """Return whether older calls wait for the same slots."""
-        return any(each.target.where == target.where and each.backlog for each in self._for_slots_of(target))
+        return any(group.target.where == target.where and group.backlog for group in self._for_slots_of(target))
 
     def cools_down(self, group: _Group, node: NodeInfo) -> bool:
-        """Return whether these are retries that must not use a node now; never if a setting limits their wait."""
+        """Return whether a group consists of retries that must not use a node now, because all nodes fail.
+
+        Retries are never held back if a ``LoadLimit`` or a ``queue_timeout`` limits their wait.
+        """
         may_wait = self.limit is None and group.method is not None and group.method.rule.queue_timeout == inf
         if not (group.avoided and may_wait and self.is_job(group.target)):
             return False
         return self._client.watch.places_of(group.target).cools_down(node)
 
     def broken_slots(self, target: Target) -> int:
-        """Return the slots of the workers that keep failing the jobs of a method."""
+        """Return the number of slots on the workers that keep failing the jobs of a method."""
         nodes = self._client.watch.places_of(target).broken() if self.is_job(target) else []
         return sum([each.slots for node in nodes if isinstance(each := self.reach(target, node), RemoteSlots)])
 
     def count_retries(self, target: Target) -> int:
         """Return how many calls of a method wait after a failed attempt."""
-        return sum([len(each.backlog) for each in self._for_slots_of(target) if each.avoided])
+        return sum([len(group.backlog) for group in self._for_slots_of(target) if group.avoided])
 
     # --- waiting
 
@@ -424,7 +478,7 @@ class WaitingCalls:
 
     async def wait(self, target: Target, body: bytes, need: Need = Need.WORKER) -> NodeInfo | None:
         """Wait for a worker, by default however busy it is; None if the call has to look again. A checkpoint."""
-        job: Attempt[NodeInfo] = Attempt(target, body, inf, self._now())
+        job: Attempt[NodeInfo] = Attempt(target, body, inf, self._now())  # only holds a position, and is never sent
         self._queue(job, need)
         try:
             if not job.is_in_flight:
@@ -438,16 +492,17 @@ class WaitingCalls:
     def add(self, job: Attempt[NodeInfo], preferred: NodeInfo | None) -> None:
         """Let a call wait for a slot, and start it then.
 
-        It is handed back without a peer if no worker can be reached, or its deadline has passed. It has an ``error``
-        then if too many calls wait, or if it has waited too long or would be late.
+        The call is handed back without a peer if no worker can be reached, or if its deadline has passed. It is handed
+        back with an ``error`` if too many calls wait, if it has waited too long, or if it would be late.
         """
         limit = self.limit
         timeout = self.methods[job.target.name].rule.queue_timeout
-        setting = "queue_timeout"
+        setting = "queue_timeout"  # the setting that an error message blames for the timeout
         if limit is not None and self.for_room >= max(limit.max_waiting, 1):
             if self.for_room >= limit.max_waiting + self._unused_room(job, limit):
                 job.error = self._no_slot(job, f", and {self.for_room} calls wait already; see LoadLimit")
                 return
+            # The queue is full, but workers seem to have free slots. So the call may just wait for their offers.
             timeout = _TIME_TO_ASK
             setting = "LoadLimit"
         if limit is not None and limit.max_wait < timeout:
@@ -458,7 +513,7 @@ class WaitingCalls:
             self._waits[job].timer = self._endpoint.expiries.add(until, partial(self._time_out, job, timeout, setting))
 
     def _unused_room(self, job: Attempt[NodeInfo], limit: LoadLimit) -> int:
-        """Return how many calls may only be waiting for an offer to arrive, as those with large arguments do."""
+        """Return how many calls the workers could take now. So many may only be waiting for an offer to arrive."""
         return sum(
             max(min(slots.room, limit.max_in_flight) - slots.in_flight, 0)
             for node in self._client.askable(job.target, job.body, (), degraded=True, since=0.0)
@@ -466,6 +521,7 @@ class WaitingCalls:
         )
 
     def _refusal(self, message: str) -> ResourceExhausted:
+        """Count a refused call, and return its error."""
         self.shed += 1
         return ResourceExhausted(message, never_ran=True)
 
@@ -473,6 +529,7 @@ class WaitingCalls:
         return self._refusal(f"no worker for {job.target.full_name} has a free slot{detail}")
 
     def _queue(self, job: Attempt[NodeInfo], need: Need, preferred: NodeInfo | None = None) -> None:
+        """Add a call to its group, which is created if necessary. ``preferred`` is the worker to ask first."""
         target = job.target
         now = self._now()
         for_slot = need is Need.SLOT
@@ -480,13 +537,14 @@ class WaitingCalls:
         flags = for_slot and job.deadline - now > PATIENT_AFTER, for_slot and served_call.get() is not None
         key = (target.contracted, target.where, target.node), need, count_arguments(job.body), avoided, *flags
         if (group := self.groups.get(key)) is None:
-            # A busy machine often stalls. If it offers a slot all the same, that is better than waiting.
+            # Degraded nodes are asked for slots too. A busy machine often stalls, but its offer is better than waiting.
             usable = partial(self._client.askable, target, job.body, avoided, degraded=for_slot, since=now)
             self._open(group := _Group(self, key, target.changed(on_attempt=None), usable))
         if len(group.backlog) >= MAX_WAITING:
             why = f"{MAX_WAITING} calls of {target.full_name} wait already; use scatter for more"
             self._hand_back(job, self._refusal(why))
             return
+        # A call that is queued again keeps its context and its timer, but may belong to another group now.
         self._waits.setdefault(job, _Wait(group, copy_context())).group = group
         job.is_in_flight = True
         job.leave_queue = self._leave
@@ -498,6 +556,7 @@ class WaitingCalls:
             self._release_if_stranded(group)
 
     def admits(self, job: Job, node: NodeInfo) -> bool:
+        """Return whether a call with a deadline may begin its upload to a node now, or must let others finish first."""
         session = self._endpoint.session(node.address, node.name)
         now = self._now()
         return session is None or self._turns.admit(session, session.bytes_to_send(job.body), job.deadline - now, now)
@@ -505,26 +564,33 @@ class WaitingCalls:
     # --- the end of a wait
 
     def wake(self, job: Job, outcome: NodeInfo | float | None) -> None:
-        """Act on what a backlog has decided, but only when that has finished its step."""
+        """Accept a call that has left its backlog. It is settled later, because the backlog is in the middle of a step.
+
+        Args:
+            job: the call.
+            outcome: the worker that the call has been granted; the expected wait in seconds if the call would be late;
+                or None if the call has to look for workers again.
+        """
         wait = self._waits[job]
         attempt = cast("Attempt[NodeInfo]", job)
         if isinstance(outcome, NodeInfo):
             wait.node, self._woken[outcome.id] = outcome, self._woken.get(outcome.id, 0) + 1
         if wait.group.need is not Need.SLOT:
-            attempt.hand_back()
+            attempt.hand_back()  # its task waits in `wait`
             return
         settle = partial(self._settle_in_context, attempt, outcome)
-        after = self._endpoint.pump.after_reading
-        if after is not None and job.slots is not None and 0 < job.slots.cost < REVIEW_INTERVAL:
-            after.append(settle)
-        else:  # the task of the job that had the slot may yet report a failure
-            self._endpoint.expiries.soon(settle)
+        after_reading = self._endpoint.pump.after_reading
+        if after_reading is not None and job.slots is not None and 0 < job.slots.cost < REVIEW_INTERVAL:
+            after_reading.append(settle)  # a short job leaves with the flush that follows the reading of its offer
+        else:
+            self._endpoint.expiries.soon(settle)  # the task of the job that had the slot may yet report a failure
 
     def _settle_in_context(self, job: Attempt[NodeInfo], outcome: NodeInfo | float | None) -> None:
-        if job.is_in_flight and (wait := self._waits.get(job)) is not None:  # or else it is being cancelled
+        if job.is_in_flight and (wait := self._waits.get(job)) is not None:  # otherwise the call is being cancelled
             wait.context.copy().run(self._settle, job, wait, outcome)
 
     def _settle(self, job: Attempt[NodeInfo], wait: _Wait, outcome: NodeInfo | float | None) -> None:
+        """Start a woken call, queue it again, or hand it back. :meth:`wake` describes ``outcome``."""
         if outcome is None or self._endpoint.is_closed:
             self._hand_back(job)
         elif isinstance(outcome, NodeInfo) and self._still_holds(job, outcome):
@@ -547,19 +613,24 @@ class WaitingCalls:
             self._hand_back(job, self._refusal(why))
 
     def _still_holds(self, job: Attempt[NodeInfo], node: NodeInfo) -> bool:
-        """Return whether a woken call may use its node, which may have failed a job or got its one trial since."""
+        """Return whether a woken call may still use its node.
+
+        Since the offer, the node may have failed a job, or another call may have used up the trial of an ejected node.
+        """
         avoided = () if job.request is None else job.request.state.avoided
         if avoided and self.cools_down(self._waits[job].group, node):
             return False
-        for since in (self._now(), -inf):  # a retry may have waited for long
+        # The workers that a retry may use depend on how long it has waited. Accept the workers of both extremes.
+        for since in (self._now(), -inf):
             nodes = self._client.askable(job.target, job.body, avoided, degraded=True, since=since)
             if nodes is not self._checked[0]:
-                self._checked = nodes, {each.id for each in nodes}
+                self._checked = nodes, {worker.id for worker in nodes}
             if node.id in self._checked[1]:
                 return True
         return self.is_draining(node)
 
     def _time_out(self, job: Attempt[NodeInfo], timeout: float, setting: str) -> None:
+        """End the wait of a call at its deadline, or with an error after ``timeout``, which ``setting`` has set."""
         if self._now() >= job.deadline or not job.is_in_flight:
             self._hand_back(job)
         else:
@@ -572,7 +643,7 @@ class WaitingCalls:
         job.hand_back()
 
     def _leave(self, job: Attempt[NodeInfo]) -> None:
-        """Take out a call that will not start, and pass on what it has got."""
+        """Take out a call that will not start. If it has been granted a worker, let another call use that worker."""
         if job.state is JobState.WAITING:
             self._waits[job].group.backlog.remove(job)
         node = self._forget(job)
@@ -581,7 +652,7 @@ class WaitingCalls:
             self.on_worker(node)
 
     def _forget(self, job: Attempt[NodeInfo]) -> NodeInfo | None:
-        """Drop what the queue has kept for a call, and return the worker that this has got."""
+        """Drop what the queue has kept for a call. Return the worker that the call has been granted, if any."""
         wait = self._waits.pop(job)
         job.leave_queue = None
         if wait.timer is not None:
@@ -590,6 +661,7 @@ class WaitingCalls:
         return self._unclaim(wait)
 
     def _unclaim(self, wait: _Wait) -> NodeInfo | None:
+        """Stop counting a woken call on the worker that it has been granted, and return that worker, if any."""
         node = wait.node
         wait.node = None
         if node is not None and (count := self._woken.pop(node.id)) > 1:
@@ -601,6 +673,7 @@ class WaitingCalls:
     def _open(self, group: _Group) -> None:
         self.groups[group.key] = group
         self._demand.on_wait()
+        # While any group exists, the queue follows changes of the workers, and the end of the client.
         self._listeners[self.refresh] = self._endpoint.on_close[self.refresh] = None
         if group.method is not None:
             group.postpone_report(self._now())
@@ -614,12 +687,13 @@ class WaitingCalls:
             withdraw(group.timer)
         if group.policy is not None:
             group.policy.on_empty(self._now())
-        group.usable = tuple  # frees the arguments of the first call without the garbage collector
+        group.usable = tuple  # drops the arguments of the first call, which would otherwise stay in a reference cycle
         if not self.groups:
             self._listeners.pop(self.refresh, None)
             del self._endpoint.on_close[self.refresh]
 
     def _review(self, group: _Group) -> None:
+        """Do the periodic work of a group that waits for slots, and set the timer for the next review."""
         name = group.target.name
         now = self._now()
         first = self._for_slots_of(group.target)[0]
@@ -634,19 +708,21 @@ class WaitingCalls:
             group.timer = self._endpoint.expiries.add(now + pause, partial(self._review, group))
 
     def _release_if_stranded(self, group: _Group) -> None:
+        """Hand back the calls of a group if none of its workers can be reached, unless the calls should wait on."""
         backlog = group.backlog
         if self._endpoint.is_closed:
             backlog.release_all()
-        elif backlog.reports_to is not None:
+        elif backlog.reports_to is not None:  # a worker is being asked for slots
             self.note_work(group.target)
         elif group.need is Need.WORKER or (
             group.is_patient and self._expects_workers(group.target, is_nested=group.is_nested)
         ):
             return
         elif backlog.is_stranded:
+            # Draining workers make no offers, but still accept the calls that have waited for them.
             draining = [node for node in group.asked.values() if self.limit is None and self.is_draining(node)]
             if any(self._endpoint.session(node.address, node.name) for node in draining):
-                return  # gossip has overtaken its GOAWAY
+                return  # gossip has reported the drain before the node's GOAWAY frame has arrived, so wait for that
             while draining and backlog:
                 backlog.grant(min(draining, key=self.in_flight))
             backlog.release_all()

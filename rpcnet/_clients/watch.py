@@ -1,12 +1,27 @@
-"""Watches the attempts of a client, and gives their outcomes and the time to the machines that eject nodes.
+"""Watches the attempts of a client, so that it stops calling nodes that fail, hang or are much slower than others.
+
+Membership only notices a node that is dead. A node that answers probes but fails its calls must be noticed by its
+callers. :class:`Watch` is told when each attempt begins and ends, and has a timer for attempts that do not end. It
+gives this evidence to several *judges*, most of which are state machines in ``_core/balancing/``:
+
+* ``Outliers`` compares the errors and durations of a method's calls between nodes.
+* ``JobPlaces`` does so for *jobs*, the calls of a method that declares ``concurrency``.
+* ``Silence`` finds *silent* nodes, which have stopped acknowledging packets.
+* ``Announcements`` reads the reports of nodes that a method fails for all their callers.
+* ``Breakers`` has the circuit breakers, if the application has configured them.
+
+A judge *ejects* a node by adding it to the table ``Ejections``. The node then gets no calls during a *pause*, and after
+the pause a *trial* call. An attempt is *late* if it has run much longer than calls on other nodes do. To *accuse* a
+node is to count an attempt against it.
 
 The rules of this file:
 
-* A call that never ran is no evidence, and neither is the duration of one during which this process has stalled.
-* Jobs are judged through ``job_places.py``, and are never late. A lost connection says nothing about their node.
-* A stream, a large upload and a call with a key, whose owner may be loading its state, are never late.
-* An attempt that is late, or whose node is silent, is overdue; see ``hedging.py``.
-* The timer only ticks while an attempt can become overdue, and looks at the oldest attempts of each method.
+* A call that never ran says nothing about its node. Neither does a duration during which this process has stalled.
+* A job is never late. If it loses its connection, that is not counted against its node.
+* Other calls that may be slow on a healthy node are never late either: streams, large uploads, and calls with a key,
+  whose node may be loading the key's state.
+* An attempt that is late, or whose node is silent, is *overdue*: ``hedging.py`` may start another attempt beside it.
+* To stay cheap, the timer only runs while an attempt can become overdue, and only looks at a method's oldest attempts.
 """
 
 from __future__ import annotations
@@ -45,12 +60,14 @@ log = logging.getLogger("rpcnet.client")
 _STALL = 0.1
 """A timer that is late by so many seconds shows that this process has stalled."""
 _LARGE_BYTES = 1 << 20
+"""A call with arguments of this size is a large upload, which is never late."""
 _LOG_INTERVAL = 45.0
 _BRIEF = 2.0
 """A node that is slow, silent or pausing between jobs for fewer seconds is not logged."""
 _MAX_METHODS = 1024
 _MAX_SETS = 32
 _MAX_SCANNED = 256
+"""How many running attempts of a method are looked at in one step."""
 _OF_A_PLACE = (Internal, Unavailable, DeadlineExceeded, ResourceExhausted, Unauthenticated)
 """The errors of a job that its node may have caused."""
 _EXPLANATIONS = {
@@ -65,7 +82,7 @@ _EXPLANATIONS = {
 
 
 class Watched(Protocol):
-    """What a watch needs from its caller."""
+    """What a watch needs from its caller. ``HedgingCaller`` documents the methods."""
 
     def workers_of(self, target: Target) -> Nodes: ...
     def load_of(self, node: NodeInfo) -> int: ...
@@ -77,14 +94,16 @@ class Watched(Protocol):
 
 
 class _Method:
+    """The judges of one method, and its running attempts."""
+
     def __init__(self, name: str, outliers: Outliers, announcements: Announcements) -> None:
         self.name, self.outliers, self.announcements = name, outliers, announcements
         self.read: BoundedDict[int, Nodes] = BoundedDict(_MAX_SETS)
-        """The sets of workers whose announcements are known, by identity."""
+        """The tuples of workers whose announcements have been read, by the ``id`` of the tuple."""
         self.running: dict[Attempt[NodeInfo], NodeInfo] = {}
-        """The attempts that have not been judged, the oldest first."""
+        """The attempts that have not been judged yet, with their nodes. The oldest attempt comes first."""
         self.places: JobPlaces | None = None
-        """Set once it is known to declare ``concurrency``."""
+        """The judge of jobs; None until the method is known to declare ``concurrency``."""
 
 
 class Watch:
@@ -110,26 +129,35 @@ class Watch:
         self._pauses = None if breaker is None else (breaker.ejection, breaker.max_ejection)
         self._silence = Silence(endpoint, self.ejections)
         self._capacities: Capacities | None = None
+        """Estimates how many calls each node can take; None until a strategy asks for that."""
         self._methods: BoundedDict[tuple[str, str], _Method] = BoundedDict(_MAX_METHODS)
         self._timer: Expiry | None = None
         self._due = inf
+        """When the timer should fire next."""
         self._resumed_at = -inf
+        """When the latest stall of this process ended."""
         self._log_at: dict[tuple[str, int, str], float] = {}
+        """When to log each ejection next, by its key in ``Ejections.current``."""
 
     def _method(self, target: Target) -> _Method:
         if target.name not in self._methods:
             name = target.full_name
             table = self.ejections
-            made = _Method(name, Outliers(name, table, self._pauses), Announcements(name, table, self._rng))
-            self._methods[target.name] = made
+            method = _Method(name, Outliers(name, table, self._pauses), Announcements(name, table, self._rng))
+            self._methods[target.name] = method
         return self._methods[target.name]
 
     # --- questions
 
     def usable(self, target: Target, nodes: Nodes, tie: Tie = Tie.NONE) -> Nodes:
-        """Return the nodes that are not ejected, or else all; the same tuple as long as nothing changes."""
+        """Leave out the ejected nodes, unless that is all of them. While nothing changes, the same tuple is returned.
+
+        ``tie`` says how firmly the call belongs to the owner of its key, because most ejections do not move keys.
+        """
         method = self._methods.get(target.name) or self._method(target)
-        if id(nodes) not in method.read and not target.keys.are_used:  # one poison key can cause an announcement
+        # Read the announcements in each new tuple of workers. A method with keys ignores them, because a single key
+        # whose calls always fail can cause an announcement.
+        if id(nodes) not in method.read and not target.keys.are_used:
             method.read[id(nodes)] = nodes
             is_repeatable = self._caller.is_repeatable(target)
             # The trial of such a job costs nothing, but corrupt inputs of several callers could idle a healthy node.
@@ -159,20 +187,23 @@ class Watch:
         return method.outliers.works_elsewhere(node, if_unknown=runs_elsewhere)  # the first jobs may take long
 
     def capacity_of(self, node_id: str) -> float:
-        """Return the load from which a node queues. That is only measured once a strategy has asked."""
+        """Return the load above which a node queues its calls. Measuring begins when a strategy first asks."""
         self._capacities = self._capacities or Capacities()
         return self._capacities.of(node_id, self._now())
 
     # --- jobs
 
     def places_of(self, target: Target) -> JobPlaces:
-        """Return what is known about the jobs of a method, and judge its calls as such from now on."""
+        """Return the judge of a method's jobs. From now on, the calls of the method are judged as jobs."""
         method = self._method(target)
         method.places = method.places or JobPlaces(method.name, self.ejections, method.running)
         return method.places
 
     def for_retry(self, target: Target, nodes: Nodes, tried: tuple[str, ...], since: float, *, is_last: bool) -> Nodes:
-        """Return the nodes for whose slots a failed job waits. Of all ejections, only a breaker's apply."""
+        """Return the nodes for whose slots a failed job waits; see ``JobPlaces.for_retry``.
+
+        Of all ejections, only an open circuit breaker excludes a node here.
+        """
         nodes = self.ejections.usable(ALL_METHODS, nodes, Tie.STRICT_KEY)
         slots_of = partial(self._slots_of, target)
         return self.places_of(target).for_retry(nodes, tried, since, self._now(), is_last=is_last, slots_of=slots_of)
@@ -187,8 +218,8 @@ class Watch:
         return 1 if entry is None or entry.slots is None else max(entry.slots.slots, 1)
 
     def count_backoffs(self) -> int:
-        """Return how many failed jobs of all methods do not wait for a slot yet."""
-        return sum([each.places.backing_off for each in self._methods.values() if each.places])
+        """Return how many failed jobs, of all methods, are in their backoff before the next attempt."""
+        return sum([method.places.backing_off for method in self._methods.values() if method.places])
 
     def pause_of(self, target: Target, node: NodeInfo) -> float | None:
         """Return the seconds until an ejected node gets a trial; None if it is not ejected."""
@@ -197,10 +228,12 @@ class Watch:
         if ejection is None:
             return None
         place = None if method.places is None else method.places.judge.failing.get(place_of(node))
+        # The table knows the end of a timed ejection. For the pause of a job's node, only the judge knows it.
         due = ejection.due if ejection.is_timed or place is None else place.run.resumes_at
         return max(due - self._now(), 0.0)
 
     def _judge_job(self, method: _Method, attempt: Attempt[NodeInfo], node: NodeInfo, error: StatusError) -> None:
+        """Count a failed job against its node, unless the failure says nothing about that node."""
         places = self.places_of(attempt.target)
         now = self._now()
         reason = Reason.ERRORS if isinstance(error, (Internal, Unavailable)) else Reason.REFUSALS
@@ -208,8 +241,8 @@ class Watch:
             reason = Reason.TIMEOUTS
             had_time = now - attempt.begun > 2 * (places.judge.job_seconds or 0.0)
             if now >= attempt.deadline - _STALL and (self._has_stalled(attempt) or not had_time):
-                return
-        if self._endpoint.session(node.address, node.name) is not None:
+                return  # the caller's deadline has passed, but this process has stalled, or the job was sent too late
+        if self._endpoint.session(node.address, node.name) is not None:  # a lost connection is not counted
             places.workers = partial(self._caller.workers_of, attempt.target.changed(on_attempt=None, metadata=b""))
             method.outliers.failed_job(node, now)
             request = self._caller.request_of(attempt)
@@ -218,6 +251,7 @@ class Watch:
                 places.judge.repeats(request.failures[-1])
 
     def _review(self, method: _Method) -> None:
+        """Let the judge of a method's jobs pause and resume nodes now, and set the timer for its next review."""
         if method.places is not None and (due := method.places.review(self._now())) < self._due:
             self._tick_at(due)
         self._tick_if_changed()
@@ -230,7 +264,7 @@ class Watch:
         now = attempt.begun
         method = self._methods.get(target.name) or self._method(target)
         attempt.judge = self.end
-        if target.node is None:
+        if target.node is None:  # a call for a fixed node has no choice, so only a circuit breaker judges it
             if self.ejections.current:
                 self.ejections.begin(node, method.name, now)
             if self._detects_outliers:
@@ -242,10 +276,11 @@ class Watch:
         """Judge an attempt by its error, or None for a result."""
         method = self._methods.get(attempt.target.name) or self._method(attempt.target)
         now = self._now()
-        if method.running.pop(attempt, None) is None:
+        if method.running.pop(attempt, None) is None:  # it has already been judged as late, or is not watched
             if error is None and attempt.target.node is None:
                 method.outliers.succeeded_late(node, attempt.begun, now)
         elif error is None and attempt.target.hold_verdict is not None:
+            # The result may contain a failure, so its reader decides later; see `verdicts.py`.
             attempt.target.hold_verdict(attempt, self._caller.request_of(attempt), partial(self._judge_late, node))
         elif error is None:
             method.outliers.succeeded(node, attempt.begun, now)
@@ -257,6 +292,8 @@ class Watch:
             self._judge_error(method, attempt, node, error)
             if method.places is not None and (self.ejections.current or verdict_on(error) is not Verdict.UNKNOWN):
                 self._review(method)
+
+        # The circuit breakers and the estimates of capacity see every attempt.
         if self._breakers is not None:
             self._breakers.end(node, verdict_on(error), attempt.begun, now)
         if self._capacities is not None:
@@ -268,6 +305,7 @@ class Watch:
             self._tick_if_changed()
 
     def _judge_late(self, node: NodeInfo, attempt: Attempt[NodeInfo], error: StatusError | None) -> None:
+        """Judge an attempt whose verdict was held back, as if it had ended just now."""
         self._method(attempt.target).running[attempt] = node
         self.end(attempt, node, error)
 
@@ -299,7 +337,8 @@ class Watch:
             self._accuse(method, attempt, node, Reason.SLOW)
 
     def _judge_error(self, method: _Method, attempt: Attempt[NodeInfo], node: NodeInfo, error: StatusError) -> None:
-        if error.never_ran or verdict_on(error) is Verdict.UNKNOWN:
+        """Give a failed attempt to the judge that is responsible for its kind of error."""
+        if error.never_ran or verdict_on(error) is Verdict.UNKNOWN:  # the error says nothing about the node's health
             if isinstance(error, ResourceExhausted) and not error.is_local:
                 self.on_overload(attempt.target)
         elif isinstance(error, _OF_A_PLACE) and error.wire_fields is None and self._caller.is_job(attempt.target):
@@ -310,15 +349,19 @@ class Watch:
             if not self._has_stalled(attempt):
                 self._accuse(method, attempt, node, Reason.TIMEOUTS)
         else:
+            # The request itself may have caused this status. A declared error, or the error of a call with a key,
+            # counts like a result. Other errors only matter if the node returns nothing else.
             is_result = error.wire_fields is not None or attempt.target.keys.of(attempt.body) is not None
             (method.outliers.succeeded if is_result else method.outliers.refused)(node, attempt.begun, self._now())
             if method.places is not None:
                 method.places.succeeded(attempt, node, self._now())
 
     def _has_stalled(self, attempt: Attempt[NodeInfo]) -> bool:
+        """Return whether this process has stalled since an attempt began, as an earlier or overdue timer shows."""
         return self._resumed_at > attempt.begun or self._now() >= self._due + _STALL
 
     def _accuse(self, method: _Method, attempt: Attempt[NodeInfo], node: NodeInfo, reason: Reason) -> None:
+        """Count an attempt against its node, unless the node is silent anyway, or is the only worker."""
         target = attempt.target
         if not self.is_silent(node) and len(self._caller.workers_of(target)) > 1:
             key, is_repeatable = target.keys.of(attempt.body), self._caller.is_repeatable(target)
@@ -332,6 +375,7 @@ class Watch:
     # --- time
 
     def _tick_if_changed(self) -> None:
+        """Make sure that a tick follows soon if the ejections have changed. The tick logs and announces the change."""
         if self.ejections.has_changed and self._due > (soon := self._now() + TICK):
             self._tick_at(soon)
 
@@ -344,12 +388,16 @@ class Watch:
         now, ejections = self._now(), self.ejections
         if now >= self._due + _STALL:
             self._resumed_at = now
+
+        # Find silent nodes and late attempts. `pause` becomes the number of seconds until the next tick is needed.
         silent = self._silence.tick(now)
         pause = self._silence.next_tick(now)
         for method in [method for method in self._methods.values() if method.running]:
             if silent:
                 self._leave_silent(method, silent)
             pause = min(pause, self._find_late(method, now))
+
+        # Give trials to the nodes whose pause is over.
         if ejections.due() <= now:
             ejections.on_time(now)
         pause = min([pause, *[each.places.review(now) - now for each in self._methods.values() if each.places]])
@@ -360,6 +408,7 @@ class Watch:
             self._on_change()
 
     def _leave_silent(self, method: _Method, silent: set[str]) -> None:
+        """Act for the attempts on the silent nodes with these ids: give up their dials, or report them as overdue."""
         is_short = method.outliers.is_short()
         for attempt, node in [each for each in method.running.items() if each[1].id in silent]:
             if attempt.leave_dial is not None:
@@ -369,7 +418,7 @@ class Watch:
                 self._caller.on_overdue(attempt)
 
     def _find_late(self, method: _Method, now: float) -> float:
-        """Judge the attempts that are late, and return the seconds until the next one may be."""
+        """Judge the attempts that are late, and return the seconds until another attempt may be late."""
         first = next(iter(method.running))
         if first.target.shape is not Shape.UNARY or first.target.keys.are_used:
             return inf
@@ -392,9 +441,11 @@ class Watch:
         return pause
 
     def _oldest(self, method: _Method, now: float) -> tuple[list[tuple[NodeInfo, list[Attempt[NodeInfo]]]], float]:
-        """Return the attempts that may be late, by node, and the age of the oldest one on the peers of these nodes.
+        """Return the attempts that may be late, grouped by node, and the age of the oldest attempt on any other node.
 
-        Apart from ejected nodes, only the one with the oldest attempt can be slower than all its peers.
+        A node is only slow if it is slower than all others. Apart from ejected nodes, that can only be true of the node
+        with the oldest attempt. So the scan ends at the first attempt on a second node that is not ejected. The age is
+        0 if there is no such attempt.
         """
         found: dict[str, tuple[NodeInfo, list[Attempt[NodeInfo]]]] = {}
         has_oldest = False
@@ -408,7 +459,7 @@ class Watch:
         return list(found.values()), 0.0
 
     def _log(self, now: float) -> None:
-        """Name each avoided node now and then, and tell it, so that its own statistics show the fault."""
+        """Log each ejected node now and then, and tell the node, so that its own statistics show the fault."""
         current = self.ejections.current
         self._log_at = {key: at for key, at in self._log_at.items() if key in current or at > now + _BRIEF}
         for key, each in current.items():
@@ -421,7 +472,7 @@ class Watch:
                     self._tell(each)
 
     def _tell(self, ejection: Ejection) -> None:
-        """Call the node without waiting for its response; nodes of earlier versions lack the method."""
+        """Tell a node why it is avoided, without waiting for its response. Earlier versions lack the method."""
         session = self._endpoint.session(ejection.node.address, ejection.node.name)
         if session is not None and (entry := session.methods.get(("rpcnet.Cluster", "report_avoided"))) is not None:
             body = cbor2.dumps([ejection.method, ejection.reason.value])

@@ -1,14 +1,18 @@
-"""Warns if the results of a ``scatter`` come from different code.
+"""Warns if the results of a ``scatter`` come from different versions of the application's code.
+
+If a user edits a service and forgets to update one node, the results of a batch silently differ. To reveal that, every
+result carries a *digest*: a hash of the application's modules in the process that has computed it. :class:`CodeCheck`
+collects these digests, asks the nodes by reflection which files they stand for, and compares the files.
 
 The rules of this file:
 
-* A result has the digest of the code that has made it. The files behind a digest are fetched once for each client.
-* Two processes differ if they both have a file, with different content. Equal code may well have two digests, because
-  one process imports more than the other.
-* The caller's own files count if it has the implementation of the service, and not only a contract.
-* Nothing is refused, because a rolling upgrade mixes code on purpose. A ``scatter`` warns once, a moment after the
-  first difference or at its end, so that the warning can name all nodes.
-* Results arrive in the thread of their client, and a ``scatter`` may end in another one.
+* A client fetches the files behind a digest only once.
+* Different digests prove nothing, because one process may import more modules than another. Two processes only differ
+  if both have the same file, with different content.
+* The caller's own files take part if the caller has the implementation of the service, and not only its interface.
+* Nothing is refused, because a rolling upgrade mixes versions on purpose. A ``scatter`` warns once: a moment after the
+  first difference, so that the warning can name all nodes, or at its end.
+* Results arrive in the thread of their client, while the ``scatter`` may end in another thread.
 """
 
 from __future__ import annotations
@@ -46,6 +50,7 @@ _ANSWER_TIMEOUT = 1.0
 """Seconds for which the end of a ``scatter`` waits for the files of a digest."""
 _WARN_AFTER = 1.0
 _REPEAT_AFTER = 60.0
+"""Seconds for which the same warning is not repeated. A server may run a ``scatter`` for each of its requests."""
 _RETRY_INTERVAL = 0.01
 _MAX_DIGESTS = 64
 _MAX_NAMED = 5
@@ -53,13 +58,14 @@ _MAX_DEPTH = 8
 _MAX_NAME_CHARS = 200
 _DESCRIBE = ("rpcnet.Reflection", "describe_code")
 _CALLER = "this program"
+"""How a warning names the caller among the nodes."""
 _warned_at: BoundedDict[str, float] = BoundedDict(64)
-"""By the text of a warning; a server may make a ``scatter`` for each of its requests."""
+"""When each warning was last logged, by its text."""
 _warned_lock = threading.Lock()
 
 
 class CodeCaller(Protocol):
-    """The caller of a stage."""
+    """What the check needs from a ``Caller``."""
 
     pump: PortPump
 
@@ -73,12 +79,15 @@ class CodeCheck:
     def __init__(self) -> None:
         self._on_answered: Callable[[], object] | None = None
         self._nodes: dict[tuple[str, str], dict[int, dict[str, None]]] = {}
-        """For each method and digest, the names of the nodes that have returned results."""
+        """By method, and then by digest: the names of the nodes that have returned such results."""
         self._codes: dict[int, Code] = {}
+        """The services and the files behind each digest."""
         self._asking: set[int] = set()
+        """The digests whose files are being fetched."""
         self._watchers: list[tuple[PortPump, Callable[[ClientSession, int], None]]] = []
         self._is_stopped = False
         self._warnings = itertools.count()
+        """Only the thread that draws 0 from this counter logs a warning."""
 
     @property
     def is_asking(self) -> bool:
@@ -86,12 +95,12 @@ class CodeCheck:
         return bool(self._asking)
 
     def watch(self, caller: CodeCaller, target: Target) -> None:
-        """Begin to look at the results of a stage."""
+        """Begin to look at the results of a method that the ``scatter`` calls."""
         watcher = partial(self._on_result, caller, target)
         self._nodes.setdefault(target.name, {})
         caller.pump.code_watchers[watcher] = None
         self._watchers.append((caller.pump, watcher))
-        if self._is_stopped:
+        if self._is_stopped:  # another thread may have ended the `scatter` meanwhile
             self.stop()
 
     def stop(self) -> None:
@@ -103,6 +112,7 @@ class CodeCheck:
                 del pump.code_watchers[watcher]
 
     def _on_result(self, caller: CodeCaller, target: Target, session: ClientSession, digest: int) -> None:
+        """Note the digest of a result, and fetch its files if they are unknown."""
         by_digest = self._nodes[target.name]
         node = session.peer_name or ""
         if node in by_digest.get(digest, ()) or not _may_serve(session, caller, target):
@@ -119,6 +129,7 @@ class CodeCheck:
             caller.call_later(0, partial(self._ask, caller, session, digest))  # not while the session reads results
 
     def _ask(self, caller: CodeCaller, session: ClientSession, digest: int) -> None:
+        """Ask a node for the files behind a digest, without a task. A failure is ignored."""
         codec = contract_of(definition_of(Reflection)).codecs(_MAX_DEPTH, session.message_limit)[_DESCRIBE[1]]
         body = codec.encode_arguments((f"{digest:08x}",), {})
 
@@ -161,7 +172,7 @@ class CodeCheck:
             self._on_answered = None
 
     def block_for_answers(self) -> None:
-        """Do the same in a thread."""
+        """Like :meth:`wait_for_answers`, but block the current thread."""
         if self._asking:
             answered = Latch()
             self._on_answered = answered.set
@@ -190,7 +201,7 @@ class CodeCheck:
 
 
 def _claim_warning(text: str) -> bool:
-    """Return whether to log a warning, because no thread has done so lately."""
+    """Return whether to log a warning, which is so unless a thread has logged the same text lately."""
     with _warned_lock:
         now = time.time()
         if 0 <= now - _warned_at.get(text, -math.inf) < _REPEAT_AFTER:
@@ -200,13 +211,14 @@ def _claim_warning(text: str) -> bool:
 
 
 def _may_serve(session: ClientSession, caller: CodeCaller, target: Target) -> bool:
-    """Return whether a result can belong to a stage. The client may make other calls too, as to a canary."""
+    """Return whether a connection leads to a worker of the target. The client may call other nodes too, as a canary."""
     if target.node is not None:
         return target.node in (session.peer_name, session.peer_hello and session.peer_hello.node_id)
     return not target.where.terms or any(node.name == session.peer_name for node in caller.workers_of(target))
 
 
 def _code_in(described: Any) -> Code:
+    """Convert a node's response to ``describe_code``, with limits on its size."""
     files = itertools.islice(described["files"].items(), MAX_FILES)
     return Code(described["services"], {name[:_MAX_NAME_CHARS]: digest for name, digest in files})
 
@@ -219,8 +231,9 @@ def _implements(cls: type | None, method: str) -> bool:
     code = getattr(inspect.unwrap(written(function)), "__code__", function.__code__)
     if code.co_names == ("NotImplementedError",):
         return False
-    loads = (each for each in dis.get_instructions(code) if each.opname.startswith(("LOAD", "BUILD", "RETURN_CONST")))
-    return any(each.argval is not None for each in loads)
+    # A body of only `...` loads nothing but None.
+    loads = (op for op in dis.get_instructions(code) if op.opname.startswith(("LOAD", "BUILD", "RETURN_CONST")))
+    return any(op.argval is not None for op in loads)
 
 
 def _differences(copies: list[tuple[list[str], Mapping[str, str]]]) -> str:
@@ -230,7 +243,7 @@ def _differences(copies: list[tuple[list[str], Mapping[str, str]]]) -> str:
         for file, digest in files.items():
             versions.setdefault(file, {}).setdefault(digest, set()).update(owners)
     by_split: dict[str, list[str]] = {}
-    for file in sorted(file for file, found in versions.items() if len(found) > 1):
+    for file in sorted(file for file, by_digest in versions.items() if len(by_digest) > 1):
         first, *others = sorted(map(_listed, versions[file].values()))
         split = f"one version in {first}" + "".join(f"; another in {each}" for each in sorted(set(others))[:_MAX_NAMED])
         by_split.setdefault(split, []).append(file)
@@ -239,6 +252,7 @@ def _differences(copies: list[tuple[list[str], Mapping[str, str]]]) -> str:
 
 
 def _listed(names: Iterable[str]) -> str:
+    """Return a list in words, such as "a, b and 3 more". The caller comes first."""
     ordered = sorted(names, key=lambda name: (name != _CALLER, name))
     *first, last = [*ordered[:_MAX_NAMED], *([f"{len(ordered) - _MAX_NAMED} more"] if ordered[_MAX_NAMED:] else [])]
     return f"{', '.join(first)} and {last}" if first else last

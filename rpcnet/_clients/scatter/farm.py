@@ -1,15 +1,32 @@
-"""The workers behind a ``scatter``: it follows their slots, and tells them how many items are still to come.
+"""Tells a ``scatter`` how much work its workers can take, and tells the workers how many items are still to come.
+
+A ``scatter`` should keep every worker busy without reading all of its items into memory. So its window (``window.py``)
+needs to know the capacity of the workers, which changes as they join, leave and fail.
+
+Terms:
+
+* The *farm* is the set of workers behind one ``scatter``. Its :class:`Supply` is their total capacity.
+* A *slot* is a worker's capacity for one call of a method that declares ``concurrency``. Such a call is a *job*.
+* A *stage* is one method, with its selector, that the items call. If a method is scattered, there is one stage. If a
+  function is scattered, its stages are learned from the calls that it makes.
+* A *probe* is a small request for a slot, sent only to measure how soon the answer comes.
 
 The rules of this file:
 
-* A stage is a method with a selector. The stages of a function are learned from the calls that it makes.
-* A caller is only used in the thread of its run. Any thread may read ``Farm.supply``, and close the farm.
-* Slots are polled, because they change without any call ending. The first polls wait for connections, and are frequent.
-* Under a timeout, free slots only count while the requests on their way need less than a quarter of that time, and
-  none has taken longer: connections do not share a link equally, and new uploads can starve an old one.
-* Meanwhile the other workers are probed. If none is delayed, the slow uploads use other links, and do not count.
-* Under a timeout, a worker has no more slots than requests fit into its ``max_request_bytes``. A broken one has
-  a single slot, for its trials.
+* A stage only uses its ``Caller`` in the thread of that caller's Trio run. Any thread may read ``Farm.supply``, and any
+  thread may close the farm.
+* Slots are polled, because they can change without any call ending. The first polls are frequent, since they are
+  waiting for the first connections.
+
+If the stub has a timeout, that runs from the moment an item is taken. Items should then only be taken if their requests
+can start soon:
+
+* Free slots only count while the requests that are being uploaded need less than a quarter of the timeout, and no
+  upload has taken longer than that. Connections do not share a link equally, so new uploads could starve an old one.
+* While uploads are slow, the other workers are probed. If no probe is delayed, the slow uploads must be using other
+  links, and do not hold back the rest of the farm.
+* A worker counts with no more slots than there is room for requests in its ``max_request_bytes``.
+* A worker that keeps failing jobs counts with a single slot, for the trial jobs that it still gets.
 """
 
 from __future__ import annotations
@@ -31,11 +48,13 @@ from .code import CodeCaller, CodeCheck
 
 _FIRST_INTERVAL = 0.01
 _LONGEST_INTERVAL = 0.25
+"""The seconds between two polls grow from the first to the longest interval."""
 _MAX_STAGES = 16
 _MAX_PROBES = 32
 _SHORT_BYTES = 32 << 10
+"""Uploads up to this size are never considered slow."""
 _FIRST_RATE = 1e6
-"""The bytes per second with which a scatter under a timeout starts. An item that it has not taken loses no time."""
+"""The upload rate that is assumed at least, in bytes per second. It is low, because an untaken item loses no time."""
 _SUSPECTED_FOR = 10.0
 """Seconds after a late answer to a probe in which a worker is taken to be behind the slow link."""
 _TIME_TO_CONNECT = 3.0
@@ -43,27 +62,31 @@ _TIME_TO_CONNECT = 3.0
 
 
 class Supply(NamedTuple):
-    """What the workers of a method with ``concurrency`` can take; all 0 for other methods."""
+    """What the workers of a method with ``concurrency`` can take. For other methods, all fields are 0."""
 
     slots: int = 0
-    """An estimate, in which the workers without a connection are like the others."""
+    """The slots of all workers. A worker without a connection is assumed to be like the connected workers."""
     room: int = 0
-    """The slots, and the calls that are prefetched."""
+    """The same estimate for the slots plus the short calls that workers accept in advance."""
     sure_slots: int = 0
-    """Those that requests can reach, with one for each worker without a connection."""
+    """The slots that requests can certainly reach. A worker without a connection counts with one slot."""
     in_flight: int = 0
+    """The calls that count against ``room`` now."""
     retries: int = 0
-    """The jobs that have failed, and wait for a slot or for their next outcome; only few if they have a timeout."""
+    """The jobs that have failed, and wait for a slot or for their next outcome. With a timeout, only a few count."""
     request_bytes: int = 0
-    """The size of a call that has waited lately."""
+    """The size of a request that has recently waited for a slot."""
     unsent_bytes: int = 0
+    """The bytes that the connections still have to upload."""
     recent_bytes: float = 0.0
-    """These two are sums over the connections; see ``Throughput``."""
+    """The bytes that the workers have acknowledged in about the last second."""
     sending_for: float = 0.0
-    """The longest time for which one of them has had much to send."""
+    """The longest time, in seconds, for which one connection has been uploading without a break."""
 
 
 class _Caller(CodeCaller, Protocol):
+    """What a stage needs from its ``Caller``, where the members are documented."""
+
     stages: dict[Stage, None]
     pump: PortPump
 
@@ -76,22 +99,23 @@ class _Caller(CodeCaller, Protocol):
 
 @attrs.define(eq=False)
 class Farm:
-    """The stages of one ``scatter``."""
+    """The stages of one ``scatter``, and what its window and its callers tell each other."""
 
     on_change: Callable[[], object] | None = None
     """Called in the thread of a caller when ``supply`` may have changed; None once the ``scatter`` has ended."""
     supply: Supply | None = attrs.field(factory=Supply)
-    """That of all stages; None until the first worker of a scattered method has answered."""
+    """The sum over all stages; None until the first worker of a scattered method has answered."""
     request_bytes: int = 0
     """The size of the latest item's request, if it is known."""
     total: int = 0
-    """The number of items, if it is known."""
+    """The number of items; 0 if it is not known."""
     taken: int = 0
     """The number of items that have been taken."""
     held_by: WaitReason | None = None
     """Why no further item may be taken now; None if one may."""
     stages: dict[object, Stage] = attrs.field(factory=dict)
     code: CodeCheck = attrs.field(factory=CodeCheck)
+    """Warns if the workers run different code."""
 
     @property
     def unread(self) -> int:
@@ -99,7 +123,7 @@ class Farm:
         return max(self.total - self.taken, 0) if self.total else int(self.on_change is not None)
 
     def note(self, caller: _Caller, target: Target, calls: float = 1) -> None:
-        """Count calls for the items; infinitely many if every item makes one."""
+        """Count calls of a method, and add its stage if it is new. ``calls`` is infinite if every item calls it."""
         key = caller, target.name, target.where, target.node
         if (stage := self.stages.get(key)) is not None:
             stage.calls += calls
@@ -110,17 +134,21 @@ class Farm:
             stage.poll()
 
     def slots_in_time(self, supply: Supply, size: int, timeout: float) -> int:
-        """Return how many calls can be in progress, if each has a slot and its request of this size arrives soon."""
+        """Return how many calls may be in progress, such that each has a slot and is uploaded in a quarter of its time.
+
+        ``size`` is the size of one request in bytes, and ``timeout`` the timeout of each call in seconds.
+        """
         unsent = min(supply.unsent_bytes, supply.in_flight * size)  # the rest belongs to other calls
         is_slow = size > _SHORT_BYTES and supply.sending_for > timeout / 4
         rate = max(supply.recent_bytes, _FIRST_RATE)
-        more = (rate * timeout / 4 - unsent) / size
-        if unsent < rate * _FIRST_INTERVAL:  # a repeated argument may not be sent at all
+        more = (rate * timeout / 4 - unsent) / size  # how many further requests can be uploaded in time
+        if unsent < rate * _FIRST_INTERVAL:
+            # The link is almost idle, so the calls may double. A repeated argument may not need an upload at all.
             more = max(more, supply.in_flight)
         return math.ceil(min(supply.sure_slots, supply.in_flight + more)) if more > 0 and not is_slow else 1
 
     def close(self) -> None:
-        """End the reports; each stage leaves its caller at its next poll."""
+        """End the polling. Each stage removes itself from its caller at its next poll."""
         self.on_change = None
         self.total = 0
         self.stages = {}
@@ -135,22 +163,26 @@ class Stage:
     caller: _Caller
     target: Target
     calls: float
+    """How many calls the items have made so far; infinite if every item makes one."""
     supply: Supply = attrs.field(factory=Supply)
     interval: float = _FIRST_INTERVAL
+    """The seconds until the next poll."""
     age: float = 0.0
+    """The seconds since the first poll, as the sum of the intervals."""
     stands_at: tuple[int, float] = (0, STALL)
-    """The items that were taken, and the age at which to log why if there are no more by then."""
+    """For noticing a stall: the number of items taken, and the age at which to log if no more are taken by then."""
     is_busy: bool = False
-    """Whether its calls have all slots, or wait for one."""
+    """Whether its calls occupy all slots, or wait for a slot."""
 
     @property
     def share(self) -> float:
+        """The fraction of the items that call this stage."""
         return min(self.calls / max(self.farm.taken, 1), 1)
 
     def unsent(self) -> int:
-        """Return how many of the remaining items will come here, if they behave like those before them.
+        """Estimate how many of the remaining items will call this stage, if they behave like the earlier items.
 
-        An item that passes several stages of one service counts once in all.
+        An item that passes through several stages of one service counts only once in their sum.
         """
         farm = self.farm
         service = self.target.name[0]
@@ -169,6 +201,8 @@ class Stage:
         }
         if not found:
             return Supply() if any(workers) else None
+
+        # Find the connections that are uploading, and among them those that are only slow for themselves.
         now = self.caller.pump.clock.current_time()
         known = sum([each.slots or 1 for each in found.values()])
         links = {session: session.throughput for session in found}
@@ -225,8 +259,8 @@ class Stage:
     def _report_stall(self) -> None:
         farm, (taken, report_at) = self.farm, self.stands_at
         self.is_busy = 0 < self.supply.slots <= self.supply.in_flight or self.caller.has_backlog(self.target)
-        if farm.taken != taken or not self.supply.slots or any(each.is_busy for each in list(farm.stages.values())):
-            self.stands_at = farm.taken, max(report_at, self.age + STALL)
+        if farm.taken != taken or not self.supply.slots or any(stage.is_busy for stage in list(farm.stages.values())):
+            self.stands_at = farm.taken, max(report_at, self.age + STALL)  # no stall, so postpone the report
         elif self.age >= report_at and (reason := farm.held_by) is not None and farm.unread:
             self.stands_at = taken, self.age + report_stall(farm.unread, self.target.full_name, Explanation(reason))
 

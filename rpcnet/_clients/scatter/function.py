@@ -1,4 +1,8 @@
-"""A function of the application as the job of a ``scatter``: its checks and its retries. Nothing here waits."""
+"""The checks and the retries for a ``scatter`` that calls a function of the application instead of a stub's method.
+
+In this file, the *job* is what was passed to ``scatter``: a function or a method. Both the Trio ``scatter`` and the
+blocking ``scatter`` use this code, so nothing here waits.
+"""
 
 from __future__ import annotations
 
@@ -32,13 +36,13 @@ def name_of(job: object) -> str:
 
 
 def check_no_retry(retry: object) -> None:
-    """Raise ``ConfigError`` if the ``scatter`` of a method has got a policy."""
+    """Raise ``ConfigError`` if ``retry=`` was passed for a stub's method."""
     if retry is not None:
         raise ConfigError("retry= repeats a function; the calls of a stub's method follow the retry= of their client")
 
 
 class ScatteredFunction:
-    """A function with its retry policy. All items share one budget.
+    """A function with its retry policy. All items share one retry budget.
 
     Raises:
         ConfigError: an argument of ``scatter`` is invalid for a function.
@@ -56,7 +60,7 @@ class ScatteredFunction:
         self._rng = Random(0)
 
     def backoff(self, error: Exception, failures: int) -> float | None:
-        """Return the seconds before an item is repeated; None to report the error."""
+        """Return the seconds to wait before an item that has failed so often is repeated; None to report the error."""
         if failures < self._policy.max_attempts and _is_transient(error) and self.budget.withdraw():
             return self._rng.random() * self._policy.backoff(failures)
         return None

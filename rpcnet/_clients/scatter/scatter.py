@@ -1,17 +1,23 @@
 """``rpcnet.scatter``: calls a method or a function for each of many items; the results are an async iterator.
 
+Two tasks take part. The *calling task* (:meth:`ManyCalls.run`) takes the items and makes the calls. The *reader* is the
+application's task, which iterates over :class:`ScatterResults`. Between them is the *window* (``window.py``), which
+limits the items in progress, and keeps a ``Slot`` with the state of each::
+
+    items -> calling task -> window.add -> the call -> window.finish -> window.take -> reader
+
 The rules of this file:
 
-* A separate task takes the items and makes the calls. It never outlives the block: leaving cancels running calls.
+* The calling task never outlives the ``async with`` block. Leaving the block cancels the running calls.
 * An item is only taken when the window has room for it. So a slow reader stops new calls, and memory is bounded.
-* An item is encoded or copied before the next one is taken, because a generator may use one buffer for all of them.
-  A function gets the item itself, in a task of its own.
-* A plain iterator may block, so it runs in a thread, which takes as many items at once as there is room for. In
+* For a method, an item is encoded or copied before the next item is taken, because a generator may fill one buffer
+  again and again. A function gets the item itself, and runs in a task of its own.
+* A plain iterator may block, so it runs in a thread, which takes as many items in one go as there is room for. In
   a simulation nothing blocks, and taking items costs no virtual time.
-* A small call over an existing connection has no task of its own, and the reader wakes once for all answers that arrive
-  together. A call that needs more, such as a connection, a retry or middleware, gets a task.
-* An error that ends everything cancels running calls, but not the block: the reader gets it at its next step. Errors
-  are raised without a group.
+* A small call over an existing connection has no task of its own, and the reader wakes once for all responses that
+  arrive together. A call that needs more, such as a connection, a retry or middleware, gets a task.
+* An error that ends the ``scatter`` cancels the running calls, but not the block. The reader gets the error when it
+  asks for the next result. Errors are not wrapped in an exception group.
 """
 
 from __future__ import annotations
@@ -63,8 +69,8 @@ from .window import LatestResult, ScatterWindow, Slot
 
 logger = logging.getLogger("rpcnet.client")
 _CALLS_PER_TURN = 32
-"""The calls that are sent together: half of the default window, so that workers answer one half while this process
-prepares the other. With a whole window, both sides wait for each other in turn."""
+"""How many calls are sent together. With half of the default window, the workers answer one half while this process
+prepares the other half. With a whole window, both sides would wait for each other in turn."""
 _IN_THREAD = (
     "scatter runs a plain iterator in a thread; if it needs the event loop, pass an async generator or in_thread=False"
 )
@@ -74,7 +80,7 @@ class ManyCalls(ABC):
     """The calls for many items, shared by the task that makes them and the reader of the results.
 
     Args:
-        name: that of the method or function.
+        name: the name of the method or function.
         thread: the thread of the Trio run.
         window: the items in progress.
         in_thread: whether a plain iterator runs in a thread; None to guess.
@@ -89,33 +95,37 @@ class ManyCalls(ABC):
         self._pending: dict[Attempt[Any], Slot] = {}
         self._readable, self._capacity = ParkingLot(), ParkingLot()
         self._is_parked = False
+        """Whether the calling task waits in ``_capacity``."""
         self._nursery: trio.Nursery | None = None
         self._context: Context | None = None
+        """The context in which the tasks of calls start."""
         self._is_in_memory = False
+        """Whether the items are a collection such as a list, so that taking one runs no code of the application."""
 
     # --- implemented by subclasses
 
     @abstractmethod
     def _watch_farm(self) -> None:
-        """Let the farm know what is called."""
+        """Let the farm, which follows the capacity of the workers, know what is called."""
 
     @abstractmethod
     def _begin(self, slot: Slot, deadline: float) -> None:
         """Start the call of an item."""
 
     def _slot_for(self, item: object, may_block: bool = False) -> Slot:  # noqa: FBT001, FBT002 - for speed
+        """Return the slot of an item. ``may_block`` is True outside the event loop."""
         return Slot(item)
 
     # --- for the reader
 
     async def wait(self) -> None:
-        """Wait until there is something to take. A checkpoint."""
+        """Wait until the next result is ready, or the ``scatter`` has ended. A checkpoint."""
         await trio.lowlevel.checkpoint()
         while not (self.window.is_ready or self._is_over):
             await self._readable.park()
 
     def take(self) -> Slot | None:
-        """Return the next item if it has a result, and let the calling task take another one."""
+        """Return the next item if it has a result, and wake the calling task, which now has room for another item."""
         slot = self.window.take()
         if slot is None:
             self._stop_if_failed()
@@ -129,8 +139,8 @@ class ManyCalls(ABC):
         """Make the call of every item; return when all are done, or at the first error.
 
         Args:
-            items: a list with the iterable, which is removed from it. If the application does not keep a plain
-                generator, it is therefore closed where it has run.
+            items: a list whose only entry is the iterable. That entry is removed, so that this task does not keep
+                a plain generator alive. Unless the application keeps it, it is then closed in the thread that ran it.
         """
         self.window.farm.on_change = self._on_slots
         self._context = copy_context()
@@ -153,6 +163,7 @@ class ManyCalls(ABC):
             self._end()
 
     async def _take_items(self, items: list[Any]) -> None:
+        """Make the calls, in the way that suits the kind of iterable."""
         if isinstance(items[0], AsyncIterable):
             slot_for = converting_at_source(items[0], self._slot_for)
             await self._call_each(self._counted(items), slot_for)
@@ -171,6 +182,7 @@ class ManyCalls(ABC):
                 await self._call_each(slots, lambda slot: slot)
 
     def _counted(self, items: list[Any]) -> Any:
+        """Remove the iterable from its list and return it, after telling the window its length."""
         self.window.count_items()
         return items.pop()
 
@@ -197,6 +209,7 @@ class ManyCalls(ABC):
         return self._slot_for(item, may_block=True)
 
     async def _call_each(self, values: AsyncIterable[Any], slot_for: Callable[[Any], Slot]) -> None:
+        """Start a call for each value, and wait whenever the window is full."""
         async with iterating(values) as iterator:
             window = self.window
             left = _CALLS_PER_TURN
@@ -215,6 +228,8 @@ class ManyCalls(ABC):
                 left -= 1
                 if window.room > 0 and left:
                     continue
+
+                # The turn is over. Yield to the scheduler, so that the calls are sent.
                 if window.room > 0:
                     await trio.lowlevel.checkpoint()
                 while window.room <= 0:
@@ -232,7 +247,8 @@ class ManyCalls(ABC):
         self._capacity.unpark_all()
 
     def _on_slots(self) -> None:
-        if get_ident() == self.thread:  # a function may also use a blocking client
+        """Wake the calling task, because the capacity of the workers may have changed."""
+        if get_ident() == self.thread:  # if a function uses a blocking client, that client's thread calls this too
             self._wake_task()
 
     def _on_result(self) -> None:
@@ -242,6 +258,7 @@ class ManyCalls(ABC):
             self._wake_task()
 
     async def _call(self, slot: Slot, call: Callable[[], Awaitable[object]]) -> None:
+        """Run a call that has a task of its own, and store its outcome."""
         try:
             if self.window.finish(slot, await call()):
                 self._on_result()
@@ -268,7 +285,7 @@ class ManyCalls(ABC):
                 self._nursery.cancel_scope.cancel()
 
     def cancel_queued(self) -> None:
-        """Keep the jobs that wait for a slot from starting, since the calling task may be slow to close the items."""
+        """Cancel the calls that wait for a worker's slot now, since the calling task may be slow to close the items."""
         for attempt in self._pending:
             if attempt.leave_queue is not None:
                 attempt.cancel()
@@ -279,7 +296,7 @@ class ManyCalls(ABC):
 
 
 class _MethodCalls(ManyCalls):
-    """The calls of a stub's method; ``fixed`` has the arguments that they share."""
+    """The calls of a stub's method. ``fixed`` is the ``functools.partial`` with their common arguments, if any."""
 
     def __init__(
         self, remote: RemoteMethod, fixed: partial[Any] | None, window: ScatterWindow, *, in_thread: bool | None
@@ -296,21 +313,21 @@ class _MethodCalls(ManyCalls):
         self.window.farm.note(self._caller, self._target, math.inf)
 
     def _slot_for(self, item: object, may_block: bool = False) -> Slot:  # noqa: FBT001, FBT002 - for speed
-        """Return the slot of an item, with what its call needs, or with a function that leaves this to a thread."""
+        """Return the slot of an item, with its request. For a bulky item, ``Slot.prepare`` leaves this to a thread."""
         try:
             request = prepare_call(self.remote, (*self._args, item), self._kwargs, may_block, not self._is_in_memory)
         except Bulky:
             return Slot(item, prepare=prepare_encoding(self._slot_in_thread, item))
         except Exception as error:  # noqa: BLE001 - the reader gets it
-            return Slot(item, error=error)  # in no variable, since the traceback refers to this frame
+            return Slot(item, error=error)  # a variable for the slot would form a cycle with the error's traceback
         if type(request) is not bytes:
-            expect_repeats(request, len(self._args))
+            expect_repeats(request, len(self._args))  # the common arguments will occur in every request
         return Slot(item, request)
 
     def _begin(self, slot: Slot, deadline: float) -> None:
         if slot.error is not None:
             self._end_with_error(slot, slot.error)
-        elif callable(slot.request):
+        elif callable(slot.request):  # the call needs a task, for example because of middleware
             self._start(self._call, slot, partial(slot.request, slot.watch))
         else:
             attempt = self._caller.start_call(self._target, slot.request, deadline, self._on_end)
@@ -320,6 +337,8 @@ class _MethodCalls(ManyCalls):
                 self._continue_in_task(slot, attempt)
 
     def _continue_in_task(self, slot: Slot, attempt: Attempt[Any]) -> None:
+        """Give a task to a call that has to wait for a worker, a connection or a retry."""
+
         async def finish() -> object:
             result = await self._caller.finish(attempt)
             slot.peer = attempt.latest_peer
@@ -328,7 +347,7 @@ class _MethodCalls(ManyCalls):
         self._start(self._call, slot, finish)
 
     def _on_end(self, attempt: Attempt[Any]) -> None:
-        """Handle the end of an attempt. This runs where the packet is read, so it must not raise."""
+        """Handle the end of an attempt. This runs in the reader of the port, so it must not raise."""
         slot = self._pending.pop(attempt)
         if attempt.result is not None:
             slot.peer = attempt.peer
@@ -375,7 +394,7 @@ class _FunctionCalls(ManyCalls):
 
 
 def awaitable_of(function: Callable[[Any], object], item: object) -> Awaitable[object]:
-    """Call a function, and raise ``TypeError`` unless it is async. A lambda shows that only by its result."""
+    """Call a function, and raise ``TypeError`` unless it is async. For a lambda, only the result shows that."""
     if not inspect.isawaitable(result := function(item)):
         raise TypeError(f"{name_of(function)} is not async: pass an async function, or use rpcnet.ext.sync.scatter")
     return result
@@ -398,7 +417,9 @@ class ScatterResults(AsyncIterator[_R], LatestResult[_T], Generic[_T, _R]):
         self._calls = calls
         self._window = calls.window
         self._left = CHUNK
+        """How many more results may be returned before the next checkpoint."""
         self._is_read = False
+        """Whether a task is waiting for the next result."""
 
     def __repr__(self) -> str:
         """Return the name of the method or function."""
@@ -438,7 +459,7 @@ class _Scatter(AsyncOnlyStream, AbstractAsyncContextManager[ScatterResults[_T, _
 
     def __init__(self, calls: ManyCalls, items: Iterable[_T] | AsyncIterable[_T]) -> None:
         self._calls = calls
-        self._items = [items]
+        self._items = [items]  # in a list, from which `ManyCalls.run` removes them
         self._manager: AbstractAsyncContextManager[trio.Nursery] | None = None
         self._nursery: trio.Nursery | None = None
 
@@ -468,6 +489,7 @@ class _Scatter(AsyncOnlyStream, AbstractAsyncContextManager[ScatterResults[_T, _
                 await code.wait_for_answers()
         except BaseExceptionGroup as group:  # Ctrl-C or sys.exit() in the task of a function
             exits: BaseException | None = group.subgroup((KeyboardInterrupt, SystemExit))
+            # Raise the first such exception on its own.
             while isinstance(exits, BaseExceptionGroup):
                 exits = exits.exceptions[0]
             raise exits or group from None
@@ -545,7 +567,7 @@ def scatter(
     if in_thread and hasattr(items, "__aiter__"):
         raise ConfigError("in_thread=True is for a plain iterator; an async one runs in the event loop")
     if not hasattr(items, "__aiter__") and not hasattr(items, "__iter__"):
-        items = iter(items)  # for the TypeError; an __iter__ is called later, because it may block
+        items = iter(items)  # raises the usual TypeError; an __iter__ is only called later, because it may block
     window = ScatterWindow(items, concurrency, ordered=ordered, return_errors=return_errors)
     if is_function(method):
         return _Scatter(_FunctionCalls(ScatteredFunction(method, where, retry), window, in_thread=in_thread), items)

@@ -1,16 +1,30 @@
-"""The items of a ``scatter`` that are in progress, for Trio and for blocking programs. Nothing here waits.
+"""Limits how many items of a ``scatter`` are in progress, and keeps their results until they are read.
+
+Too few items in progress leave workers idle, and too many fill the memory. Both the Trio ``scatter`` and the blocking
+``scatter`` use :class:`ScatterWindow`, so nothing in this file waits. An item passes through three calls::
+
+    add (its call begins) -> finish or fail (its call ends) -> take (the reader gets its result)
+
+Terms:
+
+* An item is *held* from ``add`` to ``take``, and *running* from ``add`` until its call ends.
+* A finished item is *ahead* if results are ordered, and an earlier item has to be read first.
+* The *farm* is the set of workers (``farm.py``), and its *slots* are the calls that they can run concurrently. They are
+  unrelated to the class :class:`Slot`, which is the record of one item.
 
 The rules of this file:
 
-* Items with a running call and items with an unread result are at most ``concurrency`` together.
-* Without ``concurrency``, that limit follows the slots of a farm. Results that only wait for an earlier item then count
-  towards ``MAX_AHEAD_BYTES`` instead. Once the next result is ready, all count again, so a slow reader stops new calls.
-* A job that waits for a retry leaves that limit too, so that it holds up no new job. Under a timeout, only few do,
-  or a broken node would start the timeouts of a whole batch.
-* An item counts with its request and its result, from ``add`` to ``take``. Beyond twice the slots, another one is only
-  added below ``MAX_BYTES``. A request is dropped when its call ends.
-* A call's timeout runs while it waits for a slot. So under a timeout, only calls that end early let others wait.
-* The reader decodes a result when it takes it.
+* If the application passes ``concurrency``, at most that many items are held. If the method has no slots, the limit is
+  ``MIN_WINDOW``. Otherwise the limit follows the farm, and the next four rules apply.
+* One slow item must not stop the others. So items that are ahead do not count against the limit, as long as they fit
+  into ``MAX_AHEAD_BYTES``. Once the next result is ready, they count again, so that a slow reader stops new calls.
+* A call that waits for a retry does not count either, so that it holds up no new item. With a timeout, only a few such
+  calls are exempt. Otherwise a broken node would start the timeouts of a whole batch.
+* The window may always hold twice as many items as there are slots. Further items are only added while the held
+  requests and results take less than ``MAX_BYTES``. A request is dropped when its call ends.
+* A call's timeout also runs while the call waits for a slot. So with a timeout, items are only added for free slots.
+  Each call that ends long before its timeout allows one more call to wait.
+* A result is decoded when the reader takes it.
 * The first error ends everything: no result follows it. With ``return_errors``, an :class:`RpcNetError` is a result.
 """
 
@@ -39,11 +53,12 @@ MIN_WINDOW = 64
 MAX_WINDOW = 65_536
 """The range of the default window, which is twice the slots: a call is already waiting whenever a slot becomes free."""
 MAX_AHEAD_BYTES = 64 << 20
-"""The memory for finished items that wait for an earlier one."""
+"""The memory for the items that are ahead."""
 MAX_BYTES = 64 << 20
 """The memory for the other items, unless the slots need more."""
 _WINDOW = WaitReason.WINDOW  # looking up the member of an enum is slow
 _SLOT_BYTES = 1024
+"""The memory that is counted for each item, in addition to its data."""
 _LARGE_BYTES = 64 << 10
 
 
@@ -54,9 +69,9 @@ class Slot:
     item: Any
     """The argument."""
     request: bytes | CallInTask = b""
-    """The result of ``prepare_call``."""
+    """The encoded arguments, or a function that makes the call in a task; see ``prepare_call``."""
     prepare: Callable[[], Awaitable[Slot]] | None = None
-    """If the arguments are bulky, returns the slot that replaces this one, from a thread."""
+    """Set if the arguments are too bulky for the event loop. It encodes them in a thread, and returns a new slot."""
     error: Exception | None = None
     """Why the item cannot be sent."""
     is_done: bool = False
@@ -64,17 +79,17 @@ class Slot:
     result: Any = None
     """The result or the error."""
     decode: Callable[[Any], Any] | None = None
-    """Turns ``result`` into the value for the reader, if it is not that yet. It may refer to this slot."""
+    """Decodes ``result`` for the reader; None if that is not needed. The function may refer to this slot."""
     peer: Peer | None = None
     """The peer that returned the result."""
     position: int = 0
     """The number of items before it."""
     size: int = 0
-    """The bytes for which it counts."""
+    """The estimated memory of the item, in bytes."""
     is_ahead: bool = False
     """Whether it has finished before an earlier item, which is read first."""
     begun: float = -math.inf
-    """When its call began, if that has a timeout and has not failed."""
+    """When its call began. It is only set if the call has a timeout and has not failed."""
 
     def watch(self, target: Target, peer: Peer) -> tuple[Target, Callable[[BaseException | None], None]]:
         """Note the peer if an attempt on it succeeds; see ``Target.on_attempt``."""
@@ -109,14 +124,16 @@ class ScatterWindow:
         self.max_limit: int = concurrency or MAX_WINDOW
         self._held = self._ahead = self._ahead_bytes = self._bytes = self._running = 0
         self._usual_size = _SLOT_BYTES
-        """What another item is expected to take: the largest of the latest sizes."""
+        """The memory that another item is expected to take: the largest recent size, which decays slowly."""
         self._timeout: float | None = None
         self._now: Callable[[], float] = float
+        """The clock of the timeout. It is a placeholder until :meth:`expect_method` is called."""
         self._may_wait = 0
         """How many calls may wait for a slot in spite of their timeout."""
         self._is_ordered = ordered
         self._returns_errors = return_errors
-        self._slots: deque[Slot] = deque()  # the next to be read comes first; unless ordered, only finished ones
+        self._slots: deque[Slot] = deque()
+        """The items in the order in which they will be read. If results are unordered, only finished items are here."""
         self._error: Exception | None = None
         self.has_failed: bool = False
         """Whether an error has ended everything."""
@@ -130,7 +147,7 @@ class ScatterWindow:
 
     @property
     def room(self) -> int:
-        """How many more items may be added. The farm learns why there is none."""
+        """How many more items may be added. If none may, the reason is stored in ``farm.held_by``."""
         farm = self.farm
         if not self._follows_farm or ((supply := farm.supply) is not None and not supply.slots):
             farm.held_by = None if self._held < self._limit else _WINDOW
@@ -147,26 +164,31 @@ class ScatterWindow:
         lacks_memory = (fitting < room or self._ahead_bytes >= MAX_AHEAD_BYTES) and not self.is_ready
         room = min(room, fitting)
         reason = WaitReason.MEMORY if lacks_memory else _WINDOW
+
+        # The limit that a timeout sets.
         if self._timeout is not None:
             in_time = farm.slots_in_time(supply, size, self._timeout) + self._may_wait + retries - self._running
-            room, reason = min((room, reason), (in_time, WaitReason.TIMEOUT))
+            room, reason = min((room, reason), (in_time, WaitReason.TIMEOUT))  # the smaller limit, with its reason
         farm.held_by = None if room > 0 else reason
         return room
 
     def expect_method(self, timeout: float | None, now: Callable[[], float]) -> None:
-        """Note that each item is one call, with a timeout on this clock. Its slots are not known yet."""
+        """Note that each item is one call of a method, whose slots are not known yet.
+
+        ``now`` is the timeout's clock.
+        """
         if self._follows_farm:
             self.farm.supply = None
             self._timeout = timeout
             self._now = now
 
     def is_large(self, slot: Slot) -> bool:
-        """Return whether an item may use up more ``room`` than one. This works in any thread."""
+        """Return whether an item is so large that it may reduce ``room`` by more than 1. This works in any thread."""
         counts_bytes = self._follows_farm and ((supply := self.farm.supply) is None or supply.slots > 0)
         return counts_bytes and _running_bytes(slot) > _LARGE_BYTES
 
     def count_items(self) -> None:
-        """Tell the farm how many items there are. Call it where they are iterated, because a length may block too."""
+        """Tell the farm how many items there are. Call this in the thread that iterates, because ``len`` may block."""
         if self.sized is not None:
             with suppress(TypeError, OverflowError, NotImplementedError):  # a wrapper of a generator, or a huge range
                 self.farm.total = len(self.sized)
@@ -186,7 +208,7 @@ class ScatterWindow:
             self._slots.append(slot)
 
     def finish(self, slot: Slot, result: object, decode: Callable[[Any], Any] | None = None) -> bool:
-        """Store the result of an item, and return whether it is the next to be read, or has made room."""
+        """Store the result of an item. Return True if the reader may now have a result, or there may be more room."""
         if self.has_failed or slot.is_done:
             return False
         slot.result, slot.decode, slot.is_done, slot.request = result, decode, True, b""
@@ -194,7 +216,7 @@ class ScatterWindow:
         if not self._is_ordered:
             self._slots.append(slot)
         supply = self.farm.supply
-        if not self._follows_farm or (supply is not None and not supply.slots):
+        if not self._follows_farm or (supply is not None and not supply.slots):  # the limit is fixed
             return self._slots[0] is slot
         if self._timeout is not None and supply is not None:
             # One waiting call for each slot doubles the time of a call. More are only of use for very short ones.
@@ -210,6 +232,7 @@ class ScatterWindow:
         return True
 
     def _resize(self, slot: Slot, size: int) -> None:
+        """Set the memory for which an item counts, given the bytes of its data."""
         size += _SLOT_BYTES
         self._bytes += size - slot.size
         slot.size, self._usual_size = size, max(size, self._usual_size * 15 // 16)
@@ -225,7 +248,7 @@ class ScatterWindow:
             self.abort(_with_position(error, slot))
 
     def abort(self, error: Exception | None = None) -> None:
-        """Drop all results; the reader gets the error, unless there was an earlier one."""
+        """Drop all results. The reader gets the error instead, unless there was an earlier error."""
         if not self.has_failed:
             self.has_failed = True
             self._error = error
@@ -234,7 +257,7 @@ class ScatterWindow:
             self.farm.close()
 
     def take(self) -> Slot | None:
-        """Return the next item if it has a result, and make room for another one. Decoding may end everything."""
+        """Remove and return the next item; None if it has no result yet, or if decoding its result ends everything."""
         slots = self._slots
         if not slots or not slots[0].is_done:
             return None
@@ -290,7 +313,7 @@ def _with_position(error: Exception, slot: Slot) -> Exception:
 
 
 class LatestResult(Generic[_T]):
-    """What the results of a ``scatter`` say about their number, and about the one that was read last."""
+    """A base of the iterators over a ``scatter``: their length, and the item and the worker of the latest result."""
 
     _window: ScatterWindow
 
