@@ -89,7 +89,10 @@ def _without_attempts(fail: Callable[[], Awaitable[object]], _: OnAttempt | None
 
 
 def _with_originals(remote: RemoteMethod, arguments: Arguments, on_attempt: OnAttempt | None) -> Any:
-    return (remote if on_attempt is None else remote.watched(on_attempt))(*arguments[0], **arguments[1])
+    """Make a call with the application's own objects, which the call copies if it needs to."""
+    call = remote if on_attempt is None else remote.watched(on_attempt)
+    args, kwargs = arguments
+    return call(*args, **kwargs)
 
 
 def _with_copies(remote: RemoteMethod, copies: Callable[[], Arguments], on_attempt: OnAttempt | None) -> Any:
@@ -115,8 +118,8 @@ def _snapshot(
         return copied_arguments(codec, *arguments) if remote.caller.middleware else arguments
 
     def with_fixed(copies: Arguments) -> Arguments:
-        first, named = for_middleware(fixed)
-        return (*first, *copies[0]), {**named, **copies[1]}
+        fixed_args, fixed_kwargs = for_middleware(fixed)
+        return (*fixed_args, *copies[0]), {**fixed_kwargs, **copies[1]}
 
     # Try the native copier first, and then `copy.deepcopy`.
     _, _, requests = codec.split_requests(args, kwargs)

@@ -78,8 +78,11 @@ from .waiting import WaitingCalls
 logger = logging.getLogger("rpcnet.client")
 _MAX_COUNTED_NODES = 4096
 _SAMPLE = 32
-"""Among so many workers, a call looks for room before it asks for offers."""
-_NEW, _BOUND, _SHARED = JobState.NEW, JobState.BOUND, SlotKind.SHARED  # looking up the member of an enum is slow
+"""How many workers a call checks for a free slot, at most, before it queues."""
+# Looking up the member of an enum is slow, so the members that every call needs are kept here.
+_NEW = JobState.NEW
+_BOUND = JobState.BOUND
+_SHARED = SlotKind.SHARED
 
 
 @attrs.define(eq=False)
@@ -302,9 +305,11 @@ class ClusterCaller(HedgingCaller):
             nodes = self._with_degraded(target, body)  # the call has tried every healthy node
             if all(state.avoids(node.id) for node in nodes):
                 nodes += self._draining_self(target, body)
-        if self._limit is not None and not (nodes := self.waiting.below_limit(nodes, self._limit)):
-            self.watch.on_overload(target)  # all are full, so ejected nodes may get another chance
-            nodes = self.waiting.below_limit(self._candidates(target, body), self._limit)
+        if self._limit is not None:
+            nodes = self.waiting.below_limit(nodes, self._limit)
+            if not nodes:
+                self.watch.on_overload(target)  # all are full, so ejected nodes may get another chance
+                nodes = self.waiting.below_limit(self._candidates(target, body), self._limit)
         if state is not None:
             nodes = state.candidates(nodes)
         if self._endpoint.redialling.unreachable and target.node is None:
@@ -318,10 +323,10 @@ class ClusterCaller(HedgingCaller):
         key = target.keys.of(body)
         if key is None or self._strategy_uses_keys or (self._has_strategy and target.key is not None):
             return self._balancing.select(self.view_of(nodes, key))
-        if self.watch.ejections.current and self.watch.is_silent(
-            owner := self._owners.choose(self.view_of(nodes), key, NEVER)
-        ):
-            return owner  # its calls pile up during a pause, which is no reason to spill over
+        if self.watch.ejections.current:
+            owner = self._owners.choose(self.view_of(nodes), key, NEVER)
+            if self.watch.is_silent(owner):
+                return owner  # its calls pile up while it stalls, which is no reason to spill over
         return self._owners.choose(self.view_of(nodes), key, target.keys.spill_over)
 
     def compatible(self, target: Target, n_arguments: int, nodes: Nodes) -> Nodes:
@@ -330,7 +335,8 @@ class ClusterCaller(HedgingCaller):
 
     def usable(self, target: Target, n_arguments: int) -> Nodes:
         """Return the matching workers whose version is compatible, as far as is known."""
-        snapshot, (service, _) = self._registry.snapshot(), target.name
+        snapshot = self._registry.snapshot()
+        service = target.name[0]
         nodes = self.compatible(target, n_arguments, snapshot.workers(service, target.where))
         if nodes or target.contracted not in self._compatibility.known:
             return nodes
@@ -348,14 +354,14 @@ class ClusterCaller(HedgingCaller):
         return (pinned,) if pinned is not None and pinned.is_usable else ()
 
     def _draining_self(self, target: Target, body: bytes) -> Nodes:
-        """Return the node of the current handler, if it serves a method and no longer advertises that."""
-        own = self.latest(self._host.own_id)
+        """Return this client's own node if it drains, still serves the method, and one of its handlers is calling."""
+        own_node = self.latest(self._host.own_id)
         service = target.name[0]
-        if own is None or served_call.get() is None or not own.is_usable or service in own.services:
+        if own_node is None or served_call.get() is None or not own_node.is_usable or service in own_node.services:
             return ()
-        if service not in self._host.own_services() or not target.where.matches(own.tags):
+        if service not in self._host.own_services() or not target.where.matches(own_node.tags):
             return ()
-        return self.compatible(target, count_arguments(body), (own,))
+        return self.compatible(target, count_arguments(body), (own_node,))
 
     def latest(self, node_id: str) -> NodeInfo | None:
         return self._registry.snapshot().get(node_id)
@@ -424,8 +430,9 @@ class ClusterCaller(HedgingCaller):
         nodes = self.askable(attempt.target, attempt.body, ())
         if len(nodes) > _SAMPLE:
             nodes = tuple(self._rng.sample(nodes, _SAMPLE))
-        nodes = tuple([one for one in nodes if one.id != full.id and self._has_room(one, reach(one))])
-        nodes = nodes if self._limit is None else self.waiting.below_limit(nodes, self._limit)
+        nodes = tuple([node for node in nodes if node.id != full.id and self._has_room(node, reach(node))])
+        if self._limit is not None:
+            nodes = self.waiting.below_limit(nodes, self._limit)
         return self.choose_among(nodes) if nodes else None
 
     def askable(
@@ -447,7 +454,10 @@ class ClusterCaller(HedgingCaller):
         nodes = self._with_degraded(target, body) if degraded else self._candidates(target, body)
         if self._endpoint.redialling.unreachable and target.node is None:
             nodes = self._reachable(nodes)
-        return (tuple([node for node in nodes if node.id not in avoided]) or nodes) if avoided else nodes
+        if not avoided:
+            return nodes
+        untried = tuple([node for node in nodes if node.id not in avoided])
+        return untried or nodes
 
     def _take_slot(self, attempt: Attempt[NodeInfo], session: ClientSession, method: MethodEntry) -> None:
         if attempt.slots is not None:  # the connection has been replaced
@@ -499,18 +509,22 @@ class ClusterCaller(HedgingCaller):
         # The job has run and failed, because of its input or because of its place. By default, it therefore gets one
         # attempt for each place. A policy with more attempts than the default insists on using all of them.
         workers = self.workers_of(target)
-        has_untried = any(tried.count(node.id) < self._places_on(target, node) for node in workers)
-        runs = sum([any(node.id == each.place[0] for node in workers) for each in request.failures])
-        # By default, it has one attempt for each place. The trial of a node that was broken does not use one up.
-        runs -= tried.count(peer.id) > 1 and self.watch.places_of(target).judge.was_broken(place_of(peer))
-        has_place = runs < sum([self._places_on(target, node) for node in workers[: runs + 1]])
-        is_useful = is_insistent(self._retry) or (has_untried and has_place)
+        has_untried_place = any(tried.count(node.id) < self._places_on(target, node) for node in workers)
+        runs = sum([any(node.id == failure.place[0] for node in workers) for failure in request.failures])
+        if tried.count(peer.id) > 1 and self.watch.places_of(target).judge.was_broken(place_of(peer)):
+            runs -= 1  # the trial of a node that was broken does not use up an attempt
+        # Each worker has at least one place, so it is enough to add up `runs + 1` workers.
+        has_attempt_left = runs < sum([self._places_on(target, node) for node in workers[: runs + 1]])
+        is_useful = is_insistent(self._retry) or (has_untried_place and has_attempt_left)
         return Prospect.JOB if is_useful and self._endpoint.config.outlier_detection else Prospect.NONE
 
     def _places_on(self, target: Target, node: NodeInfo) -> int:
         """Return in how many processes a node may run a job, at most."""
         entry = self.watch.entry_of(target, node)
-        return max(entry.slots.slots, 1) if entry is not None and entry.slots is not None and entry.takes_key else 1
+        # Only a method in worker processes takes keys, and each of these processes has at least one slot.
+        if entry is not None and entry.slots is not None and entry.takes_key:
+            return max(entry.slots.slots, 1)
+        return 1
 
     def waiting_retries(self, target: Target) -> int:
         places = self.watch.places_of(target)

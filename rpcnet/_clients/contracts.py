@@ -40,6 +40,8 @@ logger = logging.getLogger("rpcnet.client")
 
 _MAX_DEPTH = 64
 _MAX_VERDICTS = 4096
+_NO_CALL = -1
+"""The ``Limit.most_arguments`` of a server that accepts no call of the method."""
 
 
 class _NoCompatibleVersion(NoWorkers, Unimplemented):
@@ -96,12 +98,12 @@ def method_entry(session: ClientSession, target: Target) -> MethodEntry:
     except Unimplemented as error:
         version = _version(session, target)
         what = "the service" if version is None else f"the method {target.name[1]!r}"
-        raise Incompatible(session, error, Limit(-1, version, f"does not have {what}")) from None
+        raise Incompatible(session, error, Limit(_NO_CALL, version, f"does not have {what}")) from None
     if method.shape is not target.shape:
         problem = f"is {method.shape.value} at {session.peer_name}, but {target.shape.value} here"
         answer = Unimplemented(f"{target.full_name} {problem}", never_ran=True)
         reason = f"{target.name[1]!r} is {method.shape.value} there, but {target.shape.value} here"
-        raise Incompatible(session, answer, Limit(-1, _version(session, target), reason))
+        raise Incompatible(session, answer, Limit(_NO_CALL, _version(session, target), reason))
     return method
 
 
@@ -146,7 +148,7 @@ async def explain_refusal(
     if theirs is None or required <= count <= len(parameters):
         return error
     reason = error.message.removeprefix(f"{target.full_name}: ")
-    return Incompatible(session, error, Limit(-1, _version(session, target), reason, Status.INVALID_ARGUMENT))
+    return Incompatible(session, error, Limit(_NO_CALL, _version(session, target), reason, Status.INVALID_ARGUMENT))
 
 
 async def _compare(session: ClientSession, target: Target, method: MethodEntry, timeout_ms: int) -> Limit:
@@ -155,35 +157,37 @@ async def _compare(session: ClientSession, target: Target, method: MethodEntry, 
     if target.contract is not None and target.contract.asks_for_json:
         # Such a caller always gets here, even with an equal contract, because older servers cannot write JSON.
         if ("rpcnet.Reflection", "describe_json") not in session.methods:
-            return Limit(-1, version, "its version of rpcnet cannot answer with JSON")
+            return Limit(_NO_CALL, version, "its version of rpcnet cannot answer with JSON")
         if method.schema == target.contract.hashes[target.name[1]]:
             return Limit(ANY_NUMBER, version, "")
 
     theirs = await _describe(session, target, timeout_ms)
     if theirs is None:
-        return Limit(ANY_NUMBER, version, "")
+        return Limit(ANY_NUMBER, version, "")  # the server has no reflection
     ours = None if target.contract is None else target.contract.descriptions[target.name[1]]
-    found = [] if target.contract is None else _problems(session, target.contract, target.name[1], theirs)
-    if found:
-        return Limit(-1, version, "; ".join(found))
-    known = len(theirs.get("parameters", ()))
-    if ours is not None and known >= len(ours.get("parameters", ())):
+    problems = [] if target.contract is None else _problems(session, target.contract, target.name[1], theirs)
+    if problems:
+        return Limit(_NO_CALL, version, "; ".join(problems))
+
+    # The types are compatible, but the server may lack parameters that the caller's version has added.
+    their_count = len(theirs.get("parameters", ()))
+    if ours is not None and their_count >= len(ours.get("parameters", ())):
         return Limit(ANY_NUMBER, version, "")
-    reason = f"{target.name[1]!r} takes {known} argument{'' if known == 1 else 's'}"
-    return Limit(known, version, reason, Status.INVALID_ARGUMENT)
+    reason = f"{target.name[1]!r} takes {their_count} argument{'' if their_count == 1 else 's'}"
+    return Limit(their_count, version, reason, Status.INVALID_ARGUMENT)
 
 
 def _problems(session: ClientSession, contract: Contract, method: str, theirs: Mapping[str, Any]) -> list[str]:
     """Return the differences that prevent calls, and log the warnings that are new."""
     try:
-        found = changes(contract.descriptions[method], theirs)
+        differences = changes(contract.descriptions[method], theirs)
     except ValueError as error:
         return [f"its description cannot be read: {error}"]
-    for warning in found.warnings:
+    for warning in differences.warnings:
         if warning not in contract.reported:
             contract.reported[warning] = None
             logger.warning("%s serves another version of %s", session.peer_name, warning)
-    return found.problems
+    return differences.problems
 
 
 async def _describe(session: ClientSession, target: Target, timeout_ms: int) -> dict[str, Any] | None:

@@ -78,10 +78,13 @@ class UnseenDemand:
     def total(self, now: float) -> dict[str, int]:
         """Return the number of unseen calls by service, for the ``MAX_SERVICES`` services that have the most."""
         self._expire(now)
-        found = Counter[str]()
-        for part in (*(each.unseen_calls() for each in self.sources), *(each for _, each in self._reports.values())):
-            found.update(part)
-        return dict(sorted((+found).items(), key=lambda item: (-item[1], item[0]))[:MAX_SERVICES])
+        counts = Counter[str]()
+        for source in self.sources:
+            counts.update(source.unseen_calls())
+        for _, reported in self._reports.values():
+            counts.update(reported)
+        largest_first = sorted((+counts).items(), key=lambda item: (-item[1], item[0]))  # the plus drops counts of 0
+        return dict(largest_first[:MAX_SERVICES])
 
     def for_metrics(self, now: float) -> dict[str, int]:
         """Return :meth:`total`, with a 0 for each service that had unseen calls earlier.
@@ -94,5 +97,9 @@ class UnseenDemand:
         return {**self._known, **total}
 
     def _expire(self, now: float) -> None:
-        while self._reports and self._reports[oldest := next(iter(self._reports))][0] <= now:
+        while self._reports:
+            oldest = next(iter(self._reports))
+            expires_at, _ = self._reports[oldest]
+            if expires_at > now:
+                return
             del self._reports[oldest]

@@ -46,7 +46,7 @@ class DialOrder:
 
         async def let_oldest_pass(slots: int) -> None:
             if waiters.oldest is None:
-                waiters.oldest = set(nsmallest(slots, waiters.all, key=lambda each: each.order))
+                waiters.oldest = set(nsmallest(slots, waiters.all, key=lambda waiter: waiter.order))
             if waiters.oldest and job not in waiters.oldest:
                 await waiters.oldest_have_gone.wait()
 

@@ -35,7 +35,8 @@ def former_attribute(client: Any, name: str) -> object:
     Raises:
         AttributeError: clients never had it.
     """
-    if name not in _OF_THE_CALLER and (name.startswith("_") or name not in vars(_FormerMethods)):
+    is_former_method = not name.startswith("_") and name in vars(_FormerMethods)
+    if name not in _OF_THE_CALLER and not is_former_method:
         raise AttributeError(f"{type(client).__name__!r} object has no attribute {name!r}", name=name, obj=client)
     advice = _ADVICE.get(name, "call the methods of client.stub(...)")
     warnings.warn(f"ClusterClient.{name} is internal and will be removed: {advice}", DeprecationWarning, stacklevel=3)
@@ -58,7 +59,8 @@ class _FormerMethods:
 
     def choose(self, target: Target, body: bytes) -> Peer | None:
         peer: Peer | None = self._caller._select(target, body)
-        self._caller._calls += peer is not None
+        if peer is not None:
+            self._caller._calls += 1
         return peer
 
     async def call_on(self, target: Target, peer: Peer, body: bytes, deadline: float) -> object:
@@ -84,9 +86,9 @@ class _FormerMethods:
         self, target: Target, sent: Attempt[Any], error: BaseException
     ) -> Coroutine[Any, Any, object] | None:
         sent.cancel()
-        return (
-            self.retry(target, sent.peer, error, sent.body, sent.deadline) if isinstance(error, StatusError) else None
-        )
+        if not isinstance(error, StatusError):
+            return None
+        return self.retry(target, sent.peer, error, sent.body, sent.deadline)
 
     async def retry(
         self, target: Target, peer: Peer | None, error: StatusError, body: bytes, deadline: float

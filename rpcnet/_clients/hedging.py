@@ -88,7 +88,8 @@ class HedgingCaller(Caller[NodeInfo]):
         breaker: CircuitBreaker | None,
     ) -> None:
         super().__init__(endpoint, retry, rng, middleware)
-        hedge, breaker = policy_or_none("hedge", hedge, HedgePolicy), policy_or_none("breaker", breaker, CircuitBreaker)
+        hedge = policy_or_none("hedge", hedge, HedgePolicy)
+        breaker = policy_or_none("breaker", breaker, CircuitBreaker)
         self._hedging = None if hedge is None else Hedging(hedge)
         self.watch: Watch = Watch(self, endpoint, rng, breaker, self._workers_changed)
         self._on_begin = self.watch.begin if self._hedging is None else partial(self._begin_hedged, self._hedging)
@@ -139,9 +140,10 @@ class HedgingCaller(Caller[NodeInfo]):
         prospect = super()._prospect(request, peer, error)
         if prospect is not Prospect.NONE or target.node is not None or not is_doubtful(error):
             return prospect
-        return (
-            Prospect.ONCE if self.watch.works_elsewhere(target, peer, self.tie_of(target, request.body)) else prospect
-        )
+        # The error may be this node's fault. Retry once if the method is known to work on other nodes.
+        if self.watch.works_elsewhere(target, peer, self.tie_of(target, request.body)):
+            return Prospect.ONCE
+        return prospect
 
     # --- dials
 
@@ -153,9 +155,10 @@ class HedgingCaller(Caller[NodeInfo]):
             attempt.leave_dial = partial(self._leave_dial, attempt, scope)
             try:
                 session = await super()._connect(attempt, peer, is_early=is_early)
-                method, is_loose = session.methods.get(name), self.tie_of(attempt.target, attempt.body) is Tie.NONE
-                if is_loose and method is not None and method.concurrency and method.slots:
-                    await let_oldest_pass(method.slots.slots)
+                method = session.methods.get(name)
+                has_no_key = self.tie_of(attempt.target, attempt.body) is Tie.NONE
+                if has_no_key and method is not None and method.concurrency and method.slots:
+                    await let_oldest_pass(method.slots.slots)  # the oldest jobs get the slots of the new connection
             finally:
                 attempt.leave_dial = None
             attempt.begun = self.pump.clock.current_time()  # a handshake does not make a call late
@@ -180,7 +183,8 @@ class HedgingCaller(Caller[NodeInfo]):
             delay = hedging.begin(attempt.target.name)
             timer = None
             if delay is not None:
-                attempt.hedge_delay, timer = delay, self._add_expiry(attempt.begun + delay, attempt.wake)
+                attempt.hedge_delay = delay
+                timer = self._add_expiry(attempt.begun + delay, attempt.wake)
             attempt.judge = partial(self._end_hedged, hedging, timer)
 
     def _end_hedged(
@@ -208,8 +212,9 @@ class HedgingCaller(Caller[NodeInfo]):
             return await super()._result_of(attempt, peer)
         is_hedged = attempt.hedge_delay != inf
         if attempt.is_in_flight and not (attempt.is_overdue or is_hedged):
-            await attempt.wait_end()
-        if attempt.count_end is None or not (is_hedged or (attempt.deadline != inf and self._can_race(attempt.target))):
+            await attempt.wait_end()  # also returns if the attempt becomes overdue
+        has_ended = attempt.count_end is None
+        if has_ended or not (is_hedged or (attempt.deadline != inf and self._can_race(attempt.target))):
             return await super()._result_of(attempt, peer)
         try:
             async with trio.open_nursery() as nursery:
@@ -226,7 +231,8 @@ class HedgingCaller(Caller[NodeInfo]):
                 raise outcome
             finally:
                 del outcome  # its traceback refers to this frame, and the cycle would wait for garbage collection
-        self.hedges_won += attempt.peer is not peer
+        if attempt.peer is not peer:
+            self.hedges_won += 1
         return outcome
 
     async def _add_attempts(self, hedging: Hedging, race: _Race, first: Attempt[NodeInfo], peer: NodeInfo) -> None:
@@ -235,12 +241,12 @@ class HedgingCaller(Caller[NodeInfo]):
         # The times at which the policy starts hedges, as a stack: the next time is last, and infinity always remains.
         times = [inf, *[first.begun + number * first.hedge_delay for number in range(count, 0, -1)]]
         try:
-            while not race.outcome and all(each.result is None for each in race.running):
+            while not race.outcome and all(attempt.result is None for attempt in race.running):
                 await trio.lowlevel.checkpoint_if_cancelled()
                 if trio.current_time() >= times[-1]:
                     times.pop()
                     self._add_attempt(race, hedging.may_hedge)
-                if all(each.is_overdue for each in race.running) and race.request.state.has_attempts_left():
+                if all(attempt.is_overdue for attempt in race.running) and race.request.state.has_attempts_left():
                     self._add_attempt(race, self._budget.withdraw)
                 race.changed = trio.Event()
                 with trio.move_on_at(times[-1]):
@@ -249,7 +255,10 @@ class HedgingCaller(Caller[NodeInfo]):
             race.end(peer, error)
 
     def _add_attempt(self, race: _Race, pay: Callable[[], bool]) -> None:
-        request, target, state = race.request, race.request.target, race.request.state
+        """Start a hedge if there is an untried node, and if ``pay`` can take a token from its budget."""
+        request = race.request
+        target = request.target
+        state = request.state
         peer = self._select(target, request.body, state)
         if peer is not None and not state.avoids(peer.id) and pay():
             self.hedges += 1

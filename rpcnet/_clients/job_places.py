@@ -77,9 +77,11 @@ class JobPlaces:
         self._report_at = -inf
         self._cooldown = Cooldown()
         self._resting = trio.lowlevel.ParkingLot()
-        """The jobs that rest for the usual length of one, which each result corrects."""
-        self.retrying = self.backing_off = 0
-        """How many jobs are between two attempts, and how many of those do not wait for a slot yet."""
+        """The failed jobs that wait for the usual duration of a job. Each result corrects it, and so wakes them."""
+        self.retrying = 0
+        """How many jobs are between two attempts."""
+        self.backing_off = 0
+        """How many of the retrying jobs are still in their backoff, and do not wait for a slot yet."""
         self._first_deadline = self._last_deadline = inf
         """The earliest and the latest deadline of the retrying jobs. Both start afresh when no job is retrying."""
 
@@ -111,8 +113,11 @@ class JobPlaces:
             trials = self.judge.paused.get(place)  # None unless the place pauses
             if ejection is None and trials is not None:
                 table.add(Ejection(node, self._method, reason, now, inf, trials=trials))
-            elif ejection is not None and not ejection.is_timed:
-                table.remove(ejection) if trials is None else table.set_trials(ejection, trials)
+            elif ejection is not None and not ejection.is_timed:  # a timed ejection belongs to another judge
+                if trials is None:
+                    table.remove(ejection)
+                else:
+                    table.set_trials(ejection, trials)
             if place not in self.judge.failing:
                 del self._failing[place]
         return min(due, self._review_cooldown(places, now))
@@ -127,7 +132,8 @@ class JobPlaces:
                 cooldown.end()
         elif (since := self.judge.all_fail_since(places)) is not None:
             cooldown.consider(since, self.retrying + self.count_retries(), self.judge.job_seconds or 0.0, now)
-        self._ejections.has_changed |= cooldown.until != before  # which makes the queues look at their workers again
+        if cooldown.until != before:
+            self._ejections.has_changed = True  # makes the queues look at their workers again
         return inf if cooldown.until is None else cooldown.until
 
     def cools_down(self, node: NodeInfo) -> bool:
@@ -185,18 +191,18 @@ class JobPlaces:
             return any(node.id == place[0] for node in self._running.values())
 
         earlier = [by_id.get(node_id, (node_id, 0)) for node_id in tried]
-        at = {by_id[node.id]: node for node in nodes}
+        node_at = {by_id[node.id]: node for node in nodes}
         chosen = self.judge.for_retry(
-            list(at),
+            list(node_at),
             earlier,
             since,
             now,
             is_last=is_last,
             is_busy=is_busy,
-            slots_of=lambda place: slots_of(at[place]),
-            are_urgent=self._last_deadline < now + self._seconds_for_retries(len(at) or 1),
+            slots_of=lambda place: slots_of(node_at[place]),
+            are_urgent=self._last_deadline < now + self._seconds_for_retries(len(node_at) or 1),
         )
-        return tuple([at[place] for place in chosen])
+        return tuple([node_at[place] for place in chosen])
 
     def count_retries(self) -> int:
         """Return how many of the attempts in flight follow a failure."""
@@ -214,7 +220,9 @@ class JobPlaces:
     def cannot_wait(self, waited: float, time_left: float) -> bool:
         """Return whether a job must start now to meet its deadline."""
         usual = self.judge.job_seconds
-        return time_left < (waited if usual is None else _RESERVE_IN_JOBS * usual + 2 * REVIEW_INTERVAL)
+        if usual is None:
+            return time_left < waited  # without a known duration, the job may wait for half of its time
+        return time_left < _RESERVE_IN_JOBS * usual + 2 * REVIEW_INTERVAL
 
     @contextmanager
     def between_attempts(self, endpoint: Endpoint, node: NodeInfo, error: str) -> Iterator[None]:

@@ -67,7 +67,10 @@ class OnePeerCaller(Caller[OnePeer]):
         """Attempts in flight."""
 
     def _select(self, target: Target, body: bytes, state: RetryState | None = None) -> OnePeer | None:
-        return None if state is not None and self._key in self._endpoint.redialling.unreachable else self.peer
+        is_retry = state is not None
+        if is_retry and self._key in self._endpoint.redialling.unreachable:
+            return None  # the last dial has failed, so the call ends with its error
+        return self.peer
 
     async def _wait_for_peer(self, target: Target, body: bytes) -> OnePeer:
         return self.peer

@@ -65,28 +65,40 @@ class Silence:
         return max(min(pauses, default=math.inf), TICK)
 
     def tick(self, now: float) -> set[str]:
-        """Eject and restore nodes; return the ids of the silent ones that may have calls to give up."""
-        called, self.called, silent = self.called, {}, set[str]()
+        """Eject and restore nodes. Return the ids of the silent nodes that may have calls to give up."""
+        called = self.called
+        self.called = {}
+        silent = set[str]()
+
+        # Check the nodes for which this client is already waiting.
         for node_id, wait in list(self._waits.items()):
             if self._is_over(wait, now):
                 del self._waits[node_id]
                 self._restore(wait)
                 if wait.session is not None and not wait.session.is_closed:
-                    called.setdefault(node_id, wait.node)
-            elif self._loses_keys(wait, now) or node_id in called if wait.is_silent else self._falls_silent(wait, now):
+                    called.setdefault(node_id, wait.node)  # later data may still be unacknowledged
+            elif wait.is_silent:
+                # The node has been reported before. Report it again if further calls can be given up now.
+                if self._loses_keys(wait, now) or node_id in called:
+                    silent.add(node_id)
+            elif self._falls_silent(wait, now):
                 silent.add(node_id)
 
         # Begin to wait for the nodes that were called, and are being dialled or have unacknowledged data.
         for node in [node for node_id, node in called.items() if node_id not in self._waits]:
             session = self._endpoint.session(node.address, node.name)
             if session is not None:
-                self._rtt = max(session.link.statistics().rtt, 0.0 if self._rtt == math.inf else 0.99 * self._rtt)
+                decayed_rtt = 0.0 if self._rtt == math.inf else 0.99 * self._rtt
+                self._rtt = max(session.link.statistics().rtt, decayed_rtt)
             if session is None or session.link.buffered_bytes:
                 self._waits[node.id] = _Wait(node, session, 0 if session is None else session.progress, now)
         return silent
 
     def _is_over(self, wait: _Wait, now: float) -> bool:
-        endpoint, session, key = self._endpoint, wait.session, (wait.node.address, wait.node.name)
+        """Return whether a wait has ended: the node has answered, owes no answer, or has lost its connection."""
+        endpoint = self._endpoint
+        session = wait.session
+        key = (wait.node.address, wait.node.name)
         if session is None:
             return not endpoint.is_dialling(key)
         if session.is_closed and wait.is_silent and endpoint.session(*key) is None:
@@ -98,8 +110,13 @@ class Silence:
     def _falls_silent(self, wait: _Wait, now: float) -> bool:
         """Count a tick without an answer. If the node has had enough time, eject it and return True."""
         wait.ticks += 1
-        spare, rtt = (_DIAL_TICKS, self._rtt) if wait.session is None else (1, wait.session.link.statistics().rtt)
-        wait.is_silent = (wait.ticks - spare) * TICK > _ROUND_TRIPS * rtt
+        if wait.session is None:
+            spare_ticks = _DIAL_TICKS
+            rtt = self._rtt
+        else:
+            spare_ticks = 1
+            rtt = wait.session.link.statistics().rtt
+        wait.is_silent = (wait.ticks - spare_ticks) * TICK > _ROUND_TRIPS * rtt
         if wait.is_silent and self._ejections.get(wait.node, ALL_METHODS) is None:
             self._ejections.add(Ejection(wait.node, ALL_METHODS, Reason.SILENT, now, math.inf))
         return wait.is_silent

@@ -43,7 +43,8 @@ class Verdict:
             request.failures[:0] = self._earlier._failures  # noqa: SLF001 - of this class
         # Drop the selector, so that the node is compared with all workers, including those that the call has avoided.
         attempt.target = attempt.target.changed(where=Selector(), hold_verdict=None)
-        self._failures, self._judge = request.failures, partial(judge, attempt)
+        self._failures = request.failures
+        self._judge = partial(judge, attempt)
 
     def give(self, *, has_failed: bool | None) -> None:
         """Judge the attempt. This must run in the thread of the client's Trio run.

@@ -91,7 +91,7 @@ def explain(
     """
     usable = {node.id for node in backlog.workers.usable()}
 
-    def on(node: NodeInfo, slots: RemoteSlots | Reach) -> Explanation:
+    def explain_worker(node: NodeInfo, slots: RemoteSlots | Reach) -> Explanation:
         if isinstance(slots, RemoteSlots) and slots.in_flight >= slots.slots:
             return Explanation(WaitReason.BUSY if slots.slots else WaitReason.NO_PROCESS, node.name)
         seconds = None if node.id in usable else pause_of(node)
@@ -108,8 +108,8 @@ def explain(
         return Explanation(WaitReason.LINK if backlog.large_bodies() else WaitReason.NO_OFFER, node.name)
 
     ranks = list(WaitReason)
-    found = [on(node, slots) for node, slots in workers]
-    return min(found, key=lambda each: ranks.index(each.reason), default=Explanation(WaitReason.NO_WORKER))
+    explanations = [explain_worker(node, slots) for node, slots in workers]
+    return min(explanations, key=lambda why: ranks.index(why.reason), default=Explanation(WaitReason.NO_WORKER))
 
 
 def report_stall(count: int, method: str, why: Explanation) -> float:

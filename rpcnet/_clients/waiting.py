@@ -80,8 +80,10 @@ _MAX_METHODS = 1024
 _MAX_ASKED = 32
 _MAX_POLICIES = 64
 _TIME_TO_ASK = 0.5
-"""A shorter limit on waiting could end a call before the offer of an idle worker has arrived."""
-_CONCURRENCY, _SHARED = SlotKind.CONCURRENCY, SlotKind.SHARED  # looking up the member of an enum is slow
+"""The shortest limit on waiting, in seconds. With less, a call could end before an idle worker's offer has arrived."""
+# Looking up the member of an enum is slow, so the members that every call needs are kept here.
+_CONCURRENCY = SlotKind.CONCURRENCY
+_SHARED = SlotKind.SHARED
 
 
 class Need(enum.IntEnum):
@@ -140,9 +142,15 @@ class _Group:
     """
 
     def __init__(self, queue: WaitingCalls, key: _Key, target: Target, usable: Callable[[], Nodes]) -> None:
-        self._queue, self.key, self.target, self.usable = queue, key, target, usable
+        self._queue = queue
+        self.key = key
+        self.target = target
+        self.usable = usable
         _, self.need, self.n_arguments, self.avoided, self.is_patient, self.is_nested = key
-        self.in_flight, self.admits, self.wake = queue.in_flight, queue.admits, queue.wake
+        # These three methods of `Workers` are the same for all groups.
+        self.in_flight = queue.in_flight
+        self.admits = queue.admits
+        self.wake = queue.wake
         self.method = queue.methods.get(target.name) if self.need is Need.SLOT else None
         """None unless the calls wait for slots."""
         self.policy: QueuePolicy | None = None
@@ -220,7 +228,11 @@ class WaitingCalls:
         active: Mapping[str, int],
         demand: UnseenDemand,
     ) -> None:
-        self._client, self._endpoint, self._listeners, self.rng, self.limit = client, endpoint, listeners, rng, limit
+        self._client = client
+        self._endpoint = endpoint
+        self._listeners = listeners
+        self.rng = rng
+        self.limit = limit
         self._active = active
         self._demand = demand
         self.own_name = endpoint.name
@@ -245,36 +257,38 @@ class WaitingCalls:
         demand.sources.add(self)
 
     def by_service(self, *, reported: bool = False) -> dict[str, int]:
-        """Return how many calls wait; with ``reported``, only those that a worker counts."""
-        found = Counter[str]()
+        """Return how many calls wait, by service. With ``reported``, count only calls that are reported to a worker."""
+        counts = Counter[str]()
         for group in self.groups.values():
             if not reported or group.backlog.reports_to is not None:
-                found[group.target.name[0]] += len(group.backlog)
-        return dict(+found)
+                counts[group.target.name[0]] += len(group.backlog)
+        return dict(+counts)  # the plus drops the counts of zero
 
     def unseen_calls(self) -> Mapping[str, int]:
-        """Return the calls that neither a worker nor the client's own metrics count; see ``UnseenDemand``."""
-        found = Counter[str]()
-        seen = dict[tuple[str, str], bool]()
+        """Return by service the calls that neither a worker nor the client's metrics count; see ``UnseenDemand``."""
+        counts = Counter[str]()
+        is_method_reported = dict[tuple[str, str], bool]()
         for group in self.groups.values():
             name = group.target.name
             is_reported = group.backlog.reports_to is not None
-            found[name[0]] += 0 if is_reported or self.is_exported else len(group.backlog)
-            seen[name] = is_reported or seen.get(name, False)
+            # A service gets an entry even if its count is zero, which shows that calls are waiting.
+            counts[name[0]] += 0 if is_reported or self.is_exported else len(group.backlog)
+            is_method_reported[name] = is_reported or is_method_reported.get(name, False)
+        # A report to a worker includes the items that a `scatter` has yet to send. Without a report, they count here.
         for stage in self._client.stages:
-            if not seen.get(stage.target.name, True):
-                found[stage.target.name[0]] += stage.unsent()
-        return found
+            if not is_method_reported.get(stage.target.name, True):
+                counts[stage.target.name[0]] += stage.unsent()
+        return counts
 
     def by_reason(self) -> dict[str, int]:
-        """Return why calls wait, and why batches do not take further items."""
-        found = Counter({WaitReason.BACKOFF.value: self._client.watch.count_backoffs()})
+        """Return how many calls wait for each ``WaitReason``, including the items that a ``scatter`` holds back."""
+        counts = Counter({WaitReason.BACKOFF.value: self._client.watch.count_backoffs()})
         for group in self.groups.values():
-            found[self._explain(group).reason.value] += len(group.backlog)
+            counts[self._explain(group).reason.value] += len(group.backlog)
         for farm in {stage.farm: None for stage in self._client.stages}:
-            if (reason := farm.held_by) is not None:  # the thread of a blocking scatter may change it
-                found[reason.value] += farm.unread
-        return dict(+found)
+            if (reason := farm.held_by) is not None:  # read once, since the thread of a blocking scatter may change it
+                counts[reason.value] += farm.unread
+        return dict(+counts)
 
     def _explain(self, group: _Group) -> Explanation:
         """Return why the calls of a group are waiting."""
@@ -297,10 +311,12 @@ class WaitingCalls:
         if (why.reason, why.node) != (before.reason, before.node):
             group.stands_for = why, now
         elif why.reason is not WaitReason.BUSY and now >= max(method.report_at, since + LASTING):
-            others = [(each, self._explain(each)) for each in self._for_slots_of(group.target) if each is not group]
-            count += sum(
-                [len(each.backlog) for each, own in others if (own.reason, own.node) == (why.reason, why.node)]
-            )
+            # One message covers all groups of the method that wait for the same reason.
+            for sibling in self._for_slots_of(group.target):
+                if sibling is not group:
+                    its_why = self._explain(sibling)
+                    if (its_why.reason, its_why.node) == (why.reason, why.node):
+                        count += len(sibling.backlog)
             method.report_at = now + report_stall(count, group.target.full_name, why)
 
     @property
@@ -341,10 +357,10 @@ class WaitingCalls:
 
     def dial(self, node: NodeInfo) -> bool:
         """Connect to a node in the background; return False if it is unreachable, or drains."""
-        if node.id not in self._dials and self._endpoint.dial_soon(
-            (node.address, node.name), partial(self._on_dial, node)
-        ):
-            self._dials[node.id] = None
+        if node.id not in self._dials:
+            is_dialling = self._endpoint.dial_soon((node.address, node.name), partial(self._on_dial, node))
+            if is_dialling:
+                self._dials[node.id] = None
         return node.id in self._dials
 
     def _on_dial(self, node: NodeInfo) -> None:
@@ -379,10 +395,12 @@ class WaitingCalls:
         method = self.methods.get(target.name)
         if method is None:
             self.methods[target.name] = _Method(rule)
-        elif rule.kind is _CONCURRENCY or (
-            method.rule.kind is not _CONCURRENCY and (rule.kind is _SHARED) == (self.limit is None)
-        ):  # workers may differ, as during a deployment
+        elif rule.kind is _CONCURRENCY:
             method.rule = rule
+        elif method.rule.kind is not _CONCURRENCY:
+            suits_client = (rule.kind is _SHARED) == (self.limit is None)
+            if suits_client:
+                method.rule = rule
 
     def is_loose(self, target: Target, rule: SlotRule, time_left: float) -> bool:
         """Return whether a call waits here for the slots of this rule, rather than at its node.
@@ -405,12 +423,14 @@ class WaitingCalls:
         method = self.methods.get(target.name)
         if served is None or make is None or method is None or method.has_warned:
             return
-        own = cast("Any", served.context or make(served))._handler.definition  # noqa: SLF001 - private only for users
-        if own.full_name == target.full_name or (own.service_concurrency and own.service_name == target.name[0]):
+        running = cast("Any", served.context or make(served))._handler.definition  # noqa: SLF001 - private only for users
+        if running.full_name == target.full_name or (
+            running.service_concurrency and running.service_name == target.name[0]
+        ):
             method.has_warned = True
             log.warning(
                 "%s calls itself, and keeps its slot meanwhile: it waits forever when all its slots do (concurrency)",
-                own.service_name if own.service_concurrency else own.full_name,
+                running.service_name if running.service_concurrency else running.full_name,
             )
 
     def is_job(self, target: Target) -> bool:
@@ -458,7 +478,8 @@ class WaitingCalls:
     def broken_slots(self, target: Target) -> int:
         """Return the number of slots on the workers that keep failing the jobs of a method."""
         nodes = self._client.watch.places_of(target).broken() if self.is_job(target) else []
-        return sum([each.slots for node in nodes if isinstance(each := self.reach(target, node), RemoteSlots)])
+        reaches = [self.reach(target, node) for node in nodes]
+        return sum([reach.slots for reach in reaches if isinstance(reach, RemoteSlots)])
 
     def count_retries(self, target: Target) -> int:
         """Return how many calls of a method wait after a failed attempt."""
@@ -509,7 +530,8 @@ class WaitingCalls:
             timeout = limit.max_wait
             setting = "LoadLimit"
         self._queue(job, Need.SLOT, preferred)
-        if (until := min(job.begun + max(timeout, _TIME_TO_ASK), job.deadline)) != inf and job in self._waits:
+        until = min(job.begun + max(timeout, _TIME_TO_ASK), job.deadline)
+        if until != inf and job in self._waits:  # `_queue` may have refused the call
             self._waits[job].timer = self._endpoint.expiries.add(until, partial(self._time_out, job, timeout, setting))
 
     def _unused_room(self, job: Attempt[NodeInfo], limit: LoadLimit) -> int:
@@ -534,12 +556,15 @@ class WaitingCalls:
         now = self._now()
         for_slot = need is Need.SLOT
         avoided = () if job.request is None else tuple(sorted(job.request.state.avoided))
-        flags = for_slot and job.deadline - now > PATIENT_AFTER, for_slot and served_call.get() is not None
-        key = (target.contracted, target.where, target.node), need, count_arguments(job.body), avoided, *flags
+        is_patient = for_slot and job.deadline - now > PATIENT_AFTER
+        is_nested = for_slot and served_call.get() is not None
+        method_and_nodes = target.contracted, target.where, target.node
+        key = method_and_nodes, need, count_arguments(job.body), avoided, is_patient, is_nested
         if (group := self.groups.get(key)) is None:
             # Degraded nodes are asked for slots too. A busy machine often stalls, but its offer is better than waiting.
             usable = partial(self._client.askable, target, job.body, avoided, degraded=for_slot, since=now)
-            self._open(group := _Group(self, key, target.changed(on_attempt=None), usable))
+            group = _Group(self, key, target.changed(on_attempt=None), usable)
+            self._open(group)
         if len(group.backlog) >= MAX_WAITING:
             why = f"{MAX_WAITING} calls of {target.full_name} wait already; use scatter for more"
             self._hand_back(job, self._refusal(why))
@@ -574,7 +599,8 @@ class WaitingCalls:
         wait = self._waits[job]
         attempt = cast("Attempt[NodeInfo]", job)
         if isinstance(outcome, NodeInfo):
-            wait.node, self._woken[outcome.id] = outcome, self._woken.get(outcome.id, 0) + 1
+            wait.node = outcome
+            self._woken[outcome.id] = self._woken.get(outcome.id, 0) + 1
         if wait.group.need is not Need.SLOT:
             attempt.hand_back()  # its task waits in `wait`
             return
@@ -597,8 +623,11 @@ class WaitingCalls:
             wait.group.postpone_report(self._now())
             self._forget(job)
             self._client.start_granted(job, outcome)
-        elif isinstance(outcome, NodeInfo) or self._client.watch.on_overload(job.target):  # a pause may have ended
-            node, group = self._unclaim(wait), wait.group
+        elif isinstance(outcome, NodeInfo) or self._client.watch.on_overload(job.target):
+            # Queue the call again. Either it may no longer use its node, or it would have been late, but an ejected
+            # node has just been given another chance.
+            node = self._unclaim(wait)
+            group = wait.group
             job.move(JobState.NEW)
             if node is not None:
                 self.on_worker(node)
@@ -696,8 +725,10 @@ class WaitingCalls:
         """Do the periodic work of a group that waits for slots, and set the timer for the next review."""
         name = group.target.name
         now = self._now()
-        first = self._for_slots_of(group.target)[0]
-        unsent = sum([each.unsent() for each in self._client.stages if each.target.name == name and group is first])
+        # Only the method's first group reports the items that a `scatter` has yet to send, so that they count once.
+        unsent = 0
+        if group is self._for_slots_of(group.target)[0]:
+            unsent = sum([stage.unsent() for stage in self._client.stages if stage.target.name == name])
         if group.backlog and (oldest := group.backlog.oldest()).deadline != inf:
             self._client.watch.on_wait(group.target, now - (oldest.waits_since or now), oldest.deadline - now)
         pause = group.backlog.review(now, unsent)
@@ -714,10 +745,10 @@ class WaitingCalls:
             backlog.release_all()
         elif backlog.reports_to is not None:  # a worker is being asked for slots
             self.note_work(group.target)
-        elif group.need is Need.WORKER or (
-            group.is_patient and self._expects_workers(group.target, is_nested=group.is_nested)
-        ):
-            return
+        elif group.need is Need.WORKER:
+            return  # these calls wait precisely because there is no worker
+        elif group.is_patient and self._expects_workers(group.target, is_nested=group.is_nested):
+            return  # these jobs wait through the outage
         elif backlog.is_stranded:
             # Draining workers make no offers, but still accept the calls that have waited for them.
             draining = [node for node in group.asked.values() if self.limit is None and self.is_draining(node)]

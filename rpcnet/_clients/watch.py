@@ -97,7 +97,9 @@ class _Method:
     """The judges of one method, and its running attempts."""
 
     def __init__(self, name: str, outliers: Outliers, announcements: Announcements) -> None:
-        self.name, self.outliers, self.announcements = name, outliers, announcements
+        self.name = name
+        self.outliers = outliers
+        self.announcements = announcements
         self.read: BoundedDict[int, Nodes] = BoundedDict(_MAX_SETS)
         """The tuples of workers whose announcements have been read, by the ``id`` of the tuple."""
         self.running: dict[Attempt[NodeInfo], NodeInfo] = {}
@@ -160,8 +162,10 @@ class Watch:
         if id(nodes) not in method.read and not target.keys.are_used:
             method.read[id(nodes)] = nodes
             is_repeatable = self._caller.is_repeatable(target)
-            # The trial of such a job costs nothing, but corrupt inputs of several callers could idle a healthy node.
-            if len(nodes) > 1 and self._detects_outliers and not (is_repeatable and method.places is not None):
+            # A job that can be repeated ignores them too. Trying a failing node costs it nothing, whereas the corrupt
+            # inputs of several callers could make a healthy node announce failures, and leave it idle.
+            is_repeatable_job = is_repeatable and method.places is not None
+            if len(nodes) > 1 and self._detects_outliers and not is_repeatable_job:
                 method.announcements.read(nodes, self._now(), is_repeatable=is_repeatable)
                 self._tick_if_changed()
         return self.ejections.usable(method.name, nodes, tie) if self.ejections.current else nodes
@@ -179,11 +183,10 @@ class Watch:
         may_move = tie is Tie.NONE or (tie is Tie.KEY and method.outliers.fails_several_keys(node))
         if not (may_move or self.ejections.excludes(node, method.name, tie)):
             return False  # a node without the key's state might succeed with a wrong result
-        if all(
-            other.id == node.id or self.ejections.get(other, method.name) for other in self._caller.workers_of(target)
-        ):
-            return False
-        runs_elsewhere = any(other.id != node.id for other in islice(method.running.values(), _MAX_SCANNED))
+        alternatives = (worker for worker in self._caller.workers_of(target) if worker.id != node.id)
+        if all(self.ejections.get(worker, method.name) for worker in alternatives):
+            return False  # every other worker is ejected
+        runs_elsewhere = any(worker.id != node.id for worker in islice(method.running.values(), _MAX_SCANNED))
         return method.outliers.works_elsewhere(node, if_unknown=runs_elsewhere)  # the first jobs may take long
 
     def capacity_of(self, node_id: str) -> float:
@@ -329,11 +332,9 @@ class Watch:
         """Count an attempt that has lost against its hedge as late. Otherwise a node that hangs would look idle."""
         method = self._method(attempt.target)
         node = method.running.pop(attempt, None)
-        if (
-            node is not None
-            and attempt.is_in_flight
-            and not (attempt.target.keys.are_used or self._is_job(attempt, node))
-        ):
+        if node is None or not attempt.is_in_flight:
+            return
+        if not (attempt.target.keys.are_used or self._is_job(attempt, node)):
             self._accuse(method, attempt, node, Reason.SLOW)
 
     def _judge_error(self, method: _Method, attempt: Attempt[NodeInfo], node: NodeInfo, error: StatusError) -> None:
@@ -352,7 +353,8 @@ class Watch:
             # The request itself may have caused this status. A declared error, or the error of a call with a key,
             # counts like a result. Other errors only matter if the node returns nothing else.
             is_result = error.wire_fields is not None or attempt.target.keys.of(attempt.body) is not None
-            (method.outliers.succeeded if is_result else method.outliers.refused)(node, attempt.begun, self._now())
+            count_outcome = method.outliers.succeeded if is_result else method.outliers.refused
+            count_outcome(node, attempt.begun, self._now())
             if method.places is not None:
                 method.places.succeeded(attempt, node, self._now())
 
@@ -364,7 +366,8 @@ class Watch:
         """Count an attempt against its node, unless the node is silent anyway, or is the only worker."""
         target = attempt.target
         if not self.is_silent(node) and len(self._caller.workers_of(target)) > 1:
-            key, is_repeatable = target.keys.of(attempt.body), self._caller.is_repeatable(target)
+            key = target.keys.of(attempt.body)
+            is_repeatable = self._caller.is_repeatable(target)
             method.outliers.failed(node, reason, attempt.begun, self._now(), key=key, is_repeatable=is_repeatable)
 
     def _is_job(self, attempt: Attempt[NodeInfo], node: NodeInfo) -> bool:
@@ -382,10 +385,13 @@ class Watch:
     def _tick_at(self, due: float) -> None:
         if self._timer is not None:
             withdraw(self._timer)
-        self._due, self._timer = due, None if due == inf else self._endpoint.expiries.add(due, self._tick)
+        self._timer = None if due == inf else self._endpoint.expiries.add(due, self._tick)
+        self._due = due
 
     def _tick(self) -> None:
-        now, ejections = self._now(), self.ejections
+        """Do everything that depends on the passing of time, and set the timer again."""
+        now = self._now()
+        ejections = self.ejections
         if now >= self._due + _STALL:
             self._resumed_at = now
 
@@ -400,7 +406,10 @@ class Watch:
         # Give trials to the nodes whose pause is over.
         if ejections.due() <= now:
             ejections.on_time(now)
-        pause = min([pause, *[each.places.review(now) - now for each in self._methods.values() if each.places]])
+        for method in self._methods.values():
+            if method.places:
+                pause = min(pause, method.places.review(now) - now)
+
         self._tick_at(max(min(now + pause, ejections.due()), now + TICK))
         self._log(now)
         if ejections.has_changed:
@@ -410,7 +419,7 @@ class Watch:
     def _leave_silent(self, method: _Method, silent: set[str]) -> None:
         """Act for the attempts on the silent nodes with these ids: give up their dials, or report them as overdue."""
         is_short = method.outliers.is_short()
-        for attempt, node in [each for each in method.running.items() if each[1].id in silent]:
+        for attempt, node in [(attempt, node) for attempt, node in method.running.items() if node.id in silent]:
             if attempt.leave_dial is not None:
                 if self.ejections.excludes(node, method.name, self._caller.tie_of(attempt.target, attempt.body)):
                     attempt.leave_dial()
@@ -431,8 +440,9 @@ class Watch:
             if session is None or self._is_job(attempts[0], node):
                 continue
             limit = method.outliers.late_after(node, now, on_peers) + session.link.statistics().rtt
-            pause = pause if limit == inf else TICK
-            late = [each for each in attempts if now - max(each.begun, self._resumed_at) > limit]
+            if limit != inf:
+                pause = TICK
+            late = [attempt for attempt in attempts if now - max(attempt.begun, self._resumed_at) > limit]
             if late:  # they count once, because one hiccup delays them all
                 self._accuse(method, late[-1], node, Reason.SLOW)
             for attempt in late:
@@ -447,29 +457,32 @@ class Watch:
         with the oldest attempt. So the scan ends at the first attempt on a second node that is not ejected. The age is
         0 if there is no such attempt.
         """
-        found: dict[str, tuple[NodeInfo, list[Attempt[NodeInfo]]]] = {}
+        by_node: dict[str, tuple[NodeInfo, list[Attempt[NodeInfo]]]] = {}
         has_oldest = False
         for attempt, node in islice(method.running.items(), _MAX_SCANNED):
-            if node.id not in found and not method.outliers.is_ejected(node):
+            if node.id not in by_node and not method.outliers.is_ejected(node):
                 if has_oldest:
-                    return list(found.values()), now - attempt.begun
+                    return list(by_node.values()), now - attempt.begun
                 has_oldest = True
             if len(attempt.body) < _LARGE_BYTES and not attempt.target.keys.are_used:
-                found.setdefault(node.id, (node, []))[1].append(attempt)
-        return list(found.values()), 0.0
+                by_node.setdefault(node.id, (node, []))[1].append(attempt)
+        return list(by_node.values()), 0.0
 
     def _log(self, now: float) -> None:
         """Log each ejected node now and then, and tell the node, so that its own statistics show the fault."""
         current = self.ejections.current
         self._log_at = {key: at for key, at in self._log_at.items() if key in current or at > now + _BRIEF}
-        for key, each in current.items():
-            if now >= self._log_at.setdefault(key, now + _BRIEF * (each.reason is Reason.SLOW or not each.is_timed)):
+        for key, ejection in current.items():
+            may_be_brief = ejection.reason is Reason.SLOW or not ejection.is_timed
+            first_log_at = now + _BRIEF if may_be_brief else now
+            if now >= self._log_at.setdefault(key, first_log_at):
                 self._log_at[key] = now + _LOG_INTERVAL
-                what = "all methods" if each.method == ALL_METHODS else each.method
-                fields = {"peer": each.node.name, "method": each.method, "reason": each.reason.value}
-                log.warning("avoiding %s for %s: %s", each.node.name, what, _EXPLANATIONS[each.reason], extra=fields)
-                if each.reason not in (Reason.SILENT, Reason.ANNOUNCED):
-                    self._tell(each)
+                name = ejection.node.name
+                what = "all methods" if ejection.method == ALL_METHODS else ejection.method
+                fields = {"peer": name, "method": ejection.method, "reason": ejection.reason.value}
+                log.warning("avoiding %s for %s: %s", name, what, _EXPLANATIONS[ejection.reason], extra=fields)
+                if ejection.reason not in (Reason.SILENT, Reason.ANNOUNCED):
+                    self._tell(ejection)
 
     def _tell(self, ejection: Ejection) -> None:
         """Tell a node why it is avoided, without waiting for its response. Earlier versions lack the method."""

@@ -188,16 +188,16 @@ class CodeCheck:
                     log.warning("%s. Copy the code to the nodes, and run 'rpcnet reload --wait' or restart them", text)
 
     def _copies(self) -> dict[str, list[tuple[list[str], Mapping[str, str]]]]:
-        """Return for each service the copies of its code: who has one, and its files."""
-        found: dict[str, list[tuple[list[str], Mapping[str, str]]]] = {}
+        """Return the copies of each service's code. A copy is the names of its holders, and the digest of each file."""
+        copies: dict[str, list[tuple[list[str], Mapping[str, str]]]] = {}
         for (service, method), by_digest in list(self._nodes.items()):
             for digest, nodes in list(by_digest.items()):
                 if (code := self._codes.get(digest)) is not None and service in code.services:
-                    found.setdefault(service, []).append((list(nodes), code.files))
+                    copies.setdefault(service, []).append((list(nodes), code.files))
                     if _implements(imported_class(code.services[service]), method):
-                        own = {file: mine for file in code.files if (mine := imported_digest(file))}
-                        found[service].append(([_CALLER], own))
-        return found
+                        own_files = {file: mine for file in code.files if (mine := imported_digest(file))}
+                        copies[service].append(([_CALLER], own_files))
+        return copies
 
 
 def _claim_warning(text: str) -> bool:
@@ -213,7 +213,8 @@ def _claim_warning(text: str) -> bool:
 def _may_serve(session: ClientSession, caller: CodeCaller, target: Target) -> bool:
     """Return whether a connection leads to a worker of the target. The client may call other nodes too, as a canary."""
     if target.node is not None:
-        return target.node in (session.peer_name, session.peer_hello and session.peer_hello.node_id)
+        node_id = session.peer_hello and session.peer_hello.node_id
+        return target.node in (session.peer_name, node_id)
     return not target.where.terms or any(node.name == session.peer_name for node in caller.workers_of(target))
 
 
@@ -237,15 +238,24 @@ def _implements(cls: type | None, method: str) -> bool:
 
 
 def _differences(copies: list[tuple[list[str], Mapping[str, str]]]) -> str:
-    """Return a sentence about the files of which there are several versions; empty if there are none."""
-    versions: dict[str, dict[str, set[str]]] = {}
-    for owners, files in copies if len(copies) > 1 else ():
+    """Describe the files of which there are several versions; return an empty string if there are none.
+
+    For example: "Of app.py and util.py, there is one version in this program and a; another in b".
+    """
+    if len(copies) < 2:
+        return ""
+    versions: dict[str, dict[str, set[str]]] = {}  # by file, and then by digest: who has that version
+    for holders, files in copies:
         for file, digest in files.items():
-            versions.setdefault(file, {}).setdefault(digest, set()).update(owners)
+            versions.setdefault(file, {}).setdefault(digest, set()).update(holders)
+
+    # Files whose versions are split among the nodes in the same way share a sentence.
     by_split: dict[str, list[str]] = {}
     for file in sorted(file for file, by_digest in versions.items() if len(by_digest) > 1):
         first, *others = sorted(map(_listed, versions[file].values()))
-        split = f"one version in {first}" + "".join(f"; another in {each}" for each in sorted(set(others))[:_MAX_NAMED])
+        split = f"one version in {first}"
+        for names in sorted(set(others))[:_MAX_NAMED]:
+            split += f"; another in {names}"
         by_split.setdefault(split, []).append(file)
     sentences = (f"Of {_listed(files)}, there is {split}" for split, files in by_split.items())
     return ". ".join(itertools.islice(sentences, _MAX_NAMED))
@@ -254,5 +264,8 @@ def _differences(copies: list[tuple[list[str], Mapping[str, str]]]) -> str:
 def _listed(names: Iterable[str]) -> str:
     """Return a list in words, such as "a, b and 3 more". The caller comes first."""
     ordered = sorted(names, key=lambda name: (name != _CALLER, name))
-    *first, last = [*ordered[:_MAX_NAMED], *([f"{len(ordered) - _MAX_NAMED} more"] if ordered[_MAX_NAMED:] else [])]
+    shown = ordered[:_MAX_NAMED]
+    if len(ordered) > _MAX_NAMED:
+        shown.append(f"{len(ordered) - _MAX_NAMED} more")
+    *first, last = shown
     return f"{', '.join(first)} and {last}" if first else last

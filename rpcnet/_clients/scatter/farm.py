@@ -119,8 +119,10 @@ class Farm:
 
     @property
     def unread(self) -> int:
-        """The number of items that have not been taken; 1 if that is not known."""
-        return max(self.total - self.taken, 0) if self.total else int(self.on_change is not None)
+        """The number of items that have not been taken. If that is unknown, 1 as long as the ``scatter`` runs."""
+        if self.total:
+            return max(self.total - self.taken, 0)
+        return 0 if self.on_change is None else 1
 
     def note(self, caller: _Caller, target: Target, calls: float = 1) -> None:
         """Count calls of a method, and add its stage if it is new. ``calls`` is infinite if every item calls it."""
@@ -145,7 +147,9 @@ class Farm:
         if unsent < rate * _FIRST_INTERVAL:
             # The link is almost idle, so the calls may double. A repeated argument may not need an upload at all.
             more = max(more, supply.in_flight)
-        return math.ceil(min(supply.sure_slots, supply.in_flight + more)) if more > 0 and not is_slow else 1
+        if more > 0 and not is_slow:
+            return math.ceil(min(supply.sure_slots, supply.in_flight + more))
+        return 1
 
     def close(self) -> None:
         """End the polling. Each stage removes itself from its caller at its next poll."""
@@ -190,66 +194,92 @@ class Stage:
         return round(max(farm.total - farm.taken, 0) * self.share / max(shares, 1))
 
     def _measure(self) -> Supply | None:
-        """Return the supply; None if no worker is connected."""
-        if (workers := self.caller.connections(self.target)) is None:
-            return Supply()
-        found = {
-            session: slots
-            for session in workers
-            if session and (entry := session.methods.get(self.target.name)) and entry.concurrency
-            if (slots := session.slots_of(entry))
-        }
-        if not found:
+        """Return the supply of this stage; None if no worker is connected."""
+        workers = self.caller.connections(self.target)  # has None for each worker without a connection
+        if workers is None:
+            return Supply()  # the calls have no choice of workers
+        connected = self._slots_by_connection(workers)
+        if not connected:
             return Supply() if any(workers) else None
 
         # Find the connections that are uploading, and among them those that are only slow for themselves.
         now = self.caller.pump.clock.current_time()
-        known = sum([each.slots or 1 for each in found.values()])
-        links = {session: session.throughput for session in found}
-        since = {session: link.busy_since for session, link in links.items() if link.queued > _SHORT_BYTES}
-        apart = set() if self.target.timeout is None else self._slow_on_their_own(found, since, now)
-        size = self.farm.request_bytes or max([each.request_bytes for each in found.values()])
-        sure = 0
+        links = {session: session.throughput for session in connected}
+        uploading_since = {session: link.busy_since for session, link in links.items() if link.queued > _SHORT_BYTES}
+        slow_alone = set() if self.target.timeout is None else self._slow_on_their_own(connected, uploading_since, now)
+        others = [session for session in connected if session not in slow_alone]
+
+        # Count the slots that requests can certainly reach.
+        latest_request_bytes = max([slots.request_bytes for slots in connected.values()])
+        size = self.farm.request_bytes or latest_request_bytes
         broken = self.caller.broken_connections(self.target)
-        for each, slots in found.items():
-            reachable = slots.in_flight if each in apart else each.calls_that_fit(self.target.name, size)
-            sure += min(max(slots.in_flight, 1) if each in broken else reachable, slots.slots or 1)
-        others = [session for session in found if session not in apart]
+        sure_slots = len(workers) - len(connected)
+        for session, slots in connected.items():
+            if session in broken:
+                reachable = max(slots.in_flight, 1)
+            elif session in slow_alone:
+                reachable = slots.in_flight
+            else:
+                reachable = session.calls_that_fit(self.target.name, size)
+            sure_slots += min(reachable, slots.slots or 1)
+
+        # Extrapolate slots and room from the connected workers to all workers.
         return Supply(
-            slots=known * len(workers) // len(found),
-            room=sum([each.room or 1 for each in found.values()]) * len(workers) // len(found),
-            sure_slots=sure + len(workers) - len(found),
-            in_flight=sum([each.in_flight for each in found.values()]),
+            slots=sum([slots.slots or 1 for slots in connected.values()]) * len(workers) // len(connected),
+            room=sum([slots.room or 1 for slots in connected.values()]) * len(workers) // len(connected),
+            sure_slots=sure_slots,
+            in_flight=sum([slots.in_flight for slots in connected.values()]),
             retries=self.caller.waiting_retries(self.target),
-            request_bytes=max([each.request_bytes for each in found.values()]),
+            request_bytes=latest_request_bytes,
             unsent_bytes=sum([session.unsent_bytes for session in others]),
             recent_bytes=sum([link.recent_bytes for link in links.values()]),
-            sending_for=now - min([since.get(session, now) for session in others]),
+            sending_for=now - min([uploading_since.get(session, now) for session in others]),
         )
 
+    def _slots_by_connection(self, workers: list[ClientSession | None]) -> dict[ClientSession, RemoteSlots]:
+        """Return the slots of each connected worker that declares ``concurrency`` for the method."""
+        connected = {}
+        for session in workers:
+            if not session:
+                continue
+            entry = session.methods.get(self.target.name)
+            if entry and entry.concurrency and (slots := session.slots_of(entry)):
+                connected[session] = slots
+        return connected
+
     def _slow_on_their_own(
-        self, found: dict[ClientSession, RemoteSlots], since: dict[ClientSession, float], now: float
+        self, connected: dict[ClientSession, RemoteSlots], uploading_since: dict[ClientSession, float], now: float
     ) -> set[ClientSession]:
-        """Return the connections with slow uploads if those delay no other, and probe the others to find that out."""
-        idle = [session for session in found if session not in since]
-        slow = {session for session in found if since.get(session, now) <= now - _LONGEST_INTERVAL}
-        latest = max([since[session] for session in slow], default=now)
-        unproved = [session for session in idle if not session.path.passes(latest)]
+        """Return the connections with slow uploads, if those uploads have proved not to delay the idle connections.
+
+        Otherwise, return an empty set. To get that proof, the idle connections are probed.
+        """
+        idle = [session for session in connected if session not in uploading_since]
+        slow = {session for session in connected if uploading_since.get(session, now) <= now - _LONGEST_INTERVAL}
+        latest_start = max([uploading_since[session] for session in slow], default=now)
+        unproved = [session for session in idle if not session.path.passes(latest_start)]
         for session in unproved[:_MAX_PROBES]:
-            if since or (self.farm.request_bytes > _SHORT_BYTES and session.path.usual.seconds == math.inf):
-                found[session].probe()
-        is_clear = idle and not unproved and all(each.path.late_at < now - _SUSPECTED_FOR for each in idle)
+            # Before any large upload has begun, a probe measures the usual delay, with which later probes are compared.
+            if uploading_since or (self.farm.request_bytes > _SHORT_BYTES and session.path.usual.seconds == math.inf):
+                connected[session].probe()
+        is_clear = idle and not unproved and all(session.path.late_at < now - _SUSPECTED_FOR for session in idle)
         return slow if is_clear else set()
 
     def poll(self) -> None:
-        farm, caller = self.farm, self.caller
-        if (on_change := farm.on_change) is None:
+        """Measure the supply, pass it on to the farm, and set the timer for the next poll."""
+        farm = self.farm
+        caller = self.caller
+        on_change = farm.on_change  # read once, because another thread may close the farm
+        if on_change is None:
             del caller.stages[self]
             return
-        if (supply := self._measure()) is not None or self.age >= _TIME_TO_CONNECT:
-            before, self.supply = self.supply, supply or self.supply
+        supply = self._measure()
+        if supply is not None or self.age >= _TIME_TO_CONNECT:
+            before = self.supply
+            self.supply = supply or before
             if self.supply.slots or before.slots or farm.supply is None:
-                farm.supply = Supply(*map(sum, zip(*[each.supply for each in list(farm.stages.values())], strict=True)))
+                supplies = [stage.supply for stage in list(farm.stages.values())]
+                farm.supply = Supply(*map(sum, zip(*supplies, strict=True)))  # adds them field by field
                 on_change()
         self._report_stall()
         self.age += self.interval
@@ -257,12 +287,15 @@ class Stage:
         self.interval = min(1.25 * self.interval, _LONGEST_INTERVAL)
 
     def _report_stall(self) -> None:
-        farm, (taken, report_at) = self.farm, self.stands_at
+        """Log why the ``scatter`` takes no items, if it has taken none for a while although slots are free."""
+        farm = self.farm
+        taken, report_at = self.stands_at
         self.is_busy = 0 < self.supply.slots <= self.supply.in_flight or self.caller.has_backlog(self.target)
         if farm.taken != taken or not self.supply.slots or any(stage.is_busy for stage in list(farm.stages.values())):
             self.stands_at = farm.taken, max(report_at, self.age + STALL)  # no stall, so postpone the report
         elif self.age >= report_at and (reason := farm.held_by) is not None and farm.unread:
-            self.stands_at = taken, self.age + report_stall(farm.unread, self.target.full_name, Explanation(reason))
+            repeat_after = report_stall(farm.unread, self.target.full_name, Explanation(reason))
+            self.stands_at = taken, self.age + repeat_after
 
 
 current_farm: ContextVar[Farm | None] = ContextVar("rpcnet farm", default=None)

@@ -93,7 +93,11 @@ class ManyCalls(ABC):
         self._in_thread = in_thread
         self._is_over = False
         self._pending: dict[Attempt[Any], Slot] = {}
-        self._readable, self._capacity = ParkingLot(), ParkingLot()
+        """The calls in flight that have no task."""
+        self._readable = ParkingLot()
+        """Where the reader waits for a result."""
+        self._capacity = ParkingLot()
+        """Where the calling task waits for room in the window."""
         self._is_parked = False
         """Whether the calling task waits in ``_capacity``."""
         self._nursery: trio.Nursery | None = None
@@ -212,21 +216,23 @@ class ManyCalls(ABC):
         """Start a call for each value, and wait whenever the window is full."""
         async with iterating(values) as iterator:
             window = self.window
-            left = _CALLS_PER_TURN
-            deadline = None  # it can only change while this task waits, or while a generator runs
+            left_in_turn = _CALLS_PER_TURN
+            deadline = None  # cached, since it can only change while this task waits, or while a generator runs
             async for value in iterator:
                 slot = slot_for(value)
-                if slot.prepare is not None:
-                    item, slot, deadline = slot.item, await slot.prepare(), None
-                    slot.item = item  # instead of its copy
+                if slot.prepare is not None:  # a thread must encode this item
+                    deadline = None
+                    item = slot.item
+                    slot = await slot.prepare()
+                    slot.item = item  # the thread has only seen a copy
                 if deadline is None or not self._is_in_memory:
                     deadline = min(trio.current_effective_deadline(), inherited_deadline())
                 window.add(slot)
                 self._begin(slot, deadline)
                 if window.has_failed:  # the cancellation would only arrive at the next checkpoint
                     return
-                left -= 1
-                if window.room > 0 and left:
+                left_in_turn -= 1
+                if window.room > 0 and left_in_turn:
                     continue
 
                 # The turn is over. Yield to the scheduler, so that the calls are sent.
@@ -234,7 +240,7 @@ class ManyCalls(ABC):
                     await trio.lowlevel.checkpoint()
                 while window.room <= 0:
                     await self._wait_for_capacity()
-                left = _CALLS_PER_TURN
+                left_in_turn = _CALLS_PER_TURN
                 deadline = None
 
     async def _wait_for_capacity(self) -> None:

@@ -122,7 +122,14 @@ class ScatterWindow:
         self._limit = concurrency or MIN_WINDOW
         self._follows_farm = concurrency is None
         self.max_limit: int = concurrency or MAX_WINDOW
-        self._held = self._ahead = self._ahead_bytes = self._bytes = self._running = 0
+        self._held = 0
+        self._running = 0
+        self._ahead = 0
+        """These three count items; the top of the file defines the terms."""
+        self._bytes = 0
+        """The estimated memory of all held items."""
+        self._ahead_bytes = 0
+        """The part of ``_bytes`` that belongs to items that are ahead."""
         self._usual_size = _SLOT_BYTES
         """The memory that another item is expected to take: the largest recent size, which decays slowly."""
         self._timeout: float | None = None
@@ -149,18 +156,27 @@ class ScatterWindow:
     def room(self) -> int:
         """How many more items may be added. If none may, the reason is stored in ``farm.held_by``."""
         farm = self.farm
-        if not self._follows_farm or ((supply := farm.supply) is not None and not supply.slots):
+        supply = farm.supply
+        if not self._follows_farm or (supply is not None and not supply.slots):  # the limit is fixed
             farm.held_by = None if self._held < self._limit else _WINDOW
             return self._limit - self._held
-        supply = supply or Supply(slots=1, sure_slots=1)
-        runs_ahead = supply.room and self._ahead_bytes < MAX_AHEAD_BYTES and not self.is_ready
-        held = self._held - (self._ahead if runs_ahead else 0)
-        # The request of a function, or of a call with middleware, is only seen when it waits for a slot.
-        size = max(self._usual_size, supply.request_bytes)
-        used = max(self._bytes - (self._ahead_bytes if runs_ahead else 0), self._running * supply.request_bytes)
-        retries = min(supply.retries, self._running)  # the others belong to other calls
+        supply = supply or Supply(slots=1, sure_slots=1)  # be careful until the first worker has answered
+
+        # The limit on the number of items.
+        held = self._held
+        held_bytes = self._bytes
+        if supply.room and self._ahead_bytes < MAX_AHEAD_BYTES and not self.is_ready:
+            # The reader waits for a slow item, so the items that are ahead do not count.
+            held -= self._ahead
+            held_bytes -= self._ahead_bytes
+        retries = min(supply.retries, self._running)  # any further retries belong to other calls of the client
         room = min(max(self._limit, 2 * supply.room) + retries, self.max_limit) - held
-        fitting = max(2 * supply.slots - held, (MAX_BYTES - used) // size)
+
+        # The limit on memory. The window does not see the request of a function, or of a call with middleware, so it
+        # also uses the size of the requests that have waited for a slot.
+        size = max(self._usual_size, supply.request_bytes)
+        held_bytes = max(held_bytes, self._running * supply.request_bytes)
+        fitting = max(2 * supply.slots - held, (MAX_BYTES - held_bytes) // size)
         lacks_memory = (fitting < room or self._ahead_bytes >= MAX_AHEAD_BYTES) and not self.is_ready
         room = min(room, fitting)
         reason = WaitReason.MEMORY if lacks_memory else _WINDOW
@@ -211,7 +227,10 @@ class ScatterWindow:
         """Store the result of an item. Return True if the reader may now have a result, or there may be more room."""
         if self.has_failed or slot.is_done:
             return False
-        slot.result, slot.decode, slot.is_done, slot.request = result, decode, True, b""
+        slot.result = result
+        slot.decode = decode
+        slot.is_done = True
+        slot.request = b""
         self._running -= 1
         if not self._is_ordered:
             self._slots.append(slot)
@@ -219,11 +238,14 @@ class ScatterWindow:
         if not self._follows_farm or (supply is not None and not supply.slots):  # the limit is fixed
             return self._slots[0] is slot
         if self._timeout is not None and supply is not None:
-            # One waiting call for each slot doubles the time of a call. More are only of use for very short ones.
-            is_early = self._now() - slot.begun < self._timeout / (4 if self._may_wait < supply.slots else 20)
-            self._may_wait = min(max(self._may_wait + (1 if is_early else -1), 0), max(MIN_WINDOW, 2 * supply.room))
-        if self._slots[0] is not slot:
-            is_kept_anyway = type(self.sized) in (list, tuple)  # which saves up to a millisecond for the estimate
+            # One waiting call for each slot doubles the time of a call, so it needs calls that end within a quarter of
+            # the timeout. More waiting calls are only of use if calls are very short.
+            early_within = self._timeout / (4 if self._may_wait < supply.slots else 20)
+            step = 1 if self._now() - slot.begun < early_within else -1
+            self._may_wait = min(max(self._may_wait + step, 0), max(MIN_WINDOW, 2 * supply.room))
+        if self._slots[0] is not slot:  # the result has to wait for the reader, so count its memory
+            # The items of a list stay in memory anyway. Skipping their estimate saves up to a millisecond.
+            is_kept_anyway = type(self.sized) in (list, tuple)
             self._resize(slot, (0 if is_kept_anyway else estimated_bytes(slot.item)) + estimated_bytes(result))
             if self._is_ordered:
                 slot.is_ahead = True
@@ -235,7 +257,8 @@ class ScatterWindow:
         """Set the memory for which an item counts, given the bytes of its data."""
         size += _SLOT_BYTES
         self._bytes += size - slot.size
-        slot.size, self._usual_size = size, max(size, self._usual_size * 15 // 16)
+        slot.size = size
+        self._usual_size = max(size, self._usual_size * 15 // 16)
 
     def fail(self, slot: Slot, error: Exception) -> None:
         """Store the error of an item, as its result or as the end of everything."""
@@ -299,13 +322,16 @@ class ScatterWindow:
 
 
 def _running_bytes(slot: Slot) -> int:
-    """Estimate the memory of an item and its request."""
-    return 2 * ((0 if callable(slot.request) else len(slot.request)) or estimated_bytes(slot.item))
+    """Estimate the memory of an item and its request, which are assumed to have the same size."""
+    request_bytes = 0 if callable(slot.request) else len(slot.request)
+    return 2 * (request_bytes or estimated_bytes(slot.item))
 
 
 def _with_position(error: Exception, slot: Slot) -> Exception:
-    if isinstance(error, (StopIteration, StopAsyncIteration)):  # it would pass for the end of the results
-        cause, error = error, RuntimeError(f"the job raised {type(error).__name__}")
+    """Return the error for the reader, with a note that says which item has caused it."""
+    if isinstance(error, (StopIteration, StopAsyncIteration)):  # the reader would take it for the end of the results
+        cause = error
+        error = RuntimeError(f"the job raised {type(cause).__name__}")
         error.__cause__ = cause
     with suppress(AttributeError):  # its class may be frozen
         error.add_note(f"raised for the item at index {slot.position} of scatter")

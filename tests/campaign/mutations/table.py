@@ -478,8 +478,8 @@ MUTATIONS: tuple[Mutation, ...] = (
     Mutation(
         name="a small window",
         file="rpcnet/_clients/scatter/window.py",
-        text="MAX_WINDOW = 64, 65_536",
-        replacement="MAX_WINDOW = 64, 128",
+        text="MAX_WINDOW = 65_536",
+        replacement="MAX_WINDOW = 128",
         why="a scatter cannot fill a large farm",
         workload="farms",
     ),
