@@ -43,6 +43,8 @@ async def end_tasks(running: Running, ended: trio.Event) -> None:
         running: returns the tasks.
         ended: set when none is left.
     """
+    # Each stage is harsher than the one before: abandon threads, remove shields, abandon asyncio tasks, and finally
+    # stop resuming the tasks.
     if await _is_set(ended, _GRACE):
         return
     _release(running(), asyncio_too=False)

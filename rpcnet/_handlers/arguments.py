@@ -4,9 +4,10 @@ The rules of this file:
 
 * Decoding runs the validators of the application. So it comes after all hooks and middleware, which may refuse the
   caller, unless they ask for the arguments themselves.
-* Validators may use what their module has created in the main thread. If the event loop has left that thread to a
-  service, the arguments of that service are decoded there. But validators may also share what one of them has created,
-  so they only move if all of them can.
+* Validators may use objects that their module has created in the main thread, and that only work there. A service may
+  get the main thread as its *home*, the only thread in which it runs, while the event loop moves to another thread. The
+  arguments of that service are then decoded in the main thread too. But validators may also share objects with each
+  other, so they only move there if all of them can.
 * Invalid arguments are reported in the same way wherever they are found.
 """
 
@@ -43,7 +44,8 @@ def note_undecodable(call: IncomingCall, error: StatusError) -> None:
 
 
 def _may_run_code(annotations: Iterable[Any]) -> bool:
-    return any(part.form in _WITH_CODE for each in annotations for part in parts(each))
+    """Return whether decoding values of these types may run code of the application."""
+    return any(part.form in _WITH_CODE for annotation in annotations for part in parts(annotation))
 
 
 def home_of_validators(services: Sequence[object], home_of: Callable[[object], HomeThread | None]) -> HomeThread | None:
@@ -63,7 +65,7 @@ def home_of_validators(services: Sequence[object], home_of: Callable[[object], H
 
 def decoder_at_home(codec: MethodCodec, home: HomeThread | None) -> Callable[[bytes], list[object]] | None:
     """Return a function that decodes arguments in the home of validators; None if they do not need one."""
-    if home is None or not _may_run_code(each.annotation for each in codec.definition.parameters):
+    if home is None or not _may_run_code(parameter.annotation for parameter in codec.definition.parameters):
         return None
 
     def decode(body: bytes) -> list[object]:

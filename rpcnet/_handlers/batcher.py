@@ -1,20 +1,30 @@
 """Collects the calls of a ``@batched`` method, and runs its handler once for each batch.
 
+Callers make ordinary calls with one item each, and the handler gets a list for each parameter. For example, the calls
+A, B and C arrive while no batch runs::
+
+    A becomes the leader, and waits up to ``max_wait`` for more calls; B and C queue behind it
+    A takes the batch [A, B, C], and runs the handler in a child task
+    each call gets its own result; the oldest call that has arrived meanwhile becomes the next leader
+
 The rules of this file:
 
-* Each call waits in its own task, inside its middleware, limits and cancel scope. The oldest one leads: it takes the
-  next batch from the queue and runs it in a child task. So there is no task while nobody calls, and a node drains and
-  ends batches like any other handler.
+* Each call waits in its own task, inside its middleware, limits and cancel scope. Since a call leads, the batcher needs
+  no task of its own, and a node drains and ends batches like any other handler.
 * If the method has a key, a batch has only calls with the key of its leader. The oldest call leads, so none starves.
   The key is read from the arguments here, and not taken from the caller.
-* One batch runs at a time. One that waits for a value with ``@loaded(interleave=True)`` steps aside: other keys lead
-  meanwhile, and it continues between two of their batches, ahead of the queue. Batches of one key never overlap.
-* A batch belongs to no call. It sees none of their context, and goes on while any of them waits for it. Its deadline is
-  the latest of theirs, and the calls that its handler makes inherit that. Its span has links to theirs.
-* The handler may fill the same objects for each batch. So the outcome of every call is captured as the handler returns.
-* A call that is cancelled or has expired does not enter a batch. Neither does one that has waited for
-  ``queue_timeout``. As with threads, there is no default for that, because each batch ends at some time.
-* A drain serves a short queue: two more batches, of one key. It hands back other calls that can go elsewhere.
+* One batch runs at a time. But a batch that waits for a value of ``@loaded(interleave=True)`` *steps aside*: batches of
+  other keys run meanwhile, and it later *returns* between two of them, ahead of the queue. Batches of one key never
+  overlap.
+* A batch belongs to no single call. It sees the context of none of its calls, and goes on while any of them waits for
+  it. Its deadline is the latest deadline of its calls, and the calls that its handler makes inherit that. Its tracing
+  span has links to the spans of its calls.
+* The handler may fill the same objects for each batch. So the outcome of every call is *captured*, which means encoded
+  or copied, as soon as the handler returns.
+* A call that is cancelled or has expired does not enter a batch. Neither does a call that has waited for
+  ``queue_timeout``. That setting has no default here, because each batch ends at some time.
+* A draining node still serves a short queue: two more batches, of one key. It refuses the other calls if they can go to
+  another node.
 """
 
 from __future__ import annotations
@@ -59,7 +69,7 @@ T = TypeVar("T")
 _BEFORE_TIMEOUT = 0.9
 """The share of ``queue_timeout`` after which a batch starts, however long ``max_wait`` is."""
 _MAX_ASIDE = 100
-"""Each of these batches may have a thread. With a further one, no batch starts until one has returned."""
+"""How many batches may step aside, each perhaps with a thread. Beyond that, no batch starts until one has returned."""
 
 Place = Callable[..., Awaitable[Any]]
 """Runs a function with arguments where the handler belongs, and returns its result."""
@@ -100,7 +110,7 @@ class _Batch:
 
     @property
     def affinity(self) -> Affinity | None:
-        """That of its calls, which have the same key."""
+        """The routing key of its calls, which is the same for all of them."""
         return self.members[0].call.affinity if self.members else None
 
     def columns(self) -> list[list[object]]:
@@ -157,7 +167,9 @@ class Batcher:
         self._aside: dict[Hashable, _Batch] = {}
         """The batches that have stepped aside, by key."""
         self._returning: dict[_Batch, trio.Event] = {}
+        """The batches that are aside and want to go on, each with the event that lets it."""
         self._collecting = trio.CancelScope()
+        """Surrounds the leader's wait for more calls."""
         self._meter = BatchMeter()
         self._drain, self._durations = drain, Durations()
 
@@ -167,12 +179,12 @@ class Batcher:
 
     @property
     def owners(self) -> list[IncomingCall]:
-        """The calls that cannot end even if they are cancelled: their batch serves others, or waits for its turn."""
+        """The leaders that cannot end even if cancelled, because their batch serves other calls or is aside."""
         batches = list(self._aside.values())
         batch = self._running
         if batch is not None and any(member.batch is batch for member in batch.members[1:]):
             batches.append(batch)
-        return [each.members[0].call for each in batches]
+        return [owned.members[0].call for owned in batches]
 
     def waiting_calls(self) -> list[IncomingCall]:
         """Return the calls that wait for a batch; safe in any thread."""
@@ -184,7 +196,7 @@ class Batcher:
         if first is None:
             return
         kept = {first, *itertools.islice(self._by_key[first.key], 2 * self._max_size)}
-        for member in [each for each in self._waiting if each not in kept and not stays(each.call)]:
+        for member in [waiter for waiter in self._waiting if waiter not in kept and not stays(waiter.call)]:
             self._dequeue(member)
             member.outcome = member.capture.error(overloaded(member.call, DRAINING))
             member.woken.set()
@@ -194,6 +206,7 @@ class Batcher:
         return functools.partial(self._invoke, capture)
 
     async def _invoke(self, capture: Capture[T], call: IncomingCall, arguments: list[object]) -> Captured[T]:
+        """Queue a call, lead a batch if it is the call's turn, and return the call's outcome."""
         omitted = [parameter.make_default() for parameter in self._parameters[len(arguments) :]]
         deadline = min(call.deadline, trio.current_effective_deadline())  # middleware may have set an earlier one
         arguments = [*arguments, *omitted]
@@ -251,6 +264,7 @@ class Batcher:
             self._pass_lead()
 
     def _pass_lead(self) -> None:
+        """Choose the next leader: the leader of a returning batch, or else the oldest call whose key is not aside."""
         if self._returning:
             batch = self._running = next(iter(self._returning))
             self._leader = batch.members[0]
@@ -275,6 +289,7 @@ class Batcher:
             await self._return(batch)
 
     async def _return(self, batch: _Batch) -> None:
+        """Wait until a batch that has stepped aside is the running batch again."""
         while batch in self._aside.values():
             has_turn = self._returning.setdefault(batch, trio.Event())
             if self._leader is None:
@@ -292,6 +307,7 @@ class Batcher:
                 batch.scope.cancel("all calls of the batch have ended")
 
     async def _lead(self, leader: _Member) -> None:
+        """Wait for more calls, take a batch, and run it in a child task that outlasts the leader's cancellation."""
         if self._max_wait:
             with trio.CancelScope() as self._collecting:
                 for member in self._waiting:
@@ -319,7 +335,7 @@ class Batcher:
                 self._abandon(leader)
 
     def _shorten_wait(self, member: _Member) -> None:
-        """End the wait for more calls when a batch is full, or in time for a call: after half of its time at most."""
+        """End the wait for more calls now if a batch is full. Otherwise, limit it to half of this call's time."""
         if member.key in self._aside:
             return
         if len(self._by_key[member.key]) >= self._max_size:
@@ -341,6 +357,7 @@ class Batcher:
         return batch
 
     async def _serve(self, batch: _Batch) -> None:
+        """Run a batch, give each of its calls an outcome, and wake them."""
         begun = trio.current_time()
         try:
             with batch.scope:
@@ -362,13 +379,14 @@ class Batcher:
                 member.woken.set()
 
     async def _run(self, batch: _Batch) -> Any:
+        """Run the handler in Trio, in asyncio or in a thread, and return the captured outcome of each call."""
         if self._place is None:
             return await self._await(batch)
         if self._method.kind is not Kind.THREAD:
             return await self._place(self._await, batch)
         try:
             return await self._place(self._call, batch)
-        except RuntimeError as error:  # those of the handler are captured
+        except RuntimeError as error:  # no thread could be started; the handler's own errors are captured
             return [member.capture.error(no_thread(member.call, error)) for member in batch.members]
 
     def _call(self, batch: _Batch) -> list[Captured[Any]]:
@@ -415,7 +433,7 @@ _capture_in_thread = functools.partial(Capture.result_inside, may_block=True)
 
 
 def _captured(batch: _Batch, rows: list[object], result: Callable[..., Any] = Capture.result) -> list[Captured[Any]]:
-    """Capture the result or the exception of each call, and empty the list of them."""
+    """Capture the result or the exception of each call. ``rows`` is emptied, so that it keeps no result alive."""
     rows.reverse()
     return [
         member.capture.error(cast("Exception", rows.pop()))

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 MAX_CALLS = 1000
 MAX_STACK_BYTES = 1 << 20
-"""Of all stacks in one response; the oldest calls get theirs first."""
+"""The size of all stacks in one response. The oldest calls get their stacks first."""
 PROCESS_TIMEOUT = 2.0
 """Seconds for which the node waits for its worker processes."""
 _Detail = tuple[str, list[list[str]]]
@@ -102,9 +102,9 @@ class LocalCalls:
         room = MAX_STACK_BYTES
         for call in calls:
             has_stacks = room > 0 and id(call) not in states
-            found = finder.stacks_of(call, suspended.get(call)) if finder and has_stacks else []
-            room -= _size(found)
-            details.append((states.get(id(call), "running"), found))
+            call_stacks = finder.stacks_of(call, suspended.get(call)) if finder and has_stacks else []
+            room -= _size(call_stacks)
+            details.append((states.get(id(call), "running"), call_stacks))
         return details
 
 
@@ -155,7 +155,10 @@ def _arrivals(
 
 
 def _assign(process: WorkerProcess, reports: dict[IncomingCall, CallReport]) -> dict[int, IncomingCall]:
-    """Note which calls a worker process has, as if it did not respond; return them by their ids there."""
+    """Mark the calls of a worker process with the state that applies if it does not respond.
+
+    Return them by their ids.
+    """
     calls = {}
     for call, number, is_started in process.forwarded():
         if call in reports:

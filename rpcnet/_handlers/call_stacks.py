@@ -1,13 +1,16 @@
 """Finds where the handler of a call waits: in Trio, in asyncio, in a thread, or while it blocks the event loop.
 
+``call_listing.py`` uses this for ``rpcnet calls``. One call may have several stacks, one for each task and thread that
+works for it. The search starts at the call's own tasks and threads, and follows the futures that they wait for.
+
 The rules of this file:
 
 * Nothing is recorded in advance. Trio tasks and threads belong to the call that their context serves. Python 3.11 hides
   the context of an asyncio task, so those are found by following what a coroutine awaits.
 * A stack has only file names, line numbers and function names. No code of the application runs, not even a ``repr``.
 * This may run in a thread while the event loop is blocked. It copies each collection in one step.
-* Before Python 3.13, ``f_locals`` leaves a copy of the variables in its frame. So it is only read from frames that end
-  with one call, and coroutines are searched with ``gc.get_referents``.
+* Before Python 3.13, reading ``f_locals`` leaves a copy of the variables in the frame, which keeps them alive. So it is
+  only read from frames that end with their call, and coroutines are searched with ``gc.get_referents``.
 """
 
 from __future__ import annotations
@@ -29,17 +32,19 @@ from rpcnet._util.context import served_call
 from .running import RunningCall, drive
 
 MAX_STACKS = 8
-"""Of one call: one for each of its tasks and threads, without duplicates."""
+"""The most stacks that are shown for one call, after duplicates have been removed."""
 MAX_FRAMES = 64
 _MAX_LINE = 300
 _MAX_VISITED = 200
 """The number of tasks and futures that are followed for one call."""
 _PLUMBING = frozenset({"rpcnet", "trio", "trio_asyncio", "asyncio", "outcome", "threading", "concurrent", "contextlib"})
+"""The packages whose frames are left out of a stack."""
 _ATTRIBUTES: dict[type, tuple[str, str]] = {
     CoroutineType: ("cr_frame", "cr_await"),
     GeneratorType: ("gi_frame", "gi_yieldfrom"),
     AsyncGeneratorType: ("ag_frame", "ag_await"),
 }
+"""For each kind of suspended function: the attributes that have its frame, and what it is waiting for."""
 _Frames = Sequence[FrameType]
 """The outermost first."""
 
@@ -56,6 +61,7 @@ class StackFinder:
         self._parts = defaultdict[object, list[Any]](list)
         """Coroutines and the frames of threads, by the call or the ``concurrent.futures.Future`` that they work for."""
         self._in_loop: _Frames = ()
+        """The stack of the event loop's thread, if that is not the current thread."""
         for thread, frames in _other_threads().items():
             self._add_thread(frames)
             if thread == loop_thread:
@@ -97,7 +103,8 @@ class StackFinder:
         """Return the frames of a coroutine and of those that it awaits, and add the futures that it waits for."""
         frames: list[FrameType] = []
         while awaited is not None:
-            held = [gc.get_referents(one) if type(one) is CellType else [one] for one in gc.get_referents(awaited)]
+            # Collect the variables of the coroutine, including the contents of closure cells.
+            held = [gc.get_referents(ref) if type(ref) is CellType else [ref] for ref in gc.get_referents(awaited)]
             variables = [value for values in held for value in values]
             if type(awaited) not in _ATTRIBUTES:  # the iterator of a future, or a step of an async generator
                 futures += filter(_is_future, [awaited, *variables])
@@ -118,6 +125,7 @@ class StackFinder:
 
 
 def _other_threads() -> dict[int, _Frames]:
+    """Return the stack of every thread except the current one, by thread id."""
     # Python 3.11 collects garbage while it allocates a frame, and a finalizer could let that frame's thread continue.
     pauses = sys.version_info < (3, 12) and gc.isenabled()
     if pauses:
@@ -154,7 +162,7 @@ def _owners_of(frame: FrameType) -> Sequence[object]:
 def _served_in(context: object) -> Sequence[IncomingCall]:
     """Return the call that a context serves, or the calls of its batch."""
     served = context.get(served_call) if isinstance(context, Context) else None
-    return [served] if isinstance(served, IncomingCall) else [one.call for one in getattr(served, "members", ())]
+    return [served] if isinstance(served, IncomingCall) else [member.call for member in getattr(served, "members", ())]
 
 
 def _is_instance(value: object, module: str, name: str) -> bool:

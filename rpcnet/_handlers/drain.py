@@ -1,7 +1,7 @@
-"""How long a node that stops still waits for its calls.
+"""The drain of a node that stops: the time for which it still waits for its calls, before it cancels them.
 
-A call that is cut off may have done half of its work, but one that never ran can be repeated on any node. So every
-queue asks before it starts a call, and hands it back if it is not expected to end in time.
+A call that is cut off may have done half of its work, whereas a call that never ran can be repeated on any node. So
+every queue asks :class:`Drain` before it starts a call, and refuses a call that is not expected to end in time.
 """
 
 from __future__ import annotations
@@ -28,5 +28,8 @@ class Drain:
         return self.ends_at != math.inf
 
     def is_too_late(self, caller: str | None, seconds: float) -> bool:
-        """Return whether a call of some length must not start now. The node's own calls are parts of running ones."""
+        """Return whether a call that takes so many seconds must not start now.
+
+        The node's own calls are never too late, because its running handlers depend on them.
+        """
         return caller != self.own_name and trio.current_time() + seconds + _TIME_TO_ANSWER > self.ends_at

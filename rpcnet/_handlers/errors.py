@@ -114,9 +114,10 @@ def undeclared(error: BaseException, method: str, call_id: str) -> Internal:
 
 
 def _wrong_type(error: BaseException, method: str) -> str:
+    """Return the part of a ``TypeError`` about a handler's result that is safe to show to the caller, if any."""
     text = str(error) if type(error) is TypeError else ""
-    found = text.startswith(method) and _WRONG_TYPE.match(text, len(method))
-    return f": it {''.join(found.groups(''))}" if found else ""
+    match = text.startswith(method) and _WRONG_TYPE.match(text, len(method))
+    return f": it {''.join(match.groups(''))}" if match else ""
 
 
 def _hops_behind(error: BaseException) -> tuple[Hop, ...]:

@@ -1,4 +1,7 @@
-"""The right to take calls from the queue, which one Trio task or one slice of asyncio tasks has at a time."""
+"""The right to take calls from the queue. Its holder, the *leader*, is one Trio task or one group of asyncio tasks.
+
+``dispatch.py`` explains the pattern, and ``pump.py`` the reading role.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ class Lead:
         """Whether the leader holds the reading role."""
 
     def take(self) -> bool:
-        """Become the leader if there is none, and a waiting call can start."""
+        """Become the leader if there is none, and a waiting call can start. Return whether that has happened."""
         if self.is_taken or not self.waiting or self._calls.room <= 0:
             return False
         self.is_taken = True

@@ -1,12 +1,17 @@
-"""A loaded value with its uses, and the choice of a value that makes room although it is in use.
+"""The record of a value of a ``@loaded`` method, and the choice of a busy value that has to make room for another.
+
+``loaded_values.py`` has the cache, which only closes a value when no *use*, a ``with`` block of a handler, has it.
 
 The rules of this file:
 
-* A value whose uses overlap never becomes unused by itself. So it is paused: new uses wait behind the other keys.
-* A busy value first has its turn, which is as long as its load took. So loading takes half of the time at most.
-* A pause is useless beside an endless stream, and a deadlock if a use waits for a new one. So no value is paused while
-  one of its uses takes much longer than any before.
-* A value that another one has entered during its load is paused and closed together with that holder.
+* A value whose uses overlap never becomes unused by itself. So it is *paused*: new uses wait behind the other keys,
+  until the current uses have ended and the value has been closed.
+* Before a busy value is paused, it has its *turn*, which is as long as its load took. So at most half of the time is
+  spent on loading.
+* A pause is useless beside an endless stream, and is a deadlock if a current use waits for a new use. So a value is not
+  paused while one of its uses is taking much longer than any earlier use.
+* The load of one value may use another value, and keep it open. The first value is then a *holder* of the second, and
+  is paused and closed together with it.
 """
 
 from __future__ import annotations
@@ -40,9 +45,9 @@ class Use:
 
     entry: Entry
     call: object
-    """The call or batch that it belongs to, if any."""
+    """The call or batch that the use belongs to, if any."""
     loading: Entry | None
-    """The value whose load has entered it, if any."""
+    """The value whose loading method has begun this use, if any."""
     begun: float
 
     @property
@@ -59,6 +64,7 @@ class Entry:
     cache: EntryCache
     key: Hashable
     start: Callable[[], Any]
+    """Calls the loading method with the arguments of this key."""
     uses: dict[Use, None] = attrs.field(factory=dict)
     value: Any = None
     load_seconds: float = 0.0
@@ -68,15 +74,16 @@ class Entry:
     """Whether it is being closed or has failed, so that further calls need a new entry."""
     is_closed: bool = False
     paused_for: set[EntryCache] = attrs.field(factory=set)
-    """The caches in which it is to make room."""
+    """The caches for which the value is paused; empty if it is not paused."""
     turn_begun: float = 0.0
     """When it was opened, or its last pause ended."""
     used_at: float = 0.0
     longest_use: float = 0.0
     error: BaseException | None = None
     traceback: TracebackType | None = None
-    """That of the error when the load failed."""
+    """The traceback of the error at the moment when the load failed."""
     placed: trio.Event = attrs.field(factory=trio.Event)
+    """Set when the value has got one of the cache's ``max_items`` places, or never will."""
     settled: trio.Event = attrs.field(factory=trio.Event)
     """Set when it is open, or never will be."""
     changed: trio.Event = attrs.field(factory=trio.Event)
@@ -90,7 +97,7 @@ class Entry:
             self.error = self.traceback = None
 
     def with_holders(self) -> list[Entry]:
-        """Return this value, and all that are built on it."""
+        """Return this value, its holders, their holders, and so on."""
         group = [self]
         for entry in group:
             for use in list(entry.uses):
@@ -99,7 +106,7 @@ class Entry:
         return group
 
     def active_uses(self) -> list[Use]:
-        """Return the uses of this value and its holders that end by themselves."""
+        """Return the uses of this value and of its holders, except uses by holders, which do not end by themselves."""
         return [use for entry in self.with_holders() for use in list(entry.uses) if use.holder is None]
 
 
@@ -111,5 +118,6 @@ def choose_to_pause(entries: Iterable[Entry], count: int, now: float) -> list[En
         has_turn = now < entry.turn_begun + max(entry.load_seconds, _SHORTEST_TURN)
         is_stuck = any(now - use.begun > max(2 * use.entry.longest_use, _SHORTEST_PATIENCE) for use in uses)
         if entry.is_open and not (uses and has_turn) and not is_stuck:
+            # Prefer unused values, then values that are already paused, and then values with short uses.
             ranks[entry] = bool(uses), not entry.paused_for, entry.longest_use
     return [each for entry in sorted(ranks, key=ranks.__getitem__)[:count] for each in entry.with_holders()]

@@ -1,15 +1,24 @@
-"""The values of methods with ``@loaded``, while a node serves their objects.
+"""Caches the values of methods with ``@loaded``, such as models, while a node serves their objects.
+
+Each such method has a :class:`ValueCache`, with one value for each key. ``loaded_entries.py`` has the records.
+
+Terms:
+
+* A *use* is a ``with`` block in which a handler uses a value, or waits for it. A value that is in use is never closed.
+* A cache has ``max_items`` *places*. A value occupies one from the start of its load until it is freed.
+* An entry first *waits* for a place, is then *placed* and loads, is *open* while it can be used, and finally *ends*.
+* A value whose uses overlap would never become unused. To make room, it is *paused*: new uses wait until it has been
+  closed and loaded again, or until the pause is given up.
 
 The rules of this file:
 
 * Each value has a task of its own, which opens it, waits, and closes it. So no caller can cancel a load, and a
   generator may keep a nursery open. A plain method does all that in one thread, an asyncio method in one asyncio task.
-* A value has one of the ``max_items`` places from the start of its load until it is freed. Keys get places in the
-  order of their arrival. A key without a place is forgotten when its last caller gives up.
-* Unused values make room first, and then those that ``loaded_entries.py`` chooses.
+* Keys get places in the order of their arrival. A key without a place is forgotten when its last caller gives up.
+* To make room, unused values are closed first. If that is not enough, ``loaded_entries.py`` chooses values to pause.
 * Any thread may begin and end a use, under the lock. Everything else happens in the thread of Trio.
-* Values can be used while their service is entered and left. The unused ones are closed before it is left, because they
-  may need what it has opened.
+* Values can be used while their service is being entered and left. But the unused values are closed before the service
+  is left, because they may need what the service has opened.
 """
 
 from __future__ import annotations
@@ -71,10 +80,11 @@ class ValueCache:
         self._in_asyncio = in_asyncio
         self._lock = owner.lock
         self._waiting: dict[Hashable, Entry] = {}
+        """The entries that wait for a place, by key."""
         self._placed: OrderedDict[Hashable, Entry] = OrderedDict()
-        """The least recently used first."""
+        """The entries that have a place, by key. The least recently used comes first."""
         self.paused: list[Entry] = []
-        """The values that are paused to make room here; holders may belong to other caches."""
+        """The values that are paused to make room here. This includes values of other caches that are built on them."""
         self._reloads = Reloads(name, loader.max_items)
         self._reviewing: trio.CancelScope | None = None
         self._n_ending = self._lacking = 0
@@ -98,7 +108,7 @@ class ValueCache:
             if len(self._placed) < self._loader.max_items:
                 return math.inf
             unused = [entry for entry in list(self._placed.values()) if entry.is_open and not entry.active_uses()]
-            used_at = [max(each.used_at for each in entry.with_holders()) for entry in unused]
+            used_at = [max(member.used_at for member in entry.with_holders()) for entry in unused]
         return self._owner.now() - min(used_at) if used_at else None
 
     # --- using a value
@@ -128,10 +138,11 @@ class ValueCache:
             self._release(use)
 
     def _claim(self, key: Hashable, start: Callable[[], Any]) -> Use:
+        """Begin a use of a key's value. If that value cannot be used now, the use joins an entry that waits."""
         call = served_call.get()
         loading = _own_entry.get()
         if loading is not None and (loading.settled.is_set() or loading.cache not in self._owner.caches):
-            loading = None
+            loading = None  # the current code is not loading a value of this node
         with self._lock:
             entry = self._placed.get(key)
             if entry is None or entry.is_ending or (entry.paused_for and not self._is_awaited(call)):
@@ -205,6 +216,8 @@ class ValueCache:
                     self._placed[key] = self._waiting.pop(key)
                     entry.placed.set()
                     self._owner.start_task(partial(self._keep, entry), self.name)
+
+            # Close unused values while places are lacking. A node that stops closes all of them.
             lacking = sum(not self._is_open(key) for key in self._waiting) - self._n_ending
             for entry in list(self._placed.values()) if lacking > 0 or self._is_stopping else ():
                 if (lacking > 0 or self._is_stopping) and self.evict(entry):
@@ -223,14 +236,14 @@ class ValueCache:
         return key in self._placed and self._placed[key].is_open
 
     async def _keep_reviewing(self, scope: trio.CancelScope) -> None:
-        """Review while keys lack room, because turns and pauses end with time."""
+        """Review regularly while keys lack a place, because the choice of the values to pause depends on the time."""
         with scope:
             while True:
                 await trio.sleep(_REVIEW_INTERVAL)
                 self._review(is_due=True)
 
     def _pause(self, entries: list[Entry]) -> None:
-        """Pause some values in place of those that were paused before, and close the unused ones among them."""
+        """Pause these values, and close those that are unused. Resume the values that are no longer to be paused."""
         before = self.paused
         self.paused = entries
         for entry in before:
@@ -255,7 +268,7 @@ class ValueCache:
             waiting.settled.set()
 
     def evict(self, entry: Entry) -> bool:
-        """Let the task of an open value close it, unless it is in use."""
+        """Let the task of an open value close it, unless it is in use. Return whether it will be closed."""
         with self._lock:
             if not entry.is_open or entry.uses:
                 return False
@@ -273,6 +286,7 @@ class ValueCache:
         entry.changed.set()
 
     def _refuse(self, entry: Entry) -> None:
+        """Wake the uses that still wait for an entry, which will never be open. They get its error."""
         if not entry.settled.is_set():
             entry.error = entry.error or Unavailable(f"{self.name} was not loaded, because its node stops")
             entry.placed.set()
@@ -296,6 +310,7 @@ class ValueCache:
     # --- the task of a value
 
     async def _keep(self, entry: Entry) -> None:
+        """Be the task of one value: load it, keep it open, close it, and free its place."""
         begun = trio.current_time()
         _own_entry.set(entry)
         try:
@@ -330,7 +345,7 @@ class ValueCache:
             self._owner.note_change()
 
     def _note_error(self, entry: Entry, error: BaseException) -> None:
-        """Take an error of the method where it was raised; on its way into Trio, it would become part of a cycle."""
+        """Store an error of the method where it was raised. On its way into Trio, it would become part of a cycle."""
         if entry.settled.is_set():
             log.error("%s failed after its value was open", self.name, exc_info=error)
         else:
@@ -338,6 +353,7 @@ class ValueCache:
             entry.traceback = entry.error.__traceback__
 
     async def _open_and_close(self, entry: Entry, stay_open: Callable[[], Awaitable[None]]) -> None:
+        """Run the loading method in a thread, in asyncio or in Trio, and await ``stay_open`` while the value exists."""
         loader = self._loader
 
         async def in_task(stay: Callable[[], Awaitable[None]]) -> None:

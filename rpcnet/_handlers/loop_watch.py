@@ -2,7 +2,7 @@
 
 The rules of this file:
 
-* The code that runs handlers measures each of their steps.
+* The code that runs handlers measures each of their *steps*, which is the code between two suspensions.
 * A thread that holds the GIL stops the loop too. That only shows as a late timer, so the log names the methods that
   had a thread meanwhile, unless a step of a handler explains the delay.
 * At most one line per method and minute is logged; the callback is called each time.
@@ -62,7 +62,8 @@ class LoopWatch:
         self._blocked_at = now
         if self.on_blocked is not None:
             self.on_blocked(seconds, method)
-        is_thread = method in self.in_threads(now - seconds)  # which can take the GIL during the step that starts it
+        # A plain def can take the GIL during the step that starts its thread. It needs different advice.
+        is_thread = method in self.in_threads(now - seconds)
         self._log(_USE_PROCESSES if is_thread else _USE_A_THREAD, method, seconds, now, key=method)
 
     def _log(self, text: str, method: str, seconds: float, now: float, *, key: str) -> None:

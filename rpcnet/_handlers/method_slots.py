@@ -1,4 +1,9 @@
-"""How many calls of a method a node can run: the least of ``concurrency``, the threads and the other limits."""
+"""Computes the *slots* of a method: how many of its calls a node can run concurrently, and how many could start now.
+
+That is the least of the method's ``concurrency``, the threads, ``method_limits`` and ``max_running_handlers``. The
+first two apply to each process, so they are multiplied by the number of worker processes. ``SlotKeeper`` uses the
+results. A *held* call waits at this node for a slot.
+"""
 
 from __future__ import annotations
 
@@ -36,11 +41,12 @@ class RunLimit:
 Usage = tuple[int, int, int, int, int | None]
 """The state of the processes that run a method, the node's own or those of a pool, in a plain tuple for speed:
 
-* how many take calls;
-* the calls that have a thread in those, or wait for one;
-* the calls that use none of the method's slots, such as those queued for a key, less the slots that must stay empty;
-* the same for the slots of its service;
-* the processes without a call, if each call has one of its own.
+* ``processes``: how many processes take calls;
+* ``threads``: the calls that have a thread in those processes, or wait for one;
+* ``aside``: the running calls that use none of the method's slots, such as calls queued for a key, minus the slots that
+  must stay empty;
+* the same as ``aside``, for the slots of the whole service;
+* ``vacant``: the processes without a call, if each call needs a process of its own; otherwise None.
 """
 
 
@@ -55,13 +61,13 @@ class MethodSlots:
     usage: Callable[[], Usage]
     running: int = 0
     service: ServiceSlots | None = None
-    """Those that it shares with the other methods of its service. They all have one scheduler then."""
+    """Set if the whole service has a ``concurrency``. Its methods then share those slots, and one scheduler."""
     scheduler: SlotScheduler[IncomingCall, ServerSession]
     policy: QueuePolicy = attrs.Factory(lambda self: QueuePolicy(1, self.scheduler.durations), takes_self=True)
     """Refuses the held calls that would be late."""
 
     def rule(self, processes: int) -> SlotRule | None:
-        """Return what HELLO announces; None if calls are to come as they are made."""
+        """Return the slots that the node announces to callers; None if callers should send calls without waiting."""
         config = self.config
         slots = self._size(processes)
         timeout = math.inf if config.queue_timeout is None else config.queue_timeout
@@ -74,6 +80,7 @@ class MethodSlots:
         )
 
     def _size(self, processes: int) -> int:
+        """Return the number of slots, whether free or not, with so many processes."""
         sizes = [self.config.max_running_handlers, *[limit.most for limit in self.limits]]
         if self.uses_threads:
             sizes.append(self.config.max_threads * processes)
@@ -85,6 +92,7 @@ class MethodSlots:
         return self._free(room if self.service is None else min(room, self.service.allowed(usage)), usage)
 
     def _free(self, room: int, usage: Usage) -> int:
+        """Reduce ``room`` to what each of the method's own limits still allows."""
         processes, threads, aside, _, vacant = usage
         if self.uses_threads and (left := self.config.max_threads * processes - threads) < room:
             room = left
@@ -101,7 +109,7 @@ class MethodSlots:
         return Capacity(self._size(processes), self._free(room, usage), allowed)
 
     def capacity(self, room: int) -> Capacity:
-        """Return the input of the scheduler."""
+        """Return the capacity for the scheduler: that of the whole service if its methods share their slots."""
         if (service := self.service) is None:
             return self.own_capacity(room)
         allowed = service.allowed(usage := self.usage())
@@ -133,4 +141,4 @@ class ServiceSlots:
     def allowed(self, usage: Usage) -> int:
         """Return how many calls could start now as far as ``concurrency`` is concerned, given any method's usage."""
         processes, _, _, aside, _ = usage
-        return self.concurrency * processes + aside - sum([each.running for each in self.methods.values()])
+        return self.concurrency * processes + aside - sum([slots.running for slots in self.methods.values()])

@@ -2,7 +2,8 @@
 
 The rules of this file:
 
-* The leader starts the work and goes on. The code that learns of its end answers the caller.
+* The code that takes a call from the queue starts its work and goes on. The callback that learns of the end of that
+  work answers the caller.
 * A call gets a task for anything else: a cancellation, a deadline that is near, a request of its thread to Trio, an
   error of its worker process, and the end of the node.
 """
@@ -23,7 +24,7 @@ from .handlers import Pending
 from .running import RunningCall
 
 _NEAR = 0.02
-"""Calls get their tasks together if their deadlines are so many seconds apart, so that few scans find them."""
+"""Calls whose deadlines are within so many seconds get their tasks together, so that the calls are scanned rarely."""
 
 
 class OffloadedCalls:
@@ -59,12 +60,12 @@ class OffloadedCalls:
 
     def give_tasks(self, until: float = math.inf) -> None:
         """Give a task to every call whose deadline is not after a time."""
-        for offloaded in [each for each in self.calls if each.running.call.deadline <= until]:
+        for offloaded in [waiter for waiter in self.calls if waiter.running.call.deadline <= until]:
             offloaded.give_task()
 
     def _on_timer(self, now: float) -> None:
         self.give_tasks(now + _NEAR)
-        self._due = min((each.running.call.deadline for each in self.calls), default=math.inf)
+        self._due = min((waiter.running.call.deadline for waiter in self.calls), default=math.inf)
 
 
 class _Offloaded:
@@ -93,4 +94,4 @@ class _Offloaded:
         self.pending.watch(None)
         self._owner.move(self.running, self.pending.wait)
 
-    cancel = give_task  # which passes the cancellation on
+    cancel = give_task  # the new task notices the cancellation, and passes it on

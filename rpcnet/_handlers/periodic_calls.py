@@ -1,13 +1,15 @@
-"""The calls that a node makes of its own periodic methods.
+"""The calls that a node makes to its own ``@periodic`` methods. Each such call is a *run*.
+
+If a method should run on only one node of a cluster, that node is said to have the *turn*.
 
 The rules of this file:
 
-* A run is an ordinary incoming call, without a connection. The method has a number, but HELLO does not list it, and
-  its guard only admits a call from this file.
+* A run is an ordinary incoming call, without a connection. The method has a number, but the node does not announce it,
+  and its guard only admits calls from this file.
 * Runs are due when the Unix time is a multiple of their interval. So the rhythm survives a restart or a change of the
   node, however long the interval is. Times that pass during a run are skipped, with a warning.
 * A run has ended when its handler has, even if it was cancelled, or middleware has answered in its place.
-* A node that drains starts no run, and gives one that has begun ``drain_timeout``.
+* A draining node starts no run, and gives a run that has begun ``drain_timeout`` seconds to end.
 """
 
 from __future__ import annotations
@@ -119,7 +121,8 @@ class PeriodicCalls:
         started = -every
         while True:
             await trio.sleep(every - wall_clock() % every)
-            is_repeated = 0 <= wall_clock() - started < every / 2  # the timer had fired just before its time
+            # If the timer fired just before the due time, the next sleep ends almost immediately. Do not run twice.
+            is_repeated = 0 <= wall_clock() - started < every / 2
             if not is_repeated and self._may_run(method):
                 started = wall_clock()
                 session = _OwnSession(*self._peer)
@@ -180,7 +183,7 @@ class PeriodicCalls:
             await self._announce_runs()
 
     async def _wait_for_end(self, session: _OwnSession, method: MethodDefinition) -> str | None:
-        """Return None when a run has ended, or earlier the reason to cancel it."""
+        """Wait until a run has ended, and return None. If the run must be cancelled before that, return the reason."""
         stop_at = math.inf
         while not session.ended.is_set():
             now = trio.current_time()

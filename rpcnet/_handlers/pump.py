@@ -1,4 +1,9 @@
-"""What running calls needs of the transport: the UDP port of a node, or the socket of a worker process."""
+"""What the code that runs handlers needs from the transport: the UDP port of a node, or a worker process's socket.
+
+While a pump is *busy*, answers are only buffered, so that several can be sent together. A pump normally reads by
+itself. The task that takes calls from the queue may take over that *reading role*, which saves a task switch for each
+call.
+"""
 
 from __future__ import annotations
 
@@ -10,9 +15,9 @@ class Pump(Protocol):
     """Reads calls and sends answers; see ``PortPump``."""
 
     cork: Callable[[], None]
-    """Makes it busy."""
+    """Makes the pump busy."""
     uncork: Callable[[], None]
-    """Ends that without a flush."""
+    """Ends the busy state, without sending anything."""
 
     @property
     def busy(self) -> bool:

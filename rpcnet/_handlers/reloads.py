@@ -1,4 +1,4 @@
-"""Notices keys of a method with ``@loaded`` that evict each other again and again."""
+"""Notices *thrashing*: keys of a ``@loaded`` method that evict each other, and so are loaded again and again."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ log = logging.getLogger("rpcnet.rpc")
 _MAX_KEYS = 1024
 _SOON = 60.0
 _SOON_IN_LOADS = 10
+"""A load follows the previous one *soon* within ``_SOON`` seconds plus so many times its own duration."""
 _THRASHING_LOADS = 3
 _WARNING_LOADS = 10
 _WARNING_INTERVAL = 600.0

@@ -6,8 +6,8 @@ The rules of this file:
   entered in the order of the services, and left in reverse.
 * They are left after the node has drained, said goodbye and cancelled the remaining handlers. Then they have a limited
   time, in which nothing else cancels them.
-* A cancelled start cancels only the one that is being entered. Those before it keep their tasks and their asyncio loop,
-  and are left as usual.
+* A cancelled start cancels only the service that is being entered. The services before it keep their tasks and their
+  asyncio loop, and are left as usual.
 * An error while entering is raised as the error of the start, without a group. A later error, from a nursery of a
   service or while leaving, crashes the node, because the state of its services is unknown.
 """
@@ -54,9 +54,9 @@ class ServiceLifetimes:
         self._managers = [*([] if table.asyncio is None else [table.asyncio.open()]), *around, *own]
         self._loop = table.asyncio
         self._on_crash: Callable[[Exception], None] | None = None
-        """Set while all are entered, until a failure has been reported."""
+        """Set while all managers are entered, until a failure has been reported."""
         self._entering: trio.CancelScope | None = None
-        """Surrounds the one that is being entered."""
+        """Surrounds the manager that is being entered."""
         self._settled = trio.Event()
         """Set when entering has ended, with or without success."""
         self._are_entered = False
@@ -71,15 +71,15 @@ class ServiceLifetimes:
         exit_timeout: Callable[[], float],
         meanwhile: Callable[[], Awaitable[None]],
     ) -> AsyncGenerator[None, None]:
-        """Enter all for the duration of a block. Not a checkpoint if there is nothing to enter.
+        """Enter all services for the duration of a block. Not a checkpoint if there is nothing to enter.
 
         Args:
-            on_crash: called with later errors.
-            exit_timeout: called at the end of the block; returns the seconds that they have for leaving.
-            meanwhile: runs while they are entered, and is then cancelled.
+            on_crash: called with an error that a service raises after the start.
+            exit_timeout: called at the end of the block; returns the seconds that the services have for leaving.
+            meanwhile: runs while the services are being entered, and is then cancelled.
 
         Raises:
-            Exception: one of them failed while it was entered; those before it have been left.
+            Exception: a service failed while it was being entered. The services before it have been left.
         """
         if not self._managers:
             yield
@@ -115,6 +115,7 @@ class ServiceLifetimes:
 
     @enable_ki_protection
     async def _hold_open(self, on_crash: Callable[[Exception], None], exit_timeout: Callable[[], float]) -> None:
+        """Be the task that enters all managers, keeps them open until ``_leaving`` is set, and leaves them."""
         self._task = current_task()
         note_app_context()
         serving_run.set(current_serving_run())  # for the blocking client of the node
@@ -149,7 +150,7 @@ class ServiceLifetimes:
             log.warning("leaving the service objects took longer than %.1f s, and was cancelled", exit_timeout())
 
     async def _enter_all(self, stack: AsyncExitStack, exit_timeout: Callable[[], float]) -> bool:
-        """Enter each in a cancel scope of its own; return False if the start is cancelled between two of them."""
+        """Enter each manager in a cancel scope of its own; return False if the start is cancelled between two."""
         for manager in self._managers:
             if self._leaving.is_set():
                 return False
@@ -164,7 +165,10 @@ class ServiceLifetimes:
 
     @asynccontextmanager
     async def _reporting(self) -> AsyncGenerator[None, None]:
-        """Report a failure before the loaded values are closed: they wait for handlers, which only the report ends."""
+        """Report a failure before the loaded values are closed.
+
+        Closing waits for handlers, and only the report ends them.
+        """
         try:
             yield
         except Exception as error:
@@ -190,5 +194,5 @@ def _lifetime(service: object, table: HandlerTable) -> AbstractAsyncContextManag
 
 def _as_exception(error: Exception) -> Exception:
     """Return the error without the group that a service's nursery added."""
-    found = sole_error(error)
-    return found if isinstance(found, Exception) else error
+    inner = sole_error(error)
+    return inner if isinstance(inner, Exception) else error

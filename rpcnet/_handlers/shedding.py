@@ -1,4 +1,7 @@
-"""Load shedding on the called node: which calls may wait for the event loop or a handler slot, and for how long.
+"""Load shedding: an overloaded node refuses some calls early, instead of answering all of them too late.
+
+Calls wait in the port's queue for one of two resources. They wait for the *event loop* while the node is busy starting
+earlier calls. They wait for a *slot* while ``max_running_handlers`` handlers are suspended.
 
 The rules of this file:
 
@@ -99,7 +102,7 @@ class Shedder:
         self.loop = QueuePolicy(1)
         """Knows for how long methods occupy the event loop."""
         self.slots = QueuePolicy(self._max_running)
-        """Knows for how long they stay suspended."""
+        """Knows for how long the handlers of each method stay suspended."""
         self.limits: dict[int, ConcurrencyLimit] = {}
         """The limits of the unary ``async def`` methods that have had a call with a deadline, by number."""
         self.has_seen_deadline = False
@@ -136,6 +139,7 @@ class Shedder:
         self.slots.on_empty(now, self._max_running)
 
     def _review(self, policy: QueuePolicy, running: Iterable[tuple[int, float]], resource: str, now: float) -> None:
+        """Refuse the waiting calls that, according to a policy, would get a resource too late."""
         waiting = self._queue.waiting
         late = policy.review([call for call in waiting if call.deadline > now and not call.is_cancelled], running, now)
         if late and self._refuses_late:
@@ -164,7 +168,7 @@ class Shedder:
             contextvars.Context().run(self._nursery.start_soon, self._watch)
 
     def _admit_new(self, now: float) -> None:
-        """Run those of the new calls that need not wait, and record when the others started to wait."""
+        """Run the new calls that need not wait, and record when the other new calls began to wait."""
         waiting = self._queue.waiting
         new = list[IncomingCall]()
         while waiting and waiting[-1].waits_since is None:

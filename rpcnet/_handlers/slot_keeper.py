@@ -1,11 +1,26 @@
-"""Decides whether a call can start now, and offers free slots to callers; ``_core/scheduling/slots.py`` has the rules.
+"""Decides whether an arriving call can start now, and offers free slots to the callers that wait for one.
+
+A *slot* is the capacity to run one call of a method. Calls wait for slots at their callers, because there they can
+still go to whichever node becomes free first. A caller sends a *demand* to say that calls are waiting, and the node
+answers with an *offer* when it has a slot. The state machine ``SlotScheduler`` (``_core/scheduling/slots.py``) makes
+the decisions. This file connects it to calls, connections and a timer, on behalf of ``ActiveCalls``.
+
+The ``binding`` of a call says how it is treated:
+
+* ``LOOSE``: it could go to another node. If there is no room, it is usually *returned* to its caller.
+* ``BOUND``: it cannot go elsewhere, or has been admitted. If it lacks a slot of ``concurrency``, it is *held* here.
+* ``GRANTED``: it was held, and now has a slot.
+* ``QUEUED``: it waits in the port's queue, because ``max_running_handlers`` is reached.
+
+A *tentative* call was sent before its slot was free. It only starts after its caller has confirmed it. A call that
+takes a slot while callers are waiting *overtakes* them, and the scheduler makes up for that later.
 
 The rules of this file:
 
 * A call is held or returned before its hooks begin. So a returned call leaves no trace in hooks, logs and metrics.
 * Slots become free when calls end. A timer, which only runs while somebody waits, notices all other causes, such as a
   worker process that has started.
-* A held call obeys its deadline, ``queue_timeout`` and ``max_waiting_calls``, and a drain may hand it back.
+* A held call obeys its deadline, ``queue_timeout`` and ``max_waiting_calls``. A draining node may refuse it.
 """
 
 from __future__ import annotations
@@ -36,6 +51,7 @@ log = logging.getLogger("rpcnet.rpc")
 _FIRST_INTERVAL = 0.05
 _LONGEST_INTERVAL = 0.5
 _LINGERS_AFTER = 2.0
+"""Seconds after which a cancelled handler that still keeps other calls waiting is logged."""
 _WARNING_INTERVAL = 60.0
 
 
@@ -89,11 +105,11 @@ class SlotKeeper:
         self._interval = _FIRST_INTERVAL
         self._is_draining = False
         self._cancelled: dict[tuple[int, float | None], str] = {}
-        """The jobs that were cancelled at the last check, by identity and start, with their methods."""
+        """The cancelled handlers that still ran at the last check: their method names, by identity and start."""
         self._check_at = -math.inf
 
     def _room(self) -> int:
-        """Return how many more handlers may suspend, after the calls that wait for that."""
+        """Return how many more handlers may suspend, less the queued calls that are already waiting for that."""
         waiting = self._queue.waiting
         return self._handler_room() - (len(waiting) if waiting and waiting[0].binding is Binding.QUEUED else 0)
 
@@ -116,11 +132,13 @@ class SlotKeeper:
             offered := scheduler.on_large_call(call, session, call.number, capacity, self._now())
         ):
             verdict = offered
-        else:
+        else:  # a bound call, or a large call for which no slot was offered
             binding = BOUND
             verdict = scheduler.on_bound_call(call, call.number, capacity)
             if verdict is Verdict.HOLD:
                 scheduler.on_overtaken(call.number)
+
+        # Carry out its verdict.
         if call.is_tentative or (
             binding is Binding.LOOSE and scheduler.awaits_offer(session, call.number, is_large=call.own_stream)
         ):
@@ -134,7 +152,7 @@ class SlotKeeper:
         return verdict is Verdict.START
 
     def screen(self) -> None:
-        """Take the new calls that need not stay out of the queue, while no handler can be started."""
+        """Look at the newly queued calls while no handler can start, so that loose calls need not wait in the queue."""
         waiting = self._queue.waiting
         new = list[IncomingCall]()
         while waiting and waiting[-1].binding not in (Binding.QUEUED, Binding.GRANTED):
@@ -143,9 +161,11 @@ class SlotKeeper:
             handler = self._table.get(call.number)
             if handler is not None and handler.slots is not None and call.binding is Binding.LOOSE:
                 # A tentative call would keep a slot while its caller is asked, before ``allow`` has refused it.
-                ends = call.is_cancelled or (call.is_tentative and not _is_allowed(call.session, call.number, handler))
-                if not (ends or self.admit(call, handler, handler.slots)):
-                    continue
+                will_end = call.is_cancelled or (
+                    call.is_tentative and not _is_allowed(call.session, call.number, handler)
+                )
+                if not (will_end or self.admit(call, handler, handler.slots)):
+                    continue  # it has been held or returned
                 self.forget(call)
             elif handler is not None and not handler.is_builtin:
                 self._on_overtaken(call)
@@ -169,6 +189,7 @@ class SlotKeeper:
         self._refuse(call, Returned())
 
     def _on_overtaken(self, call: IncomingCall) -> None:
+        """Tell all schedulers that a call takes capacity for which their callers may be waiting."""
         for slots in self.contended:
             slots.scheduler.on_overtaken(call.number, slots.capacity(self._room()))
 
@@ -187,6 +208,7 @@ class SlotKeeper:
         self._end_held(call, slots, ResourceExhausted(why, never_ran=True))
 
     def _end_held(self, call: IncomingCall, slots: MethodSlots, error: StatusError | None) -> None:
+        """End a held call with an error, or with None if its caller has cancelled it. A loose call is returned."""
         held = slots.scheduler.release(call)
         call.scope = None
         if error is None:
@@ -197,23 +219,29 @@ class SlotKeeper:
             self._refuse(call, error)
 
     def _refuse_late(self, slots: MethodSlots, now: float) -> None:
+        """Refuse the held calls that would miss their deadline, if it is time to look for them."""
         if slots.concurrency is None or now < slots.policy.review_at or not self._config.refuse_late_calls:
             return
         running = [
-            (one.call.number, one.suspended_at or now) for one in self._table.suspended if one.handler.slots is slots
+            (active.call.number, active.suspended_at or now)
+            for active in self._table.suspended
+            if active.handler.slots is slots
         ]
         slots.policy.servers = max(slots.own_capacity(0).slots, 1)
         for call, wait in slots.policy.review(slots.held_calls(), running, now).items():
             self._shed(call, slots, too_late("a slot (concurrency)", wait, call.deadline - now))
 
     def hand_back(self, stays: Callable[[IncomingCall], bool]) -> None:
-        """Make no more offers, and hand back the held calls, because the node drains or stops."""
+        """Make no more offers, because the node drains or stops.
+
+        Refuse the held calls unless ``stays`` accepts them.
+        """
         if not self._is_draining:
             self._table.awaited = set(self.contended)
         self._is_draining = True
         for slots in self.contended:
             slots.scheduler.forget_callers()
-            for call in [each for each in slots.scheduler.held if not stays(each)]:
+            for call in [held for held in slots.scheduler.held if not stays(held)]:
                 self._end_held(call, slots, Unavailable(DRAINING, never_ran=True))
 
     # --- callers
@@ -230,9 +258,8 @@ class SlotKeeper:
         if self._is_draining:
             return
         if demand.wanted and not _is_allowed(session, number, handler):
-            session.send_offer(
-                number, Offer(demand.wanted, 0, 0, 0.0)
-            )  # without a slot, so that its calls get the error
+            # The caller is not allowed. Let it send its calls without reserving a slot, so that they get the error.
+            session.send_offer(number, Offer(demand.wanted, 0, 0, 0.0))
             return
         self._queue.shed += demand.refused
         is_idempotent = handler.definition.idempotent
@@ -241,7 +268,7 @@ class SlotKeeper:
         self.advance()
 
     def on_confirm(self, call: IncomingCall) -> None:
-        """Start a tentative call, unless its slot has gone to another."""
+        """Start a tentative call that its caller has confirmed, unless its slot has gone to another call."""
         handler = self._table.get(call.number)
         if handler is not None and handler.slots is not None and handler.slots.scheduler.on_confirm(call):
             call.is_tentative = False
@@ -259,6 +286,7 @@ class SlotKeeper:
             self._perform(slots, slots.scheduler.advance(slots.capacity(self._room()), now, has_ended=has_ended), now)
 
     def _perform(self, slots: MethodSlots, actions: Actions[IncomingCall, ServerSession], now: float) -> None:
+        """Carry out what a scheduler has decided."""
         for call in actions.ask:
             cast(ServerSession, call.session).ask_to_confirm(call)
         for call in actions.give_back:
@@ -287,6 +315,7 @@ class SlotKeeper:
         self._timer.rearm_in(self._nursery)
 
     def _on_timer(self, now: float) -> None:
+        """End the held calls that have waited too long, and give away the slots that have become free unnoticed."""
         timeout = self._config.queue_timeout
         for slots in tuple(self.contended):
             for call in tuple(slots.scheduler.held):
@@ -306,6 +335,7 @@ class SlotKeeper:
             self._warn_of_cancelled_jobs(now)
 
     def _warn_of_cancelled_jobs(self, now: float) -> None:
+        """Warn of cancelled handlers that keep other calls waiting, if they already did so at the previous check."""
         wanted = {slots.scheduler for slots in self.contended if slots.concurrency is not None}
         lacks_threads = any(slots.uses_threads and slots.concurrency is None for slots in self.contended)
 
@@ -319,9 +349,9 @@ class SlotKeeper:
         before = self._cancelled
         self._check_at = now + _LINGERS_AFTER
         self._cancelled = {
-            (id(one), one.suspended_at): one.handler.definition.full_name
-            for one in self._table.suspended
-            if one.call.is_cancelled and keeps_calls_waiting(one.handler)
+            (id(active), active.suspended_at): active.handler.definition.full_name
+            for active in self._table.suspended
+            if active.call.is_cancelled and keeps_calls_waiting(active.handler)
         }
         if methods := sorted({method for job, method in self._cancelled.items() if job in before}):
             self._check_at = now + _WARNING_INTERVAL
@@ -333,6 +363,7 @@ class SlotKeeper:
 
 
 def _is_allowed(session: CallSession, number: int, handler: Handler) -> bool:
+    """Return whether the guard of a method would accept a call from this connection, by trying a dummy call."""
     if handler.guard is not None:
         call = IncomingCall(session, 0, 0, number, b"")
         call.own_stream = True

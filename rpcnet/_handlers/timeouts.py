@@ -67,13 +67,14 @@ class HandlerTimeouts:
         return invoke if timeout is None else run
 
     def has_expired(self, call: IncomingCall, answer: object) -> bool:
-        """Return whether a call with a timeout ends because of it, given its answer; None if it was cancelled."""
+        """Return whether a call ends because of its timeout. ``answer`` is None if the handler was cancelled."""
         is_cut = call.is_cancelled or isinstance(answer, DeadlineExceeded)
         return is_cut and self._now() >= call.deadline - _RESOLUTION
 
     def _expire(self, now: float) -> None:
+        """Answer and cancel the calls whose timeout has passed, and set the timer for the next one."""
         due = math.inf
-        for running in [each for each in self._suspended if each.call.timeout and not each.call.is_cancelled]:
+        for running in [active for active in self._suspended if active.call.timeout and not active.call.is_cancelled]:
             call = running.call
             if call.deadline > now:
                 due = min(due, call.deadline)

@@ -1,11 +1,11 @@
 """Lets handlers that compute after a wait take turns, so that the node reads its port between them.
 
-The rules of this file:
+Trio runs all tasks that are ready before it looks at a socket again. So a hundred handlers that wake together and
+compute for 50 ms each would stop the node for five seconds: it would neither refuse a call nor answer a probe.
 
-* Trio runs all tasks that are ready before it looks at a socket again. So a hundred handlers that wake together and
-  compute for 50 ms each would stop the node for five seconds: it would neither refuse a call nor answer a probe.
-* After a long step of a handler, the next step of a method that has just had one first gives the port a few turns of
-  the scheduler. Such handlers wait for each other in the order in which they woke. Other methods never wait.
+A *step* of a handler is the code between two of its suspensions. When a step has been long, the next step of the same
+method first pauses for a few iterations of the scheduler, in which the port is read. Such handlers wait for each other
+in the order in which they woke. Methods without long steps never wait.
 """
 
 from __future__ import annotations
@@ -34,7 +34,10 @@ class Turns:
 
     def __init__(self) -> None:
         self.steps: set[Hashable] = set()
-        """The kinds of steps before which a handler must call :meth:`wait`: the first or later ones of a method."""
+        """The kinds of steps that have been long lately, before which a handler must call :meth:`wait`.
+
+        Each method has two kinds: its first steps, and its later steps.
+        """
         self._lock = trio.StrictFIFOLock()
         self._needs_pause = False
 

@@ -1,11 +1,11 @@
-"""Frees closed values that have reference cycles, such as Keras models.
+"""Frees the closed values of ``@loaded`` methods that have reference cycles, such as Keras models.
 
 Python's garbage collector counts objects and not bytes, so by itself it may leave several models in memory, and never
 runs on an idle node. But a full collection stops all threads. The rules of this file:
 
-* A value without a cycle causes no collection. One that is too large to search is assumed to have a cycle.
-* A value that was slow to load is always worth a collection. The others share a budget of CPU time, and what exceeds
-  it waits for a later collection.
+* A value without a cycle causes no collection. A value that is too large to search is assumed to have a cycle.
+* A value that was slow to load is always worth a collection. The collections for other values share a budget of CPU
+  time. When that budget is used up, a value stays until a later collection.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ _RETURN_TIME = 0.01
 
 def may_have_cycle(value: object) -> bool:
     """Return whether reference counting may fail to free a value, or a part of it."""
+    # A depth-first search. The path has each object with the parts that are still to be visited.
     path: list[tuple[object, list[object]]] = [(None, [value])]
     is_on_path: dict[int, bool] = {}
     references = 0
@@ -43,7 +44,7 @@ def may_have_cycle(value: object) -> bool:
             is_on_path[id(part)] = True
             path.append((part, inner := _parts_of(part)))
             references += len(inner)
-    return bool(path)
+    return bool(path)  # the search was cut short, because the value is too large
 
 
 def _parts_of(owner: object) -> list[object]:

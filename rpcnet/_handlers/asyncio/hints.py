@@ -50,7 +50,7 @@ def lacks_asyncio(error: BaseException) -> bool:
 
 
 def add_hint(error: BaseException, where: str = "") -> None:
-    """Add a note that names the flag to an error, if the flag is what it lacks."""
+    """Add a note that recommends ``asyncio=True`` to an error, if the error looks as if that is missing."""
     if lacks_asyncio(error):
         error.add_note(f"{where}: {HINT}" if where else HINT)
 
@@ -76,13 +76,13 @@ def _uses(function: types.FunctionType, service: object) -> Iterator[str]:
     asyncio = sys.modules["asyncio"]
     names = set(function.__code__.co_names)
     if names & {"trio_asyncio", "aio_as_trio", "run_aio_coroutine", "run_coroutine_threadsafe"}:
-        return
+        return  # the function passes its work to another loop on purpose
     for load, following in pairwise(dis.get_instructions(function)):
-        found = function.__globals__.get(load.argval) if load.opname == "LOAD_GLOBAL" else None
-        if found is asyncio and following.argval in _NEED_A_LOOP:
+        loaded = function.__globals__.get(load.argval) if load.opname == "LOAD_GLOBAL" else None
+        if loaded is asyncio and following.argval in _NEED_A_LOOP:
             yield following.argval
-        elif found is not None:
-            yield from (name for name in sorted(_NEED_A_LOOP) if found is getattr(asyncio, name, None))
+        elif loaded is not None:
+            yield from (name for name in sorted(_NEED_A_LOOP) if loaded is getattr(asyncio, name, None))
         elif load.opname in ("LOAD_ATTR", "LOAD_METHOD"):
             value = getattr(service, "__dict__", {}).get(load.argval)
             yield from (kind for kind in _LOCKS if isinstance(value, getattr(asyncio, kind)))

@@ -7,12 +7,12 @@ handler does. The rules of this file:
   takes a call and leaves others behind therefore wakes the next one. So a handler that blocks never delays another one,
   and short handlers run one after another in the same thread.
 * The event loop is woken once for all results that are ready.
-* The event loop may block for short handlers, because suspending and resuming their tasks costs more than they do. It
-  does so after a slice of calls, or if no other call waits or has a thread. It blocks for less time than any thread may
-  keep the GIL, and ever more rarely for a method that has taken longer.
+* Suspending and resuming a task costs more than a *short* handler does. So after starting a group of calls, or a call
+  that is alone, the event loop may simply block until they have ended. It blocks for less time than any thread may keep
+  the GIL. If a method was not done in that time, the loop waits for it ever more rarely (exponential backoff).
 * For a handler, the thread is like one of ``trio.to_thread``: ``trio.from_thread`` works, and cancellation waits.
-* The threads come from Trio's cache, which ends idle ones. ``ThreadLimiter`` limits how many calls get here.
-* A method with a home thread only runs there, and its calls are not among those that other threads look for.
+* The threads come from Trio's cache, which ends idle threads. ``ThreadLimiter`` limits how many calls get here.
+* A method may have a *home* thread, in which all its calls must run. Other threads never see those calls.
 """
 
 from __future__ import annotations
@@ -45,10 +45,12 @@ MAX_SHORT_JOBS = 40
 
 @attrs.define
 class _Backoff:
-    """For how many calls of a method the event loop does not wait."""
+    """Keeps the event loop from blocking for a method that has been slow."""
 
     left: int = 0
+    """For how many more calls the loop does not block."""
     last: int = 0
+    """The length of the latest backoff, in calls."""
 
 
 class Job(ThreadWait):
@@ -94,10 +96,11 @@ class HandlerThreads:
         """The number of threads that are going to look at the waiting calls."""
         self._ended: deque[Job] = deque()
         self._is_reported = False
+        """Whether the event loop has already been woken for the jobs in ``_ended``."""
         self._short: list[Job] = []
         """The jobs for which the event loop is going to block."""
         self._awaited: set[Job] = set()
-        """Those of them that have not ended; the last one releases ``_done``."""
+        """The short jobs that have not ended. The last one to end releases ``_done``, on which the loop blocks."""
         self._done: threading.Lock | None = None
         self._backoffs = defaultdict[int, _Backoff](_Backoff)
 
@@ -125,7 +128,7 @@ class HandlerThreads:
         return len(self._short)
 
     def wait_briefly(self, *, may_block: bool = True) -> None:
-        """Block the event loop until the short jobs have ended, or for a moment, and report those that have."""
+        """Block the event loop until the short jobs have ended, or for a moment. Then deliver the ended jobs."""
         jobs = self._short
         self._short = []
         begun = time.perf_counter()
@@ -142,6 +145,7 @@ class HandlerThreads:
         self._finish_ended()
 
     def _learn(self, jobs: list[Job], late: set[int], seconds: float) -> None:
+        """Record the cost of blocking, and double the backoff of the ``late`` methods. The others lose theirs."""
         for job in jobs:
             job.blocked_seconds = seconds / len(jobs)
         for method in {job.method for job in jobs}:
@@ -159,6 +163,7 @@ class HandlerThreads:
             self._report(job, looks_again=True)
 
     def _report(self, job: Job, *, looks_again: bool) -> None:
+        """Hand an ended job to the event loop. ``looks_again`` says that this thread now looks for another job."""
         with self._lock:
             self._looking += looks_again
             job.outcome = job.unreported
@@ -168,7 +173,7 @@ class HandlerThreads:
                 self._awaited.remove(job)
                 if not self._awaited and self._done is not None:
                     self._done.release()
-                return
+                return  # `wait_briefly` delivers it
             is_reported = self._is_reported
             self._is_reported = True
         if not is_reported:

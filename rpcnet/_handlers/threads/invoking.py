@@ -1,4 +1,4 @@
-"""The ways to run a plain ``def`` of each shape.
+"""Builds the functions that run a plain ``def`` handler in a thread, for unary and for streaming methods.
 
 The rules of this file:
 
@@ -89,7 +89,7 @@ def in_thread(
         if not method.shape.streams_results:
             try:
                 return await run_with_portal(lambda portal: called(start, call, [portal]), limiter=source)
-            except RuntimeError as error:  # those of the handler are captured
+            except RuntimeError as error:  # no thread could be started; the handler's own errors are captured
                 raise no_thread(call, error) from error
         failures: list[Captured[T]] = []
         on_error = partial(_add_failure, failures, capture)

@@ -1,21 +1,32 @@
-"""The threads of a node's plain ``def`` handlers, and the calls that wait for one.
+"""Decides which calls of plain ``def`` handlers get one of the node's ``max_threads`` threads, and queues the others.
+
+A simple semaphore could deadlock. Suppose that all threads run handlers which call the same node through a blocking
+client: these nested calls would wait forever for a thread. So this file tracks what each thread is waiting for.
+
+Terms:
+
+* The *depth* of a call is the number of threads that wait for it in a chain of nested calls, on all nodes.
+* A handler is *calling* while it waits in a blocking client, and *blocked* while it waits for a value of ``@loaded``.
+* A blocked handler may *step aside*: it keeps its thread, but does not count against the limit until it *returns*.
+* The threads are *stuck* if some handlers are calling, and no other handler can be expected to end by itself. If that
+  lasts for ``deadlock_timeout``, or by default for 30 seconds, it is a *stall*.
 
 The rules of this file:
 
-* Calls get threads in the order of their arrival. ``QueuePolicy`` refuses those that would get one too late, and a
-  ``ConcurrencyLimit`` those that would only slow down the running calls of their method.
-* The queue has no task of its own: it is reviewed when a thread becomes free, and by the calls that wait.
-* Handlers that wait for a loaded value count as half of the threads at most. Further ones step aside: they keep their
-  thread, but do not count until they go on, ahead of the queue. The first ones stay, because they may hold a lock. With
-  ``@loaded(interleave=True)``, all step aside.
-* A handler that waits in a blocking client counts for every call except deeper ones (``Note.depth``), for which it may
-  be waiting, also through other nodes. So the deepest call in a cluster always gets a thread.
-  Only with ``max_threads=1`` do handlers never overlap.
-* A call loses its depth if it passes through HTTP or a queue. So after a long stall, other methods count as deeper.
-  The same method only does with a ``deadlock_timeout``: the node cannot tell such a stall from a queue behind slow
-  calls, for which the limit must hold.
-* A unary handler ends at some time, but a stream may hold its thread forever, and so may a handler whose own call is in
-  the queue. So without a ``queue_timeout``, a call only gives up while these two kinds hold all threads.
+* Calls get threads in the order of their arrival. ``QueuePolicy`` refuses the calls that would get a thread too late,
+  and a ``ConcurrencyLimit`` refuses the calls that would only slow down the running calls of their method.
+* The queue has no task of its own. It is reviewed when a thread becomes free, and by the calls that wait.
+* Blocked handlers occupy at most half of the threads. Further blocked handlers step aside, and later return ahead of
+  the queue. The first handlers do not step aside, because they may hold a lock. With ``@loaded(interleave=True)``, all
+  do.
+* A calling handler may be waiting for any deeper call, also through other nodes. So a deeper call does not count that
+  handler's thread, and the deepest call in a cluster always gets a thread. The exception is ``max_threads=1``, with
+  which handlers never overlap.
+* A call loses its depth if it passes through HTTP or a message queue. So after a stall, the waiting calls of other
+  methods are treated as deeper. Calls of a method that is itself calling are only treated so with a
+  ``deadlock_timeout``. The node cannot tell their stall from a queue behind slow calls, for which the limit must hold.
+* A unary handler ends at some time. But a stream may hold its thread forever, and so may a handler whose nested call is
+  in the queue. So without a ``queue_timeout``, a waiting call only gives up while these two kinds hold all threads.
 """
 
 from __future__ import annotations
@@ -54,6 +65,7 @@ log = logging.getLogger("rpcnet.rpc")
 T = TypeVar("T")
 _LEAST_WAIT = 0.01
 _MAX_ASIDE = 1000
+"""How many threads there may be beyond ``max_threads``."""
 _WARNING_INTERVAL = 3600.0
 _DEADLOCK_AFTER = 30.0
 """Seconds without progress after which a handler goes on above the limit, in case the others wait for it."""
@@ -74,7 +86,9 @@ class ThreadUse:
     ahead: int = 0
     """The calls of its method that were running when it began."""
     refusal: str | None = None
+    """Why the call gets no thread, once that is decided."""
     lot: ParkingLot | None = None
+    """Where the call's task waits for the decision."""
     open_waits: int = 0
     """How many threads of its handler wait in a blocking client."""
     caller: str | None = None
@@ -128,11 +142,11 @@ class ThreadLimiter:
         self.claims_calls = False
         """Whether this is a worker process, whose node can take back the calls that have not been started."""
         self.is_paced = False
-        """Whether the current leader starts only one call in each iteration of the event loop."""
+        """Whether the code that starts calls starts only one in each iteration of the event loop."""
         self.has_short_calls = False
-        """Whether :meth:`wait_briefly` must follow the calls that were just started."""
+        """Whether :meth:`wait_briefly` must follow, because calls were just started that are expected to be short."""
         self.is_crowded = False
-        """Whether it should do so before any more are started."""
+        """Whether :meth:`wait_briefly` should be called before any more calls are started."""
         self._threads = HandlerThreads()
         self.homes = self._threads.homes
         """The only thread in which a method may run, by its number."""
@@ -143,20 +157,26 @@ class ThreadLimiter:
         self._limits = defaultdict[int, ConcurrencyLimit](ConcurrencyLimit)
         self._waiting: OrderedDict[ThreadUse, None] = OrderedDict()
         self._nested: dict[int, OrderedDict[ThreadUse, None]] = {}
-        """The waiting calls that have a depth, by that."""
+        """The waiting calls whose depth is not 0, by their depth."""
         self._running: dict[ThreadUse, float] = {}
+        """The handlers that count against the limit, and since when."""
         self._aside: dict[ThreadUse, float] = {}
-        """For how long each had run before it stepped aside."""
+        """The handlers that have stepped aside, and for how long each had run before."""
         self._returning: dict[ThreadUse, trio.Event] = {}
+        """The handlers that are aside and want to go on, each with the event that lets it."""
         self._calling: dict[ThreadUse, float] = {}
         """The running handlers that wait in a blocking client, and since when."""
         self._streams = self._with_deadline = self._blocked = 0
         self._released_at = self._full_at = self._warned_at = -math.inf
         self._last_ended: dict[str, float] = {}
+        """When each method last released a thread."""
 
     @property
     def lendable(self) -> int:
-        """How many of the calls in :meth:`usage` a nested one can pass, as a job at its caller may be."""
+        """How many of the calls in :meth:`usage` a nested call could pass.
+
+        A call that waits at its caller may be nested.
+        """
         return len(self._calling) + len(self._waiting) if self._calling and self._config.max_threads > 1 else 0
 
     def usage(self) -> Usage:
@@ -168,13 +188,13 @@ class ThreadLimiter:
         return 1, used, 0, 0, None
 
     def usage_for_jobs(self) -> Usage:
-        """As :meth:`usage`, for a method with ``concurrency``."""
+        """Like :meth:`usage`, for a method with ``concurrency``, whose calls may be nested ones."""
         return 1, max(self.usage()[1] - self.lendable, 0), 0, 0, None
 
     def hand_back(self, identities: Iterable[int]) -> None:
-        """Refuse those of some calls, given by their ``id()``, that wait for a thread, because the node drains."""
+        """Refuse the calls with these ``id()`` values if they wait for a thread, because the node drains."""
         chosen = set(identities)
-        for use in [each for each in self._waiting if each.call_identity in chosen]:
+        for use in [waiter for waiter in self._waiting if waiter.call_identity in chosen]:
             use.refusal = DRAINING
             self._leave_queue(use)
 
@@ -199,7 +219,7 @@ class ThreadLimiter:
         """Wait for a thread, which :meth:`release` gives back. A checkpoint only if it waits.
 
         Raises:
-            ResourceExhausted: the call gets none.
+            ResourceExhausted: the call gets no thread.
         """
         now = trio.current_time()
         use = ThreadUse(call.number, method, call.deadline, is_stream, now, id(call), call.note.depth)
@@ -214,6 +234,7 @@ class ThreadLimiter:
                 self.release(use)
                 raise
             finally:
+                # Warn if the call ends without a thread, and no thread has become free in all of its wait.
                 if use not in self._running and self._released_at <= now and use.refusal != DRAINING:
                     self._warn_of_stall(use)
         if use.refusal is not None:
@@ -249,7 +270,9 @@ class ThreadLimiter:
     def start(
         self, call: IncomingCall, method: str, function: Callable[..., Captured[bytes]], arguments: Sequence[object]
     ) -> Pending | None:
-        """Call a function in a thread without a task; return None if the call needs one. Only for the leader.
+        """Call a function in a thread, without a task that waits for it. Return None if the call needs a task.
+
+        Only the code that takes calls from the server's queue may use this.
 
         Raises:
             ResourceExhausted: the call gets no thread.
@@ -286,12 +309,12 @@ class ThreadLimiter:
 
     @asynccontextmanager
     async def while_blocked(self, call: object, *, interleave: bool) -> AsyncIterator[None]:
-        """Leave threads for other calls while the thread of one waits for a loaded value. The end may have to wait.
+        """Count a call's thread as blocked during the block, or let it step aside. Leaving the block may have to wait.
 
         Raises:
             ResourceExhausted: too many threads wait already.
         """
-        use = next((each for each in self._running if each.call_identity == id(call)), None)
+        use = next((running for running in self._running if running.call_identity == id(call)), None)
         if use is None:
             yield
         elif not interleave and 2 * (self._blocked + len(self._calling)) < self._config.max_threads:
@@ -314,7 +337,7 @@ class ThreadLimiter:
 
     @contextmanager
     def _while_calling(self, use: ThreadUse) -> Iterator[None]:
-        """As :meth:`while_blocked`, for a thread of the handler that waits in a blocking client."""
+        """Count a handler as calling during the block. This runs in the handler's thread, inside a blocking client."""
         run = serving_run.get()
 
         def report(change: int) -> None:
@@ -339,6 +362,7 @@ class ThreadLimiter:
         self._count_wait(use, change)
 
     def _count_wait(self, use: ThreadUse, change: int) -> None:
+        """Record that a thread of a handler begins (+1) or ends (-1) a wait in a blocking client."""
         use.open_waits += change
         if not use.open_waits:
             self._calling.pop(use, None)
@@ -351,7 +375,7 @@ class ThreadLimiter:
         most = self._config.max_threads
         used = len(self._running)
         if depth and 1 < most <= used and self._can_grow():
-            used -= self._waiting_for(depth)
+            used -= self._waiting_for(depth)  # handlers that may be waiting for this call must not keep it out
         return used < most
 
     def _can_grow(self) -> bool:
@@ -362,16 +386,16 @@ class ThreadLimiter:
         return sum(use.depth < depth or depth >= UNKNOWN_DEPTH for use in self._calling)
 
     def _stuck_since(self) -> float:
-        """Return since when handlers wait for calls, and no other one can be expected to end; otherwise infinity."""
+        """Return since when the threads have been stuck; infinity if they are not."""
         held = self._streams + self._blocked + sum(not use.is_stream for use in self._calling)
         is_stuck = self._calling and held >= max(len(self._running), self._config.max_threads)
         return max(self._released_at, *self._calling.values()) if is_stuck else math.inf
 
     def _end_stall(self, stalled: ThreadUse, now: float) -> None:
-        """Treat the waiting calls of a method as nested, unless they may just be queued behind slow ones."""
+        """Treat the waiting calls of a method as the deepest, unless they may just be queued behind slow calls."""
         if self._config.deadlock_timeout or not any(use.number == stalled.number for use in self._calling):
             depth = 1 + max(use.depth for use in self._calling)
-            for use in [each for each in self._waiting if each.number == stalled.number and each.depth < depth]:
+            for use in [waiter for waiter in self._waiting if waiter.number == stalled.number and waiter.depth < depth]:
                 self._leave_nested(use)
                 use.depth = depth
                 self._nested.setdefault(depth, OrderedDict())[use] = None
@@ -400,16 +424,18 @@ class ThreadLimiter:
         self._grant_free_threads(now)
 
     async def _wait_to_return(self, use: ThreadUse) -> None:
+        """Wait until a handler that has stepped aside may go on. If no thread ends for long, it exceeds the limit."""
         while use in self._aside and not self._has_room(use.depth):
             released_at = self._released_at
             returned = self._returning.setdefault(use, trio.Event())
             with trio.move_on_after(_DEADLOCK_AFTER):
                 await returned.wait()
             if self._released_at == released_at:
-                self._released_at = trio.current_time()  # so that only one goes on
+                self._released_at = trio.current_time()  # so that only one handler exceeds the limit at a time
                 return
 
     def _return(self, use: ThreadUse) -> None:
+        """Count a handler that has stepped aside as running again, and wake it."""
         if use in self._aside:
             self._running[use] = trio.current_time() - self._aside.pop(use)
             self._count_aside(use, -1)
@@ -451,11 +477,13 @@ class ThreadLimiter:
         self._grant_free_threads(now)
 
     def _grant_free_threads(self, now: float) -> None:
+        """Give free threads to the returning handlers first, and then to the waiting calls."""
         if self._returning:
             for use in tuple(self._returning):
                 if self._has_room(use.depth):
                     self._return(use)
         while self._waiting and self._has_room(deepest := max(self._nested, default=0)):
+            # If there is no room for ordinary calls, only the deepest call can pass.
             first = next(iter(self._waiting if self._has_room(0) else self._nested[deepest]))
             self._leave_queue(first)
             if self._drain.has_end and self._drain.is_too_late(first.caller, self.longest(first.number)):
@@ -469,6 +497,7 @@ class ThreadLimiter:
             self._policy.on_empty(now, max(self._config.max_threads - len(self._running), 0))
 
     def _begin(self, use: ThreadUse, now: float) -> None:
+        """Count a call as running, or set its ``refusal`` if the other calls of its method would make it late."""
         if use.is_stream:
             self._streams += 1
         else:
@@ -482,6 +511,7 @@ class ThreadLimiter:
         self._running[use] = now
 
     async def _wait(self, use: ThreadUse, since: float, *, is_own: bool) -> None:
+        """Queue a call until it has a thread or a ``refusal``. ``is_own`` says that this node has made the call."""
         use.lot = lot = ParkingLot()
         self._waiting[use] = None
         self._with_deadline += use.deadline != math.inf
@@ -517,11 +547,13 @@ class ThreadLimiter:
         """Refuse a call that has waited too long; return when to check again."""
         timeout = self._config.queue_timeout
         if timeout is None:
+            # The default timeout only runs while no thread can be expected to become free.
             timeout = DEFAULT_QUEUE_TIMEOUT
             cannot_pass = is_own if self._config.max_threads == 1 else not self._can_grow()
             if self._streams >= self._config.max_threads:
                 since = max(since, self._released_at)
-            elif cannot_pass and self._waiting_for(use.depth):  # a retry does not wait again in a deadlock
+            elif cannot_pass and self._waiting_for(use.depth):
+                # This may be a deadlock. Count from its start, so that a retry does not wait all over again.
                 since = min(self._stuck_since(), now)
             else:
                 since = now
@@ -535,7 +567,7 @@ class ThreadLimiter:
         if not (self._with_deadline and self._config.refuse_late_calls) or now < self._policy.review_at:
             return False
         depth = min([use.depth for use in self._calling], default=math.inf)
-        in_order = [use for use in self._waiting if use.depth <= depth]  # the others pass the queue
+        in_order = [use for use in self._waiting if use.depth <= depth]  # deeper calls pass the queue
         running = [(use.number, begun) for use, begun in self._running.items()]
         for use, wait in self._policy.review(in_order, running, now).items():
             use.refusal = f"{too_late('a thread', wait, use.deadline - now)}; {self}"
