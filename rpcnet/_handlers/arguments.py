@@ -52,12 +52,14 @@ def home_of_validators(services: Sequence[object], home_of: Callable[[object], H
     """Return the main thread if it is a home, and no validator has to run while a handler may occupy it."""
     main = None
     for service in services:
-        home, methods = home_of(service), definition_of(service).methods.values()
-        elsewhere = [each.requests for each in methods if each.requests is not None]
+        home = home_of(service)
+        methods = definition_of(service).methods.values()
+        # Collect the types that cannot be decoded in the main thread, beginning with streams of requests.
+        elsewhere = [method.requests for method in methods if method.requests is not None]
         if home is not None and home.is_main:
             main = home
         else:
-            elsewhere += [parameter.annotation for each in methods for parameter in each.parameters]
+            elsewhere += [parameter.annotation for method in methods for parameter in method.parameters]
         if _may_run_code(elsewhere):
             return None
     return main

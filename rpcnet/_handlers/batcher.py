@@ -156,7 +156,8 @@ class Batcher:
         self._handler_timeouts = timeouts
         self._parameters = with_own_defaults(batching.for_one, method)
         self._timeout = math.inf if queue_timeout is None else queue_timeout
-        self._max_size, self._max_wait = batching.max_size, min(batching.max_wait, _BEFORE_TIMEOUT * self._timeout)
+        self._max_size = batching.max_size
+        self._max_wait = min(batching.max_wait, _BEFORE_TIMEOUT * self._timeout)
         self._function = function
         self._place = place
         self._around = around
@@ -171,7 +172,8 @@ class Batcher:
         self._collecting = trio.CancelScope()
         """Surrounds the leader's wait for more calls."""
         self._meter = BatchMeter()
-        self._drain, self._durations = drain, Durations()
+        self._drain = drain
+        self._durations = Durations()
 
     def statistics(self) -> BatchStatistics:
         """Return the counters."""
@@ -212,7 +214,8 @@ class Batcher:
         arguments = [*arguments, *omitted]
         key = None if self._method.key is None else _exact(self._method.key.value_in(arguments, {}))
         member = _Member(call, capture, arguments, trio.current_time(), deadline, key)
-        self._waiting[member] = call.started_at = None
+        self._waiting[member] = None
+        call.started_at = None  # its handler only starts with its batch
         if key not in self._by_key:
             self._by_key[key] = OrderedDict()
         self._by_key[key][member] = None
@@ -279,9 +282,10 @@ class Batcher:
 
     @asynccontextmanager
     async def stepping_aside(self, batch: _Batch) -> AsyncIterator[None]:
-        """Let batches of other keys run during a block. Its end waits for the running one, even if it is cancelled."""
-        if self._running is batch:  # even above the limit: those that are aside may hold all values
-            self._aside[batch.members[0].key], self._running = batch, None
+        """Let batches of other keys run during a block. Leaving waits for the running batch, even if cancelled."""
+        if self._running is batch:  # even above `_MAX_ASIDE`, since the batches that are aside may hold all values
+            self._aside[batch.members[0].key] = batch
+            self._running = None
             self._pass_lead()
         try:
             yield
@@ -345,10 +349,13 @@ class Batcher:
             self._collecting.deadline = min(self._collecting.deadline, member.arrived + wait)
 
     def _take(self, key: Hashable, now: float) -> _Batch:
-        members = list(itertools.islice((one for one in self._by_key[key] if one.is_live(now)), self._max_size))
+        """Remove the next batch of a key from the queue, and start the timeouts of its calls."""
+        members = list(
+            itertools.islice((member for member in self._by_key[key] if member.is_live(now)), self._max_size)
+        )
         for member in members:
             self._handler_timeouts.start(member.call, self._method.timeout)
-        deadline = max(min(one.deadline, one.call.deadline) for one in members)
+        deadline = max(min(member.deadline, member.call.deadline) for member in members)
         batch = _Batch(self, members, deadline, trio.CancelScope(deadline=deadline, shield=True))
         for member in members:
             self._dequeue(member)
@@ -362,7 +369,8 @@ class Batcher:
         try:
             with batch.scope:
                 outcomes = await self._run(batch)
-                self._durations.record((now := trio.current_time()) - begun, now)
+                now = trio.current_time()
+                self._durations.record(now - begun, now)
                 for member, captured in zip(batch.members, outcomes, strict=True):
                     is_awaited = isinstance(captured, Later) and member.batch is batch
                     member.outcome = await captured.finish() if is_awaited else captured

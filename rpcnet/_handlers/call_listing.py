@@ -86,7 +86,8 @@ class LocalCalls:
     def __init__(self, table: HandlerTable, queued: Collection[IncomingCall]) -> None:
         self._table = table
         self._queued = queued
-        self._root, self._thread = trio.lowlevel.current_root_task(), get_ident()
+        self._root = trio.lowlevel.current_root_task()
+        self._thread = get_ident()
 
     def details(self, calls: Iterable[IncomingCall], *, stacks: bool) -> list[_Detail]:
         """Return the state of each call and, on request, its stacks."""
@@ -119,8 +120,9 @@ async def list_calls(
 ) -> CallListing:
     """Return the oldest calls of a node, without those of built-in services. A checkpoint."""
     now = trio.current_time()
-    matching = [each for each in _arrivals(table, queued, now) if now - each[0] >= older_than]
-    oldest = heapq.nsmallest(limit, matching, key=lambda each: each[0])
+    # An arrival is the time at which a call arrived, the call, and its handler.
+    matching = [arrival for arrival in _arrivals(table, queued, now) if now - arrival[0] >= older_than]
+    oldest = heapq.nsmallest(limit, matching, key=lambda arrival: arrival[0])
     details = LocalCalls(table, queued).details([call for _, call, _ in oldest], stacks=stacks)
     reports: dict[IncomingCall, CallReport] = {}
     for (arrived_at, call, handler), (state, found) in zip(oldest, details, strict=True):
@@ -162,7 +164,8 @@ def _assign(process: WorkerProcess, reports: dict[IncomingCall, CallReport]) -> 
     calls = {}
     for call, number, is_started in process.forwarded():
         if call in reports:
-            calls[number], state = call, "unresponsive" if is_started else "waiting for process"
+            calls[number] = call
+            state = "unresponsive" if is_started else "waiting for process"
             reports[call] = attrs.evolve(
                 reports[call], state=state, pid=process.pid or 0, worker=process.index, stacks=[]
             )

@@ -82,7 +82,7 @@ class StackFinder:
 
     def stacks_of(self, call: IncomingCall, running: RunningCall | None) -> list[list[str]]:
         """Return the stacks of a call that have code of the application or, if none has, one inside rpcnet."""
-        found: list[_Frames] = []
+        stacks: list[_Frames] = []
         left = deque([running and running.coroutine, *self._parts.get(call, ())])
         seen = dict[int, object]()
         while left and len(seen) < _MAX_VISITED:
@@ -90,13 +90,13 @@ class StackFinder:
             if part is None or id(part) in seen:
                 continue
             seen[id(part)] = part
-            if type(part) is tuple:
-                found.append(part)
+            if type(part) is tuple:  # the frames of a thread
+                stacks.append(part)
             elif _is_future(part):
                 left += [*self._parts.get(part, ()), *_behind(part)]
             else:
-                found.append(self._follow(part, left))
-        shown = list(filter(None, map(_without_plumbing, found))) or list(filter(None, found))[:1]
+                stacks.append(self._follow(part, left))
+        shown = list(filter(None, map(_without_plumbing, stacks))) or list(filter(None, stacks))[:1]
         return [list(lines) for lines in dict.fromkeys(map(_lines, shown))][:MAX_STACKS]
 
     def _follow(self, awaited: Any, futures: deque[Any]) -> _Frames:
@@ -108,7 +108,7 @@ class StackFinder:
             variables = [value for values in held for value in values]
             if type(awaited) not in _ATTRIBUTES:  # the iterator of a future, or a step of an async generator
                 futures += filter(_is_future, [awaited, *variables])
-                awaited = next((each for each in variables if type(each) in _ATTRIBUTES), None)
+                awaited = next((value for value in variables if type(value) in _ATTRIBUTES), None)
                 continue
             own_frame, inner = _ATTRIBUTES[type(awaited)]
             frame = getattr(awaited, own_frame)
@@ -119,8 +119,8 @@ class StackFinder:
             frames.append(frame)
             awaited = getattr(awaited, inner)
             futures += _tasks_among(variables, is_waiting=_package_of(frame) == "asyncio")
-            if frame.f_code is drive.__code__:
-                awaited = next((each.coroutine for each in variables if type(each) is RunningCall), None)
+            if frame.f_code is drive.__code__:  # `drive` steps through the handler by hand, instead of awaiting it
+                awaited = next((value.coroutine for value in variables if type(value) is RunningCall), None)
         return frames
 
 

@@ -23,7 +23,9 @@ class Lead:
     """
 
     def __init__(self, pump: Pump, waiting: deque[IncomingCall], calls: ActiveCalls) -> None:
-        self.pump, self.waiting, self._calls = pump, waiting, calls
+        self.pump = pump
+        self.waiting = waiting
+        self._calls = calls
         self.is_taken = False
         self.reads = False
         """Whether the leader holds the reading role."""
@@ -49,7 +51,8 @@ class Lead:
 
     def review(self) -> None:
         """Refuse the waiting calls that would be late, if it is time for that."""
-        now, shedder = self._calls.now(), self._calls.shedder
+        now = self._calls.now()
+        shedder = self._calls.shedder
         if now >= shedder.loop.review_at:
             shedder.on_behind(now)
             self.release_port()

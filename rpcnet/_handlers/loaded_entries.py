@@ -120,4 +120,5 @@ def choose_to_pause(entries: Iterable[Entry], count: int, now: float) -> list[En
         if entry.is_open and not (uses and has_turn) and not is_stuck:
             # Prefer unused values, then values that are already paused, and then values with short uses.
             ranks[entry] = bool(uses), not entry.paused_for, entry.longest_use
-    return [each for entry in sorted(ranks, key=ranks.__getitem__)[:count] for each in entry.with_holders()]
+    chosen = sorted(ranks, key=ranks.__getitem__)[:count]
+    return [member for entry in chosen for member in entry.with_holders()]

@@ -87,7 +87,10 @@ class ValueCache:
         """The values that are paused to make room here. This includes values of other caches that are built on them."""
         self._reloads = Reloads(name, loader.max_items)
         self._reviewing: trio.CancelScope | None = None
-        self._n_ending = self._lacking = 0
+        self._n_ending = 0
+        """How many placed values are being closed, so that their places will soon be free."""
+        self._lacking = 0
+        """How many places were lacking at the last review."""
         self._hits = self._loads = self._failures = self._evictions = 0
         self._load_seconds = 0.0
         self._may_have_remains = False
@@ -149,14 +152,21 @@ class ValueCache:
                 entry = self._waiting.setdefault(key, Entry(self, key, start))
             use = Use(entry, call, loading, self._owner.now())
             entry.uses[use] = None
-            self._hits += entry.is_open
+            if entry.is_open:
+                self._hits += 1
             return use
 
     def _is_awaited(self, call: object) -> bool:
-        """Return whether a pause waits for a call, or for the current value's method, which then must not wait."""
-        own = _own_entry.get()
+        """Return whether the current call or load already uses a paused value.
+
+        The pause then waits for the current code, so that code must not wait for a pause in turn.
+        """
+        own_entry = _own_entry.get()
         uses = (use for cache in self._owner.caches for entry in cache.paused for use in list(entry.uses))
-        return any((call is not None and use.call is call) or (own is not None and use.loading is own) for use in uses)
+        return any(
+            (call is not None and use.call is call) or (own_entry is not None and use.loading is own_entry)
+            for use in uses
+        )
 
     def _release(self, use: Use) -> None:
         with self._lock:
@@ -219,10 +229,13 @@ class ValueCache:
 
             # Close unused values while places are lacking. A node that stops closes all of them.
             lacking = sum(not self._is_open(key) for key in self._waiting) - self._n_ending
-            for entry in list(self._placed.values()) if lacking > 0 or self._is_stopping else ():
-                if (lacking > 0 or self._is_stopping) and self.evict(entry):
-                    lacking -= 1
-            if is_due or max(lacking, 0) != self._lacking:  # not for each call, because the choice reads all uses
+            if lacking > 0 or self._is_stopping:
+                for entry in list(self._placed.values()):
+                    if (lacking > 0 or self._is_stopping) and self.evict(entry):
+                        lacking -= 1
+
+            # Pause busy values for the rest. That choice reads all uses, so it is not repeated for each call.
+            if is_due or max(lacking, 0) != self._lacking:
                 self._lacking = max(lacking, 0)
                 self._pause(choose_to_pause(list(self._placed.values()), self._lacking, self._owner.now()))
         if lacking > 0 and self._reviewing is None:
@@ -261,7 +274,8 @@ class ValueCache:
         if (waiting := self._waiting.pop(entry.key, None)) is not None:
             while waiting.uses:
                 use, _ = waiting.uses.popitem()
-                use.entry, use.begun = entry, entry.turn_begun
+                use.entry = entry
+                use.begun = entry.turn_begun
                 entry.uses[use] = None
                 self._hits += 1
             waiting.placed.set()
@@ -272,7 +286,8 @@ class ValueCache:
         with self._lock:
             if not entry.is_open or entry.uses:
                 return False
-            self._evictions += not self._is_stopping
+            if not self._is_stopping:
+                self._evictions += 1
             if len(self._placed) < self._loader.max_items or not self._waiting:
                 self._reloads.forget(entry.key)
             self._end(entry)
@@ -280,7 +295,8 @@ class ValueCache:
 
     def _end(self, entry: Entry) -> None:
         with self._lock:
-            self._n_ending += not entry.is_ending
+            if not entry.is_ending:
+                self._n_ending += 1
             entry.is_open = False
             entry.is_ending = True
         entry.changed.set()
@@ -330,7 +346,8 @@ class ValueCache:
         finally:
             if entry.error is not None:
                 self._failures += 1
-                self._load_seconds += (seconds := trio.current_time() - begun)
+                seconds = trio.current_time() - begun
+                self._load_seconds += seconds
                 self._may_have_remains |= seconds >= SLOW_LOAD and not isinstance(entry.error, StatusError)
                 if not entry.uses:  # no call is going to report it
                     log.error("%s failed to load", self.name, exc_info=entry.error)
@@ -455,7 +472,8 @@ class LoadedValues:
     _context: Context
 
     def __init__(self, queue_timeout: float | None, threads: ThreadLimiter) -> None:
-        self.queue_timeout, self.threads = queue_timeout, threads
+        self.queue_timeout = queue_timeout
+        self.threads = threads
         self.lock = threading.RLock()  # the garbage collector may end a use at any moment
         self.collector = ValueCollector()
         self.on_change: Callable[[], object] | None = None
@@ -503,13 +521,15 @@ class LoadedValues:
     @asynccontextmanager
     async def running(self) -> AsyncGenerator[None, None]:
         """Keep values for the duration of a block, and close the last ones at its end."""
-        self.token, self.thread = trio.lowlevel.current_trio_token(), threading.get_ident()
+        self.token = trio.lowlevel.current_trio_token()
+        self.thread = threading.get_ident()
         self.now = trio.lowlevel.current_clock().current_time
         node = own_node.get()
         failure = None
         try:
             async with trio.open_nursery() as nursery:
-                self._nursery, self._context = nursery, copy_context()
+                self._nursery = nursery
+                self._context = copy_context()
                 for identity, caches in self._by_object.items():
                     served_caches.setdefault(identity, {})[node] = caches
                 try:

@@ -75,16 +75,18 @@ class MethodSlots:
             return SlotRule(SlotKind.LIMIT if self.concurrency is None else SlotKind.CONCURRENCY, slots, timeout)
         # A short queue was chosen in order to refuse calls, which a queue at the caller would undo.
         is_short = timeout < PATIENT_AFTER or config.max_waiting_calls < config.max_calls_per_connection
-        return (
-            None if is_short or slots >= config.max_calls_per_connection else SlotRule(SlotKind.SHARED, slots, timeout)
-        )
+        if is_short or slots >= config.max_calls_per_connection:
+            return None
+        return SlotRule(SlotKind.SHARED, slots, timeout)
 
     def _size(self, processes: int) -> int:
         """Return the number of slots, whether free or not, with so many processes."""
         sizes = [self.config.max_running_handlers, *[limit.most for limit in self.limits]]
         if self.uses_threads:
             sizes.append(self.config.max_threads * processes)
-        return min(sizes if self.concurrency is None else [*sizes, self.concurrency * processes])
+        if self.concurrency is not None:
+            sizes.append(self.concurrency * processes)
+        return min(sizes)
 
     def free(self, room: int) -> int:
         """Return how many calls could start now, given how many ``max_running_handlers`` allows."""
@@ -104,7 +106,8 @@ class MethodSlots:
 
     def own_capacity(self, room: int, usage: Usage | None = None) -> Capacity:
         """Return what is left for this method, given what ``max_running_handlers`` and its service allow."""
-        processes, _, aside, _, _ = usage = usage or self.usage()
+        usage = usage or self.usage()
+        processes, _, aside, _, _ = usage
         allowed = math.inf if self.concurrency is None else self.concurrency * processes + aside - self.running
         return Capacity(self._size(processes), self._free(room, usage), allowed)
 
@@ -112,7 +115,8 @@ class MethodSlots:
         """Return the capacity for the scheduler: that of the whole service if its methods share their slots."""
         if (service := self.service) is None:
             return self.own_capacity(room)
-        allowed = service.allowed(usage := self.usage())
+        usage = self.usage()
+        allowed = service.allowed(usage)
         free = min(room, allowed)
         known = dict[int, Capacity]()
 
@@ -126,7 +130,8 @@ class MethodSlots:
 
     def held_calls(self) -> Collection[IncomingCall]:
         """Return the held calls, without those of the other methods of its service."""
-        held, service = self.scheduler.held, self.service
+        held = self.scheduler.held
+        service = self.service
         return held if service is None else [call for call in held if service.methods[call.number] is self]
 
 

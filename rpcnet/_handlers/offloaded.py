@@ -43,7 +43,9 @@ class OffloadedCalls:
         finish: Callable[[RunningCall, Captured[bytes]], None],
         move: Callable[[RunningCall, Callable[[], Coroutine[Any, Any, Captured[bytes]]]], None],
     ) -> None:
-        self._nursery, self.finish, self.move = nursery, finish, move
+        self._nursery = nursery
+        self.finish = finish
+        self.move = move
         self.calls: dict[_Offloaded, None] = {}
         self._timer = DeadlineTimer(lambda: self._due, self._on_timer)
         self._due = math.inf
@@ -75,7 +77,9 @@ class _Offloaded:
     cancel_called = False
 
     def __init__(self, owner: OffloadedCalls, running: RunningCall, pending: Pending) -> None:
-        self._owner, self.running, self.pending = owner, running, pending
+        self._owner = owner
+        self.running = running
+        self.pending = pending
 
     def on_change(self) -> None:
         """Answer the call if its work has ended, or give it the task that it needs."""

@@ -114,7 +114,8 @@ class PeriodicCalls:
             nursery.start_soon(self._keep_calling, number, handler, start, name=handler.definition.full_name)
 
     async def _keep_calling(self, number: int, handler: Handler, start: Callable[[IncomingCall], None]) -> None:
-        method, wall_clock = handler.definition, current_environment().wall_clock
+        method = handler.definition
+        wall_clock = current_environment().wall_clock
         schedule = cast("Schedule", method.schedule)
         every = schedule.every
         body = handler.codec.encode_arguments((), {})
@@ -189,8 +190,10 @@ class PeriodicCalls:
             now = trio.current_time()
             if not (self._is_writable() and (self._draining.is_set() or self._has_turn(method))):
                 return "this node no longer has the turn"
-            if self._draining.is_set() and now >= (stop_at := min(stop_at, now + self._drain_timeout)):
-                return _DRAINED
+            if self._draining.is_set():
+                stop_at = min(stop_at, now + self._drain_timeout)
+                if now >= stop_at:
+                    return _DRAINED
             with trio.move_on_at(min(now + _CHECK_INTERVAL, stop_at)):
                 await session.ended.wait()
         return None

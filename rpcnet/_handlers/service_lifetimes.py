@@ -48,10 +48,16 @@ class ServiceLifetimes:
     def __init__(
         self, services: Sequence[object], table: HandlerTable, around: Sequence[AbstractAsyncContextManager[Any]] = ()
     ) -> None:
-        own = [lifetime for each in services if (lifetime := _lifetime(each, table)) is not None]
+        self._managers = [lifetime for service in services if (lifetime := _lifetime(service, table)) is not None]
+        """The context managers, in the order in which they are entered."""
         if table.loaded:
-            own = [table.loaded.running(), self._reporting(), *own, table.loaded.closing_unused()]
-        self._managers = [*([] if table.asyncio is None else [table.asyncio.open()]), *around, *own]
+            # Services may use loaded values while they are entered and left. Unused values are closed before that end.
+            loaded = table.loaded
+            self._managers = [loaded.running(), self._reporting(), *self._managers, loaded.closing_unused()]
+        self._managers = [*around, *self._managers]
+        if table.asyncio is not None:
+            # The asyncio loop must be running before any service is entered.
+            self._managers.insert(0, table.asyncio.open())
         self._loop = table.asyncio
         self._on_crash: Callable[[Exception], None] | None = None
         """Set while all managers are entered, until a failure has been reported."""
@@ -61,7 +67,8 @@ class ServiceLifetimes:
         """Set when entering has ended, with or without success."""
         self._are_entered = False
         self._start_failure: Exception | None = None
-        self._leaving, self._left = trio.Event(), trio.Event()
+        self._leaving = trio.Event()
+        self._left = trio.Event()
         self._task: trio.lowlevel.Task | None = None
 
     @asynccontextmanager
@@ -159,7 +166,8 @@ class ServiceLifetimes:
             await stack.enter_async_context(manager)
             note_app_context()
             if self._entering.cancel_called:  # too late to stop it, so it gets its time to exit too
-                exiting.shield, exiting.deadline = True, trio.current_time() + exit_timeout()
+                exiting.shield = True
+                exiting.deadline = trio.current_time() + exit_timeout()
         self._entering = None
         return True
 

@@ -38,8 +38,13 @@ DRAINING = "the node is draining"
 
 
 def overloaded(call: IncomingCall, message: str) -> StatusError:
-    """Return the error that refuses a call on its way through middleware; unlike a handler's, it says "never ran"."""
-    call.final_error = error = (Unavailable if message is DRAINING else ResourceExhausted)(message, never_ran=True)
+    """Return the error that refuses a call from inside its middleware, for example for lack of a thread.
+
+    The error is remembered in the call, so that the caller is told that the call never ran. A handler cannot claim
+    that.
+    """
+    kind = Unavailable if message is DRAINING else ResourceExhausted
+    call.final_error = error = kind(message, never_ran=True)
     return error
 
 

@@ -116,12 +116,17 @@ class SlotKeeper:
     # --- calls
 
     def admit(self, call: IncomingCall, handler: Handler, slots: MethodSlots) -> bool:
-        """Return whether a call goes on; otherwise it has been held or answered."""
-        binding, call.binding, scheduler = call.binding, BOUND, slots.scheduler
+        """Return True if a call may start now. Otherwise, it has been held or answered."""
+        binding = call.binding
+        call.binding = BOUND
+        scheduler = slots.scheduler
         if binding is Binding.GRANTED:
             scheduler.on_started(call.number)
             return True
-        capacity, session = slots.capacity(self._room()), cast(ServerSession, call.session)
+
+        # Ask the scheduler, in the way that suits the kind of call.
+        capacity = slots.capacity(self._room())
+        session = cast(ServerSession, call.session)
         if call.is_tentative:
             verdict = scheduler.on_tentative_call(call, session, call.number, self._now())
         elif binding is Binding.LOOSE and len(call.body) <= self._config.lane_limit_bytes:
@@ -174,7 +179,9 @@ class SlotKeeper:
 
     def forget(self, call: IncomingCall) -> None:
         """Release what was promised to a call that ends without being admitted."""
-        binding, call.binding, handler = call.binding, BOUND, self._table.get(call.number)
+        binding = call.binding
+        call.binding = BOUND
+        handler = self._table.get(call.number)
         if handler is not None and handler.slots in self.contended:
             if binding is Binding.GRANTED:
                 handler.slots.scheduler.on_started(call.number)
@@ -196,7 +203,8 @@ class SlotKeeper:
     def _hold(self, call: IncomingCall, slots: MethodSlots) -> None:
         now = self._now()
         most = self._config.max_waiting_calls
-        call.waits_since, call.scope = now, _HeldScope(lambda: self._end_held(call, slots, None))
+        call.waits_since = now
+        call.scope = _HeldScope(lambda: self._end_held(call, slots, None))
         if len(slots.scheduler.held) > most:
             self._shed(call, slots, f"the node is full: {most} calls wait already (max_waiting_calls)")
         elif call.deadline != math.inf:
@@ -204,7 +212,9 @@ class SlotKeeper:
         self._watch(slots)
 
     def _shed(self, call: IncomingCall, slots: MethodSlots, why: str) -> None:
-        self._queue.shed += not slots.scheduler.held[call].is_loose
+        """Refuse a held call because of overload. A loose call is only returned, so it does not count as shed."""
+        if not slots.scheduler.held[call].is_loose:
+            self._queue.shed += 1
         self._end_held(call, slots, ResourceExhausted(why, never_ran=True))
 
     def _end_held(self, call: IncomingCall, slots: MethodSlots, error: StatusError | None) -> None:
@@ -310,7 +320,9 @@ class SlotKeeper:
             self._watch(slots, 0.0)
 
     def _watch(self, slots: MethodSlots, delay: float = _FIRST_INTERVAL) -> None:
-        self.contended[slots], self._interval = None, _FIRST_INTERVAL
+        """Note that somebody waits for these slots, and let the timer fire within ``delay`` seconds."""
+        self.contended[slots] = None
+        self._interval = _FIRST_INTERVAL
         self._due = min(self._due, self._now() + delay)
         self._timer.rearm_in(self._nursery)
 

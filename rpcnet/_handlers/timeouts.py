@@ -51,7 +51,8 @@ class HandlerTimeouts:
         call.started_at = now = self._now()
         if timeout is None or call.deadline <= now + timeout:
             return
-        call.timeout, call.deadline = timeout, now + timeout
+        call.timeout = timeout
+        call.deadline = now + timeout
         if self.tell_node is not None:
             self.tell_node(call)
         self._due = min(self._due, call.deadline)

@@ -57,7 +57,9 @@ class ValueCollector:
     """Runs the collections for the values of a node."""
 
     def __init__(self) -> None:
-        self._budget, self._updated_at = _MAX_BUDGET, time.monotonic()
+        self._budget = _MAX_BUDGET
+        """The seconds of CPU time that collections may still take. It refills with time, and with each load."""
+        self._updated_at = time.monotonic()
 
     async def collect(self, load_seconds: float) -> None:
         """Collect garbage if a value is worth it, given how long its load took. A checkpoint for a slow load."""

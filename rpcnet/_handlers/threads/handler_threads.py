@@ -139,7 +139,9 @@ class HandlerThreads:
         if done is not None:
             done.acquire(timeout=_SHORT_WAIT + _WAIT_PER_JOB * (len(jobs) - 1))
         with self._lock:
-            late, self._awaited, self._done = self._awaited, set(), None
+            late = self._awaited
+            self._awaited = set()
+            self._done = None
         if may_block:
             self._learn(jobs, {job.method for job in late}, time.perf_counter() - begun)
         self._finish_ended()
@@ -165,7 +167,8 @@ class HandlerThreads:
     def _report(self, job: Job, *, looks_again: bool) -> None:
         """Hand an ended job to the event loop. ``looks_again`` says that this thread now looks for another job."""
         with self._lock:
-            self._looking += looks_again
+            if looks_again:
+                self._looking += 1
             job.outcome = job.unreported
             job.unreported = None
             self._ended.append(job)

@@ -60,7 +60,8 @@ def in_thread(
 ) -> Invoke[T]:
     """Return a function that waits for a thread, and runs a method of any shape there; see ``in_task``."""
     method: MethodDefinition = codec.definition
-    index, called = method.requests_index, _calling(capture, around)
+    index = method.requests_index  # the position of the stream of requests; None if the method has none
+    called = _calling(capture, around)
     noting = None if around is None else partial(_noting_failure, around)
 
     async def invoke(call: IncomingCall, arguments: list[object]) -> Captured[T]:
@@ -77,7 +78,8 @@ def in_thread(
     async def run_with_streams(call: IncomingCall, arguments: list[object]) -> Captured[T]:
         stream = call.open_stream(window if index is not None else 0)
         requests = ReceivedValues(stream, codec.request_decoder())
-        has_started, source = False, threads.source_for(call)
+        has_started = False
+        source = threads.source_for(call)
 
         def start(portal: Portal) -> object:
             nonlocal has_started

@@ -166,8 +166,17 @@ class ThreadLimiter:
         """The handlers that are aside and want to go on, each with the event that lets it."""
         self._calling: dict[ThreadUse, float] = {}
         """The running handlers that wait in a blocking client, and since when."""
-        self._streams = self._with_deadline = self._blocked = 0
-        self._released_at = self._full_at = self._warned_at = -math.inf
+        self._streams = 0
+        """How many running handlers have streams."""
+        self._blocked = 0
+        """How many running handlers are blocked, and have not stepped aside."""
+        self._with_deadline = 0
+        """How many waiting calls have a deadline."""
+        self._released_at = -math.inf
+        """When a thread last became free."""
+        self._full_at = -math.inf
+        """When a thread last became free after all had been in use."""
+        self._warned_at = -math.inf
         self._last_ended: dict[str, float] = {}
         """When each method last released a thread."""
 
@@ -367,7 +376,8 @@ class ThreadLimiter:
         if not use.open_waits:
             self._calling.pop(use, None)
         elif use in self._running:
-            self._calling.setdefault(use, now := trio.current_time())
+            now = trio.current_time()
+            self._calling.setdefault(use, now)
             self._grant_free_threads(now)
 
     def _has_room(self, depth: int) -> bool:
@@ -514,7 +524,8 @@ class ThreadLimiter:
         """Queue a call until it has a thread or a ``refusal``. ``is_own`` says that this node has made the call."""
         use.lot = lot = ParkingLot()
         self._waiting[use] = None
-        self._with_deadline += use.deadline != math.inf
+        if use.deadline != math.inf:
+            self._with_deadline += 1
         if use.depth:
             self._nested.setdefault(use.depth, OrderedDict())[use] = None
         now = since
@@ -536,9 +547,8 @@ class ThreadLimiter:
                 elif now < grace_ends:
                     review_at = grace_ends
             if use in self._waiting:
-                with trio.move_on_at(
-                    min(timeout_at, review_at, stalls_at if now < stalls_at else now + self._stall_seconds)
-                ):
+                check_stall_at = stalls_at if now < stalls_at else now + self._stall_seconds
+                with trio.move_on_at(min(timeout_at, review_at, check_stall_at)):
                     await lot.park()
             now = trio.current_time()
             is_reviewed = True
@@ -583,7 +593,8 @@ class ThreadLimiter:
     def _leave_queue(self, use: ThreadUse) -> None:
         self._leave_nested(use)
         del self._waiting[use]
-        self._with_deadline -= use.deadline != math.inf
+        if use.deadline != math.inf:
+            self._with_deadline -= 1
         if use.lot is not None:
             use.lot.unpark()
 
