@@ -1,8 +1,11 @@
-"""Run asyncio functions and iterables for Trio, in the loop of a bridge.
+"""Runs asyncio functions and iterables for a Trio task. The *host* is the asyncio loop that shares Trio's thread.
+
+``bridge.py`` has the opposite direction, in which an asyncio task waits for Trio.
 
 The rules of this file:
 
-* Each runs as an asyncio task of its own, which starts in a callback of the loop and not inside a step of Trio.
+* Each function or iterable gets an asyncio task of its own. That task is created in a callback of the loop, and not
+  inside a step of Trio.
 * Cancelling the Trio task cancels the asyncio task, and waits until it has ended.
 """
 
@@ -49,20 +52,22 @@ class _HostedTask(Generic[T]):
         self._sleeper = trio.lowlevel.current_task()
         self._task: asyncio.Task[Outcome[T]] | None = None
         self._raise_cancel: Callable[[], object] | None = None
+        """Trio's function that raises ``Cancelled``; None until the Trio task is cancelled."""
 
     @property
     def _is_awaited(self) -> bool:
-        """False if the cancelled Trio task has been resumed without the asyncio task."""
+        """Whether the Trio task still waits. A node that stops may resume it by force, and abandon the asyncio task."""
         return self._raise_cancel is None or getattr(self._sleeper.custom_sleep_data, "on_done", None) == self._on_done
 
     def begin(self, function: Callable[[], Awaitable[T]], context: Context) -> None:
         if self._is_awaited:
             self._task = self._bridge.loop.create_task(_without_exit(function), context=context)
             self._task.add_done_callback(self._on_done)
-            if self._raise_cancel is not None:
+            if self._raise_cancel is not None:  # the Trio task was cancelled before the asyncio task existed
                 self.abort(self._raise_cancel)
 
     def abort(self, raise_cancel: Callable[[], object]) -> trio.lowlevel.Abort:
+        """Pass a cancellation from Trio on to the asyncio task. The Trio task sleeps on until that task has ended."""
         self._raise_cancel = raise_cancel
         if self._task is not None:
             self._bridge.cancel(self._task)
@@ -84,6 +89,7 @@ async def _without_exit(function: Callable[[], Awaitable[T]]) -> Outcome[T]:
 
 
 def _outcome_of(done: asyncio.Task[Outcome[T]], cancel: Callable[[], object] | None) -> Outcome[Any]:
+    """Return the outcome for the Trio task. ``cancel`` is set if Trio itself has cancelled the asyncio task."""
     if not done.cancelled():
         error = done.exception()
         return done.result() if error is None else Error(error)
@@ -108,13 +114,17 @@ class CallerIterator(Generic[T]):
         self._loop = loop
         self._values = values
         self.on_yield: Callable[[T], Any] = lambda value: value
-        """Takes each value in the asyncio task, and returns what Trio gets; see ``converting_at_source``."""
+        """Is called with each value in the asyncio task. It returns what Trio gets, or ``TAKEN`` if it has used the
+        value itself; see ``converting_at_source``."""
         self._task: asyncio.Task[None] | None = None
         self._is_closed = False
         self._wanted = asyncio.Event()
+        """Set by Trio to ask for the next value."""
         self._answered = trio.Event()
+        """Set by the asyncio task when it has added to ``_answers``."""
         self._answers: deque[Outcome[T]] = deque()
         self._ending: BaseException | None = None
+        """The error with which the iteration has ended, which may be ``StopAsyncIteration``."""
         self._ended = trio.Event()
 
     def __aiter__(self) -> Self:

@@ -1,4 +1,7 @@
-"""Enter and exit Trio context managers from asyncio.
+"""Lets asyncio code enter and exit Trio's async context managers, such as a node or a stream.
+
+There are two blocks. The *asyncio block* is the application's ``async with``. The *Trio block* is the real one, which
+a Trio task keeps open meanwhile.
 
 The rules of this file:
 
@@ -6,8 +9,9 @@ The rules of this file:
   (normally, by an error, by cancellation), the Trio block ends in the same way.
 * If the Trio block ends on its own, because a node or a stream of requests has failed, the asyncio task that entered it
   is cancelled, and the error is raised at the end of its block, as in ``asyncio.TaskGroup``.
-* A stream that an async generator has entered is the exception. After a ``yield``, the task runs the reader's code,
-  where a cancellation would never reach the end of the block (PEP 789). So the next read raises the error instead.
+* A stream that an async generator has entered is the exception. After a ``yield``, the task runs the code of the
+  generator's reader, where a cancellation would never reach the end of the block (PEP 789). So the task is not
+  cancelled, and the next read raises the error instead.
 """
 
 from __future__ import annotations
@@ -70,15 +74,21 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
         self._bridge = bridge
         self._show = show
         self._leave = trio.Event()
+        """Tells the Trio task to leave its block."""
         self._error: Exception | None = None
+        """The error of the asyncio block, which is raised in the Trio block too."""
         self._guest_task: BridgedTask[None] | None = None
+        """The Trio task that keeps the block open."""
         self._task: asyncio.Task[Any] | None = None
+        """The asyncio task that has entered the block."""
         self._value: T | None = None
         self._is_entered = self._is_interrupted = False
         self._is_ending = False  # whether the Trio block has been cancelled
         self._ended: asyncio.Event | None = None  # only for a stream in a generator
         self._has_read_error = False
-        self._exited: asyncio.Event | None = None  # It exists from the start of `__aexit__`.
+        """Whether a read has already raised the error of the Trio block."""
+        self._exited: asyncio.Event | None = None
+        """Set at the end of ``__aexit__``. It exists from the start of that method."""
 
     async def __aenter__(self) -> T:
         """Enter the block in Trio. If cancelled, wait until it has been exited again."""
@@ -138,6 +148,7 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
             raise self._guest_task.failure
 
     async def _hold_open(self, guest_task: BridgedTask[None]) -> None:
+        """Enter the Trio block, and stay in it until the asyncio block ends. This runs in Trio."""
         async with self._make() as self._value:
             guest_task.report()
             try:
@@ -149,14 +160,16 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
                 raise self._error
 
     def _interrupt(self) -> None:
+        """Cancel the asyncio task, because the Trio block has ended on its own."""
         if self._task is not None and not self._task.done():
             self._is_interrupted = True
             self._task.cancel("the block has ended by itself")
 
     async def _end(self, guest_task: BridgedTask[None], error: BaseException | None) -> bool:
+        """End the Trio block with the asyncio block's error. Return whether that error is suppressed."""
         if self._ended is None:
-            guest_task.on_done = bool
-        elif self._is_ending:
+            guest_task.on_done = bool  # from now on, the end of the Trio block must not interrupt this task
+        elif self._is_ending:  # a generator's stream has failed; raise the error unless a read has done so
             await guest_task.wait()
             is_abandoned = isinstance(error, GeneratorExit | asyncio.CancelledError)
             if not (is_abandoned or self._has_read_error) and guest_task.failure is not None:
@@ -164,6 +177,8 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
             return False
         if self._is_interrupted:
             return self._explain(guest_task, error)
+
+        # The Trio block is still open. An ordinary error is raised inside it, and anything else cancels it.
         if error is None or isinstance(error, Exception):
             self._error = error
             self._leave.set()
@@ -172,6 +187,7 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
         try:
             await guest_task.wait()
         finally:
+            # A new error of the Trio block replaces the error of the asyncio block, and even a cancellation.
             if guest_task.failure is not error and not isinstance(guest_task.failure, asyncio.CancelledError | None):
                 raise guest_task.failure
         return isinstance(error, Exception) and guest_task.failure is None
@@ -191,7 +207,8 @@ def _is_entered_by_generator() -> bool:
     """Return whether the ``async with`` that has led to this call is in an async generator."""
     frame = inspect.currentframe()
     while frame is not None and (frame := frame.f_back) is not None:
-        # This includes the generator of ``asynccontextmanager``, which does get the cancellation of its user.
+        # Skip the frames that enter the block for their caller, and the frames that those have called. The latter
+        # include the generator of `asynccontextmanager`, which does get the cancellation of its user.
         serves_manager = frame.f_back is not None and frame.f_back.f_code.co_name in _ENTERING
         if frame.f_code.co_name not in _ENTERING and not serves_manager:
             return bool(frame.f_code.co_flags & inspect.CO_ASYNC_GENERATOR)

@@ -4,7 +4,8 @@ The rules of this file:
 
 * A handler is one asyncio task, from its first line until its results are closed. So a generator may keep timeouts and
   task groups open across its yields.
-* That task sends the values of a stream itself. It only needs Trio to wait for credit, and for bulky values and files.
+* That task sends the values of a stream itself. It only needs Trio to wait for flow control, for files, and for values
+  that are so large that a thread encodes them.
 * One asyncio task enters a service, stays in it and leaves it, so that the service may keep a task group open.
 """
 
@@ -38,7 +39,7 @@ async def send_results(stream: CallStream, values: AsyncIterable[object], encode
         await bridge.call(send_values, stream, values, encode)
         return
     iterator = aiter(values)
-    left = CHUNK
+    left = CHUNK  # how many more small values may be sent without yielding to the loop
     clock = trio.lowlevel.current_clock().current_time
     flush_at = clock() + FLUSH_INTERVAL
     try:

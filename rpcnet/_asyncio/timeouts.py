@@ -1,7 +1,8 @@
 """Timeouts of asyncio tasks whose deadline is sent with their calls.
 
 Most calls end long before their timeout, and a timer of the loop costs a good part of a call. So all timeouts that
-begin within ``_ARM_AFTER`` seconds share one timer, and only those that are left then get their own.
+begin within ``_ARM_AFTER`` seconds form a group that shares one timer. When that fires, the timeouts that are still
+open are *armed*: each gets a timer of its own.
 """
 
 from __future__ import annotations
@@ -84,6 +85,7 @@ class _Timeout(AsyncContextDecorator):
             del self._group[self]
         if self._timer is not None:
             self._timer.cancel()
+        # As in `asyncio.timeout`, the cancellation only becomes a TimeoutError if nobody else has cancelled the task.
         is_only_reason = self.has_expired and task is not None and task.uncancel() <= self._cancelling
         if is_only_reason and isinstance(error, asyncio.CancelledError):
             del task
@@ -114,8 +116,8 @@ class _Unarmed(threading.local):
     def _arm(self, group: dict[_Timeout, asyncio.Task[Any]]) -> None:
         if group is getattr(self, "group", None):
             self.loop = None
-        for each, task in group.items():
-            each.arm(task)
+        for block, task in group.items():
+            block.arm(task)
 
 
 _unarmed = _Unarmed()

@@ -7,9 +7,9 @@ The rules of this file:
   and data is returned unchanged. So there is no list of methods, and new features of nodes work in asyncio, too.
 * Arguments are converted in the other direction: views and their methods become the original objects, and an asyncio
   iterable becomes one that Trio can iterate.
-* Trio runs a turn later, so arguments that it is going to send are copied first.
-* An ordinary call of a stub is the exception: it is sent and awaited without a Trio task. Reading a stream needs one
-  only for an error or a bulky value.
+* Trio only runs in a later iteration of the loop. So arguments that it is going to send are copied first.
+* An ordinary call of a stub is sent and awaited without any Trio task. Reading a stream only needs a Trio task for an
+  error, or for a value that is so large that a thread decodes it.
 * In a Trio task, the methods of a view are the original ones.
 """
 
@@ -53,6 +53,7 @@ class View(TrioReader):
         self.__target = target
         self.__bridge = bridge
         self.__left = CHUNK
+        """How many more values of a stream may be returned without yielding to the loop."""
 
     def __repr__(self) -> str:
         return f"<asyncio view of {self.__target!r}>"
@@ -82,6 +83,7 @@ class View(TrioReader):
         values = self.__target
         bridge = self.__bridge
         if isinstance(values, ReceivedValues):
+            # The fast path: take a value that has arrived. Each `for` takes one value at most.
             if self.__left:
                 for value in values.arrived():
                     self.__left -= 1

@@ -141,6 +141,7 @@ class Dispatcher:
         self._n_tasks = 0
         self._ended = trio.Event()
         self._offers_lead = False
+        """Whether the lead is reserved for the next woken task that claims it."""
         self._woken = 0
         """The tasks that were woken to lead, and have not run yet."""
         self._slice_ends = math.inf
@@ -177,6 +178,7 @@ class Dispatcher:
             self._lead_in_task()
 
     def _lead_in_task(self) -> None:
+        """Wake a task to lead, and pass it the reading role. If the node is full, check the queue instead."""
         if self._wake_leader():
             self.lead.reads = self.lead.pump.take_reading()
         else:
@@ -190,9 +192,11 @@ class Dispatcher:
         return handler.is_forwarded or self._threads.has_free_thread()
 
     def _lead_in_callback(self) -> None:
+        """Start a slice of calls that need no task, in a callback of the loop. Then pass the lead on."""
         if self.calls.room <= 0:  # the server has filled up or ended meanwhile
             self.hand_over_lead(None)
             return
+        # A worker process starts only one call in each iteration of the loop.
         is_paced = self._threads.is_paced = self._threads.claims_calls
         try:
             running, is_behind = self.run_slice(CALLBACK, 1 if is_paced else SLICE_CALLS)
@@ -236,7 +240,10 @@ class Dispatcher:
         return running
 
     def _start_granted(self, call: IncomingCall) -> None:
-        """Start a held call. If it only has to be sent, do that now, because its worker process is idle."""
+        """Start a call that has waited for a slot.
+
+        If it only has to be sent to its idle worker process, do that now.
+        """
         handler = self._table.get(call.number)
         if handler is None or not handler.is_only_sent:
             self._start_task(call)
@@ -246,7 +253,10 @@ class Dispatcher:
             self._continue_in_task(running)
 
     def claim_lead(self) -> bool:
-        """Become the leader after being woken, unless another task has, or should after a turn of the scheduler."""
+        """Let a woken task try to become the leader, and return whether it has.
+
+        It does not if another task has been faster, or if the slice is over, so that the scheduler should get a turn.
+        """
         self._woken -= 1
         if not self._offers_lead or (self._woken and self.calls.watch.clock() > self._slice_ends):
             return False
@@ -254,7 +264,10 @@ class Dispatcher:
         return True
 
     def hand_over_lead(self, method: int | None) -> None:
-        """Make another task the leader, because a handler of a method has suspended, or none if the node is full."""
+        """Make another task the leader, or nobody if the node is full.
+
+        ``method`` is the number of the method whose handler has just suspended, if that is the reason.
+        """
         if self._is_hosted and not self._waiting and not self.lead.reads:
             self.lead.give_up()  # a new leader would have nothing to do
             return
@@ -284,7 +297,7 @@ class Dispatcher:
                 running = calls.start(waiting.popleft(), new_context, now, starter)
                 if calls.step_ended > now:  # noqa: PLR1730 - max() is slower; a refused call takes no step
                     now = calls.step_ended
-                if threads.is_crowded and running is None:
+                if threads.is_crowded and running is None:  # collect the results of short calls in threads first
                     threads.wait_briefly()
                     now = clock()
         finally:
@@ -312,7 +325,11 @@ class Dispatcher:
         return True
 
     def _wake_leader(self, suspending: int | None = None) -> bool:
-        """Offer the lead to a task, and wake one more for each waiting call of a method whose handler suspends."""
+        """Offer the lead to a task; return False if the node is full.
+
+        ``suspending`` is a method whose handler has just suspended. Its waiting calls will probably suspend too, so one
+        more task is woken for each of them.
+        """
         if self.calls.room <= 0:
             return False
         self.lead.is_taken = self._offers_lead = True
@@ -353,9 +370,11 @@ class Dispatcher:
         self.calls.close()
         self._ended = trio.Event()
         if self._n_tasks:
-            await end_tasks(lambda: {task: each.method for task, each in self._tasks.items()}, self._ended)
-        for each in tuple(self._tasks.values()):
-            each.end()
+            await end_tasks(
+                lambda: {task: handler_task.method for task, handler_task in self._tasks.items()}, self._ended
+            )
+        for handler_task in tuple(self._tasks.values()):
+            handler_task.end()
 
 
 class _HandlerTask:
@@ -414,6 +433,7 @@ class _HandlerTask:
             await self._drive(first)
 
     async def _rest(self) -> bool:
+        """Park until this task is the leader; return False if it should end, because enough tasks are parked."""
         dispatcher = self._dispatcher
         self._leads = dispatcher.lead.take()
         while not self._leads:
@@ -452,7 +472,7 @@ class _HandlerTask:
         calls = self._calls
         self._running = running
         calls.suspend(running, self._scope)
-        if call.is_cancelled:  # on its way to this task
+        if call.is_cancelled:  # its caller cancelled it while it was on its way to this task
             self._scope.cancel()
         if call.deadline != math.inf:
             self._scope.deadline = call.deadline
@@ -469,6 +489,7 @@ class _HandlerTask:
             calls.finish(self._let_go(running), captured)
 
     def _let_go(self, running: RunningCall) -> RunningCall:
+        """Detach a call from this task, so that the task's cancel scope can serve the next call. Return the call."""
         self._running = None
         if not self._scope.cancel_called:
             self._scope.deadline = math.inf

@@ -20,11 +20,11 @@ class _Error(NamedTuple):
     arguments: tuple[object, ...]
     notes: list[str] | None
     frames: list[tuple[str, str, str, int]]
-    """The module, the file, the function and the line of each."""
+    """The module, the file, the function and the line of each frame of the traceback."""
     cause: _Error | None
     context: _Error | None
     members: list[_Error]
-    """Those of a group."""
+    """The errors inside an exception group."""
 
     def rebuilt(self) -> BaseException:
         """Return an exception that looks the same to the handlers of a log."""
@@ -35,6 +35,7 @@ class _Error(NamedTuple):
         if self.notes is not None:
             error.__notes__ = self.notes
         trace = None
+        # A traceback needs real frames. An unstarted generator provides one, with whatever names its code is given.
         for module, file, function, line in reversed(self.frames):
             code = _frame.__code__.replace(co_filename=file, co_name=function, co_firstlineno=max(line, 0))
             trace = TracebackType(trace, FunctionType(code, {"__name__": module})().gi_frame, -1, line)

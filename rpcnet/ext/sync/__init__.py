@@ -192,12 +192,11 @@ def save_file(
         return rpcnet.save_file(path, taken, start=start, sha256=sha256, progress=report)
 
     with closing(OwnConnection(nullcontext, "no server")) as own:
-        bridge = (
-            serving_bridge() or own.opened(NEVER)[0]
-        )  # in its node's run, a transfer can replace one that has stalled
+        # A handler uses the run of its own node, where a transfer can replace an earlier transfer that has stalled.
+        bridge = serving_bridge() or own.opened(NEVER)[0]
         bridge.check()
         job = BridgedTask(bridge, "save_file", NEVER, save)
         with CallerIterator(job, blocks) as taken:
             job.run()
-        while not job.mailbox.empty():
+        while not job.mailbox.empty():  # deliver the last reports of progress
             job.wait()

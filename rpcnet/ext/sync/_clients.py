@@ -1,11 +1,17 @@
 """Blocking clients and their stubs.
 
+A blocking client wraps an async client, which runs in Trio in another thread. A :class:`Source` provides that async
+client, together with the bridge through which a thread hands it work. Each blocking :class:`Method` finds the
+corresponding async method when it is called.
+
 The rules of this file:
 
 * Making a client or a stub checks its arguments, and neither starts a thread nor uses the network.
 * A stub outlives connections: it makes a new async stub whenever its client has connected again, as after a fork.
-* Stubs that have no option but a timeout share their methods. A client keeps no key and no metadata.
-* A pickle or a copy holds the arguments that made the object, and nothing of its connection. ``Security`` refuses both.
+* Stubs that have no option but a timeout share their methods, which the client caches. Stubs with other options are not
+  cached, so a client keeps no key and no metadata.
+* A pickle or a copy holds the arguments that made the object, and nothing of its connection. A ``Security`` among these
+  arguments refuses to be pickled or copied.
 """
 
 from __future__ import annotations
@@ -51,10 +57,10 @@ class Source(Protocol):
     """Provides the async client or node behind a blocking client."""
 
     def opened(self, until: float) -> tuple[ThreadBridge, Any]:
-        """Return its run and the client itself; connect if necessary."""
+        """Return the bridge to the client's Trio run, and the client itself. Connect if necessary, up to a deadline."""
 
     def close(self) -> None:
-        """Close it, if it belongs to the blocking client."""
+        """Close the async client, if it belongs to the blocking client."""
 
 
 class OwnConnection:
@@ -166,7 +172,7 @@ class ServingNode:
 
 
 def serving_bridge() -> ThreadBridge | None:
-    """Return the run whose handler the current thread runs; None if there is none."""
+    """Return the bridge to the node whose handler runs in the current thread; None if the thread runs no handler."""
     run = serving_run.get()
     if run is None:
         return None
@@ -182,6 +188,7 @@ class _Binding:
         self.options = options
         self._service = service
         self._latest: tuple[object, object] = None, None
+        """The async client, and its stub. They are one tuple, so that threads replace both atomically."""
 
     def __getstate__(self) -> dict[str, object]:
         return vars(self) | {"_latest": (None, None)}
@@ -203,6 +210,7 @@ class Method:
         self.timeout: float | None = binding.timeout
         self._where = where
         self._latest: tuple[object, RemoteMethod] | None = None
+        """The async client of the latest call, and its method."""
 
     def __repr__(self) -> str:
         return f"<rpcnet blocking method {self.definition.full_name}>"
@@ -239,7 +247,7 @@ class Method:
         Raises:
             ConfigError: it is a method of a single server.
         """
-        if where.terms and "where" not in self._binding.options:
+        if where.terms and "where" not in self._binding.options:  # the stubs of a cluster always have this option
             name = self.definition.full_name
             raise ConfigError(f"where = {str(where)!r}: {name} is called through a connection with one server")
         return Method(self._binding, self.definition, where)
@@ -277,7 +285,7 @@ class _Client:
         self._config = config
         self._methods: dict[object, Method] = {}
         self._shared: dict[tuple[int, float | None], _Methods] = {}
-        """By the identity of the definition, which the entry keeps alive, and the timeout."""
+        """The shared methods, by the ``id`` of the definition, which the entry keeps alive, and by the timeout."""
 
     def __getstate__(self) -> dict[str, object]:
         return vars(self) | {"_shared": {}}
@@ -353,7 +361,7 @@ class _Client:
         definition = definition_of(service)
         options["metadata"] = metadata = dict(options["metadata"] or {})
         if metadata and self._config is not None:
-            encode_metadata(metadata, self._config.max_metadata_bytes)
+            encode_metadata(metadata, self._config.max_metadata_bytes)  # only to raise now if the metadata is invalid
         timeout = self._timeout if timeout is None else checked_timeout(timeout)
         methods = self._shared.get((id(definition), timeout)) if is_shared else None
         if methods is None:

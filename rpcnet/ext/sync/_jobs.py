@@ -1,11 +1,19 @@
-"""Work that a thread hands to a Trio run, and the wait for its outcome.
+"""How a thread of the blocking client hands work to Trio, and waits for the outcome.
+
+Terms:
+
+* The *run* is the ``trio.run`` of the async client, in another thread. :class:`ThreadBridge` is the way into it.
+* A :class:`Job` is one piece of work, such as a call. It is unrelated to the jobs of methods with ``concurrency``.
+* A *mailbox* is the queue on which the calling thread sleeps.
+* In a simulation, threads and the event loop run one at a time. A thread then has a *turn*.
 
 The rules of this file:
 
-* The calling thread only adds jobs to a queue. It never changes a connection, so Ctrl-C cannot leave one half changed.
+* The calling thread only adds jobs to a queue. It never changes a connection, so Ctrl-C cannot leave a connection half
+  changed.
 * The run is woken once for all jobs that wait.
-* A message in a mailbox only wakes the thread; the state is in the job. So an interrupted wait loses nothing.
-* The waiting thread watches the deadline itself, so that a call needs no timer. Times are those of :func:`now`.
+* A message in a mailbox only wakes the thread, while the state is in the job. So an interrupted wait loses nothing.
+* The waiting thread watches the deadline itself, so that a call needs no timer. Deadlines use the clock of :func:`now`.
 * In a simulation, the thread waits in virtual time, and a job belongs to its simulated process.
 """
 
@@ -44,12 +52,13 @@ A signal does not wake the main thread on Windows, if another thread receives it
 """
 _MAX_WAIT = 3600.0
 _SHORT_WAIT = 0.02
-"""A handler tells its node only about longer waits, because that wakes the event loop twice."""
+"""A handler tells its node that it is waiting only after so many seconds, because that wakes the event loop twice."""
 
 Mailbox: TypeAlias = SimpleQueue[Callable[[], object] | None]
 """Wakes a waiting thread, and passes functions for it to call."""
 before_waiting: ContextVar[Callable[[Mailbox | None], None] | None] = ContextVar("rpcnet check", default=None)
-"""In a function of ``scatter``: raises if that has been cancelled, and otherwise notes where to wake the thread."""
+"""Set in a function that ``scatter`` runs. It raises if the function was cancelled, and otherwise remembers the mailbox
+through which a cancellation can wake the thread."""
 
 
 def new_mailbox() -> Mailbox:
@@ -198,7 +207,7 @@ class TurnBridge(ThreadBridge):
 
 @attrs.define
 class _ForeignCall:
-    """A call that another run serves; its deadline means nothing on the clock of this one."""
+    """Stands in for a call that another run serves, whose deadline means nothing on the clock of this run."""
 
     context: Any
     deadline: float = NEVER
@@ -215,7 +224,7 @@ class Job:
     """
 
     on_end: Callable[[], object] | None = None
-    """Called in either thread when it has an outcome, before the waiting one is woken."""
+    """Called in either thread when the job has an outcome, before the waiting thread is woken."""
 
     def __init__(self, bridge: ThreadBridge, name: str, until: float, mailbox: Mailbox | None = None) -> None:
         self.bridge = bridge
@@ -258,6 +267,7 @@ class Job:
             message()
 
     def _wait_longer(self) -> None:
+        """Go on waiting. If this thread runs a handler, its node is told meanwhile, to avoid a deadlock of threads."""
         with while_calling.get()():
             message = self._next_message()
         if message is not None:
@@ -268,7 +278,7 @@ class Job:
             seconds = next_wait(self.until, self.mailbox)
             with suppress(Empty):
                 return self.mailbox.get(timeout=seconds)
-            if not seconds:
+            if not seconds:  # the deadline has passed
                 self.fail(self._timeout())
                 self.cancel()
         return None

@@ -21,7 +21,10 @@ class PausingClock(trio.abc.Clock):
 
     def __init__(self) -> None:
         self._reading = perf_counter(), 0.0
-        """The real time of the last reading, and the seconds left out until then. One value, for other threads."""
+        """The real time of the last reading, and the seconds left out until then.
+
+        They are one tuple, so that other threads read both atomically.
+        """
 
     def start_clock(self) -> None:
         """Do nothing."""

@@ -1,11 +1,14 @@
-"""``scatter`` for blocking programs.
+"""``scatter`` for blocking programs: calls a method or a function for each of many items, and iterates the results.
+
+The *window* (``_clients/scatter/window.py``) limits the items in progress, and keeps a ``Slot`` with the state of each.
+The call of an item is a ``Job`` (``_jobs.py``), which runs in the client's Trio thread or, for a function, in a pool.
 
 The rules of this file:
 
-* The reading thread takes the items, so they may come from a database cursor. An item is encoded or copied before the
-  next one is taken.
-* Only that thread uses the window. It passes on the outcomes of the calls when it needs a result.
-* Each call has the timeout of the stub, from its own start.
+* The thread that reads the results also takes the items, so they may come from a database cursor. For a method, an item
+  is encoded or copied before the next item is taken.
+* Only that thread uses the window. It moves the outcomes of ended jobs into the window when it needs a result.
+* Each call has the timeout of the stub, counted from the start of that call.
 """
 
 from __future__ import annotations
@@ -67,9 +70,9 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         self._items: Iterator[_T] | None = iter(items)
         self._mailbox: Mailbox = new_mailbox()
         self._jobs: OrderedDict[int, tuple[Slot, Job]] = OrderedDict()
-        """Those whose outcome the window does not have yet, by position."""
+        """The jobs whose outcome the window does not have yet, by the position of their item."""
         self._ended: set[int] = set()
-        """The positions of those that are over. Other threads add them."""
+        """The positions of the jobs that are over. Other threads add them."""
 
     def __repr__(self) -> str:
         """Return the name of the method or function."""
@@ -85,7 +88,7 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         """
         try:
             if self._ended and isinstance(self._called, Method) and self._called.timeout is not None:
-                self._collect_ended()  # only calls that have ended make room then
+                self._collect_ended()  # with a timeout, the window only has room for a new call when another has ended
             self._start_calls()
             while self._jobs and not self._window.is_ready:
                 self._wait()
@@ -103,15 +106,17 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         return result
 
     def _open(self) -> None:
+        """Start the first calls, so that they run while the block does other work."""
         self._window.farm.on_change = partial(self._mailbox.put, None)
         self._window.count_items()
         self._start_calls()
+        # The window stays small until a worker has reported its capacity. Wait for that, and then fill the window.
         while self._window.farm.supply is None and self._items is not None and self._is_held_back():
-            next(iter(self._jobs.values()))[1].wait()
+            next(iter(self._jobs.values()))[1].wait()  # any job will do, since they share the mailbox
         self._start_calls()
 
     def _is_held_back(self) -> bool:
-        """Return whether the first calls wait for the workers to answer; they run while the block does other work."""
+        """Return whether only a few calls have been started, and none of them has ended yet."""
         return 0 < len(self._jobs) < MIN_WINDOW and not self._ended
 
     def _start_calls(self) -> None:
@@ -126,7 +131,7 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
 
     def _call_method(self, method: Method, slot: Slot) -> None:
         bridge, remote, until = method.bind()  # if connecting fails, it would fail for every item
-        if not self._window.farm.taken:
+        if not self._window.farm.taken:  # with the first item, begin to follow the capacity of the workers
             bridge.run_soon(partial(self._window.farm.note, remote.caller, remote.target, math.inf))
         try:
             self._submit(slot, self._job_for(slot, bridge, remote, until))
@@ -163,7 +168,7 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
             first.wait()  # the mailbox is shared, and this job has the earliest deadline
 
     def _collect_ended(self) -> None:
-        """Pass outcomes to the window. An error that ends everything skips its turn."""
+        """Pass outcomes to the window. An error that ends everything is raised as soon as no result is ready."""
         for position in sorted(self._ended):
             if position in self._jobs:
                 slot, job = self._jobs[position]
@@ -184,6 +189,7 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         del self._jobs[slot.position]  # last, so that Ctrl-C loses no result
 
     def _raise(self, slot: Slot, job: Job) -> None:
+        """End everything with the error of a job, and raise it."""
         try:
             job.result()
         except Exception as error:  # noqa: BLE001 - raised below
@@ -193,6 +199,7 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         self._window.raise_error()
 
     def _leave(self, *, has_raised: bool) -> None:
+        """End the block: cancel the calls, wait for the threads of a function, and warn of differing code."""
         self._close()
         if is_collecting():  # each of the later steps waits for a thread or a lock
             if isinstance(self._called, FunctionThreads):
@@ -229,7 +236,7 @@ class _Scatter(Generic[_T, _R]):
         return self._results
 
     def __exit__(self, *error: object) -> None:
-        self._results._leave(has_raised=any(each is not None for each in error))  # noqa: SLF001 - as above
+        self._results._leave(has_raised=any(part is not None for part in error))  # noqa: SLF001 - as above
 
     if not TYPE_CHECKING:  # type checkers find this mistake themselves
 

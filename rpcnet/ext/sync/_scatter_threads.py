@@ -2,9 +2,10 @@
 
 The rules of this file:
 
-* Each running item has a thread, with the context variables of the reader.
-* A thread cannot be interrupted. Cancelling raises in its current or next blocking call, and the block waits for it.
-* In a simulation, the threads take turns like that of the reader.
+* Each running item has a thread, with the context variables of the thread that reads the results.
+* A thread cannot be interrupted. Cancelling raises :class:`ScatterCancelled` in its current or next call of the
+  blocking client, and the ``with`` block of the ``scatter`` waits until the function has ended.
+* In a simulation, these threads take turns with the event loop, as the reading thread does.
 """
 
 from __future__ import annotations
@@ -31,7 +32,10 @@ class ScatterCancelled(BaseException):
 
 
 class FunctionThreads(ThreadBridge):
-    """Starts jobs in threads, in place of a run."""
+    """Starts jobs in a pool of threads.
+
+    It takes the place of the bridge to Trio, so that ``scatter`` treats both alike.
+    """
 
     def __init__(self, function: ScatteredFunction, farm: Farm, max_threads: int) -> None:
         watch_collections()
@@ -75,6 +79,7 @@ class FunctionCall(Job):
         self._farm = threads.farm
         self._item = item
         self._awaited: Mailbox | None = None
+        """The mailbox on which the function's thread has last waited, through which a cancellation wakes it."""
 
     def cancel(self) -> None:
         self.is_over = True
@@ -92,7 +97,7 @@ class FunctionCall(Job):
     def _with_retries(self) -> object:
         current_farm.set(self._farm)
         before_waiting.set(self._check)
-        while_calling.set(nullcontext)  # only the reader has a place among the threads of a node
+        while_calling.set(nullcontext)  # only the reading thread counts towards a node's `max_threads`
         for attempt in count(1):
             self._check(None)
             try:
@@ -110,6 +115,7 @@ class FunctionCall(Job):
         return result
 
     def _check(self, awaited: Mailbox | None) -> None:
+        """Raise if the function has been cancelled. ``awaited`` is the mailbox on which it is about to wait, if any."""
         if awaited is not None:
             self._awaited = awaited  # first, so that no cancellation is missed
         if self.is_over:

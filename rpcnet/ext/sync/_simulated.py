@@ -68,6 +68,6 @@ class SimulatedClients:
                 self._clients.pop(nursery, None)
 
     def close(self) -> None:
-        """Close them all."""
+        """Close the clients of all simulated processes."""
         for scope in self._scopes:
             scope.cancel()

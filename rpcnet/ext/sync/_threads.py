@@ -2,13 +2,15 @@
 
 The rules of this file:
 
-* A thread makes one attempt to connect. If that fails, it ends, and the next call starts another one.
-* A forked child shares the keys and packet numbers of its parent's connections, so it must never send on them. It
-  replaces their sockets, and keeps their objects forever, because freeing a task would run the code that closes them.
-* A fork waits until the threads are between two steps, so that the child inherits no lock that they hold.
+* A thread makes one attempt to connect. If that fails, the thread ends, and the next call starts another thread.
+* A forked child shares the encryption keys and packet numbers of its parent's connections, so it must never send on
+  them. The child replaces their sockets with ``/dev/null``. It keeps their objects forever, because freeing a task
+  would run the code that closes the connections.
+* A fork waits until all client threads are between two steps of Trio, so that the child inherits no lock that they
+  hold.
 * A signal handler may raise anywhere in a calling thread, so a call holds no lock that other threads need. The only
   exception is ``Process.lock``, for the start of a thread, which is released even then.
-* Some servers fork without telling Python. So the process id decides whether a thread is inherited.
+* Some servers fork without telling Python. So the process id decides whether a thread was inherited from a parent.
 """
 
 from __future__ import annotations
@@ -51,7 +53,7 @@ _PAUSE_TIMEOUT = 1.0
 
 
 class _RecordingEnvironment(RealEnvironment):
-    """Remembers its ports, and why connecting takes long."""
+    """Remembers the client's sockets, which a forked child must replace, and why connecting is taking long."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -88,9 +90,11 @@ class ClientThread:
         self._environment = _RecordingEnvironment()
         self._scope = trio.CancelScope()
         self._settled = Latch()
+        """Set when connecting has succeeded or failed."""
         self._bridge: ThreadBridge | None = None
         self._task: trio.lowlevel.Task | None = None
         self._opened: tuple[ThreadBridge, Any] | None = None
+        """The way into the run, and the async client, once that is connected."""
         self._error: BaseException | None = None
         self._is_over = False
         self._thread = threading.Thread(target=Context().run, args=(self._run,), name="rpcnet client", daemon=True)
@@ -123,7 +127,7 @@ class ClientThread:
         while (opened := self._opened) is None:
             self.check_not_current()
             seconds = next_wait(until)
-            if not self._settled.wait(seconds) and not seconds:
+            if not self._settled.wait(seconds) and not seconds:  # no time is left
                 if (reason := self._environment.retry_reason) is not None:
                     raise Unavailable(reason, never_ran=True)  # as when the client itself gives up
                 raise CallTimeout(f"the deadline passed while connecting to {self._peer}", never_ran=True)
@@ -175,7 +179,7 @@ class ClientThread:
                 await trio.sleep_forever()
 
     def pause(self, forked: Latch) -> None:
-        """Stop the thread between two steps until an event is set."""
+        """Hold the thread between two steps of Trio until ``forked`` is set. Return when the thread stands still."""
         if self._bridge is not None and not self._is_over and self._thread is not threading.current_thread():
             paused = Latch()
             self._bridge.run_soon(partial(_pause, paused, forked))
@@ -183,7 +187,7 @@ class ClientThread:
 
     def abandon(self) -> None:
         """Make sure that this process, a forked child, never uses the connections."""
-        ctypes.pythonapi.Py_IncRef(ctypes.py_object(self))
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(self))  # leaks the run on purpose, even when Python shuts down
         for port in self._environment.ports:
             if port.fileno() >= 0:  # the number stays taken, because the native engine knows it
                 with open(os.devnull, "rb") as nothing:  # noqa: PTH123 - is not a path on every system

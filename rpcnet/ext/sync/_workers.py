@@ -1,12 +1,13 @@
-"""Worker processes that belong to a blocking client.
+"""``start_workers``: starts worker processes that belong to a blocking client, and end with it.
 
 The rules of this file:
 
-* They are the ``ProcessPool`` of an ordinary node, which runs in a thread of this program. The client is an ordinary
-  one too, so a call does here what it does in a cluster.
+* The processes are the ``ProcessPool`` of an ordinary node, which runs in a thread of this program. The client is an
+  ordinary client too, so a call behaves here as it does in a cluster.
 * The node has a secret of its own, which is in no file and no variable. So no other program can join it or call it.
-* The time of both stands still while the program does, so that neither takes the other for dead; see ``_pauses.py``.
-* The client closes first. That cancels its jobs, so the node has nothing to wait for.
+* The clocks of the node and the client stand still while the program does, so that neither takes the other for dead;
+  see ``_pauses.py``.
+* The client closes first. That cancels its calls, so the node has nothing to wait for.
 * With ``hosts``, each host has such a node, and this program has only the client; see ``_hosts/``.
 """
 
@@ -39,7 +40,8 @@ from ._threads import ClientThread, Opener
 _PEER = "local workers"
 _NO_PICKLE = "a client from start_workers() belongs to its program and cannot be pickled"
 _DEFAULTS = RpcConfig(blocked_warning=3600.0, max_message_bytes=HIGHEST_MESSAGE_BYTES)
-"""The node would blame a handler whenever the program itself holds the GIL, and no other program can send to it."""
+"""The usual limits make no sense here. The node would blame a handler whenever the program itself holds the GIL, and it
+needs no protection from large messages, because no other program can send to it."""
 
 
 class _OwnWorkers(OwnConnection):
@@ -154,12 +156,16 @@ def start_workers(
 def start_here(
     pool: LocalPool, *, timeout: float | None = None, config: RpcConfig | None = None, **settings: Any
 ) -> ClusterClient:
-    """Start the node of a pool inside ``pool.launching()``, and return a client with some settings."""
+    """Start the node of a pool, and return its client. Call this inside ``pool.launching()``.
+
+    ``settings`` are further arguments of ``connect_cluster``.
+    """
     config = _pool_config(config)
     security = _new_security()
     connect: Callable[..., Any] = partial(rpcnet.connect_cluster, security=security, config=config, **settings)
     connect(["127.0.0.1:1"])  # checks the arguments, and connects to nothing
     thread = ClientThread(partial(pool.served, security, NodeConfig(rpc=config)), _PEER, skips_pauses=True)
+    # `thread.opened` returns the bridge and the node. The client connects to the address of that node.
     source = _OwnWorkers(lambda: connect([thread.opened(NEVER)[1].address]), thread)
     client = ClusterClient(source, timeout, config)
     return _opened(client, thread.start, partial(thread.opened, NEVER), partial(source.opened, NEVER))
@@ -201,6 +207,7 @@ def _new_security() -> Security:
 
 
 def _opened(client: ClusterClient, *steps: Callable[[], object]) -> ClusterClient:
+    """Run the steps that start a client, and return the client. If a step fails, close the client."""
     try:
         for step in steps:
             step()
