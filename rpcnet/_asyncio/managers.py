@@ -82,9 +82,13 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
         self._task: asyncio.Task[Any] | None = None
         """The asyncio task that has entered the block."""
         self._value: T | None = None
-        self._is_entered = self._is_interrupted = False
-        self._is_ending = False  # whether the Trio block has been cancelled
-        self._ended: asyncio.Event | None = None  # only for a stream in a generator
+        self._is_entered = False
+        self._is_interrupted = False
+        """Whether the asyncio task has been cancelled because the Trio block has ended on its own."""
+        self._is_ending = False
+        """Whether the Trio block has been cancelled."""
+        self._ended: asyncio.Event | None = None
+        """Set when the Trio block has ended. It only exists for a stream that a generator has entered."""
         self._has_read_error = False
         """Whether a read has already raised the error of the Trio block."""
         self._exited: asyncio.Event | None = None

@@ -63,7 +63,9 @@ class _Timeout(AsyncContextDecorator):
             raise RuntimeError("timeout() is for asyncio tasks")
         if self._is_entered:
             raise RuntimeError("a timeout can be entered once; create a new one")
-        self._task, self._cancelling, self._is_entered = task, task.cancelling(), True
+        self._task = task
+        self._cancelling = task.cancelling()
+        self._is_entered = True
         self._until = until = loop.time() + self._delay
         self._outer = outer = deadlines.get(task)
         deadlines[task] = until if outer is None or until < outer else outer
@@ -76,7 +78,8 @@ class _Timeout(AsyncContextDecorator):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        task, self._task = self._task, None  # a task keeps its error, whose traceback may lead here
+        task = self._task
+        self._task = None  # a task keeps its error, whose traceback may lead here
         if self._outer is None:
             deadlines.pop(task, None)
         else:

@@ -145,7 +145,8 @@ def shown(value: Any, bridge: AsyncioBridge) -> Any:
     """Convert a Trio object for asyncio."""
     if not _is_live(kind := type(value)):
         return value
-    return (_SizedView if hasattr(kind, "__anext__") and hasattr(kind, "__len__") else View)(value, bridge)
+    is_sized_iterator = hasattr(kind, "__anext__") and hasattr(kind, "__len__")
+    return _SizedView(value, bridge) if is_sized_iterator else View(value, bridge)
 
 
 def call(bridge: AsyncioBridge, function: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -208,8 +209,7 @@ async def _run(bridge: AsyncioBridge, coroutine: Coroutine[Any, Any, Any]) -> An
 
 def _is_live(kind: type) -> bool:
     """Return whether objects of a class have behaviour, rather than being only data."""
-    if kind.__module__.partition(".")[0] not in ("rpcnet", "trio") or issubclass(
-        kind, (BaseException, enum.Enum, View)
-    ):
+    is_ours = kind.__module__.partition(".")[0] in ("rpcnet", "trio")
+    if not is_ours or issubclass(kind, (BaseException, enum.Enum, View)):
         return False
     return not attrs.has(kind) or any(inspect.iscoroutinefunction(member) for member in vars(kind).values())

@@ -279,9 +279,18 @@ class Dispatcher:
             self.lead.give_up()
 
     def run_slice(self, starter: Starter = TRIO_TASK, most: int = SLICE_CALLS) -> tuple[RunningCall | None, bool]:
-        """Start calls until none waits or one suspends; return that one, and whether the leader has to pause."""
-        calls, waiting, threads, new_context = self.calls, self._waiting, self._threads, self.new_context
-        shedder, clock, running = calls.shedder, calls.watch.clock, None
+        """Start calls until the queue is empty, the slice is over, or a handler suspends.
+
+        Returns:
+            The call whose handler has suspended, if any, and whether the leader is behind, so that it has to pause.
+        """
+        calls = self.calls
+        waiting = self._waiting
+        threads = self._threads
+        new_context = self.new_context
+        shedder = calls.shedder
+        clock = calls.watch.clock
+        running = None
         if shedder.is_behind:
             self.lead.review()
         if not self.lead.pump.busy:
@@ -444,7 +453,10 @@ class _HandlerTask:
 
     async def _lead(self) -> None:
         """Run slices of calls, until one suspends or this task stops leading for another reason."""
-        dispatcher, calls, lead = self._dispatcher, self._calls, self._dispatcher.lead
+        dispatcher = self._dispatcher
+        calls = self._calls
+        lead = dispatcher.lead
+        # Lead for as long as the first waiting call is not for the asyncio dispatcher.
         while not (dispatcher.asyncio is not None and lead.waiting and dispatcher.asyncio.takes(lead.waiting[0])):
             running, is_behind = dispatcher.run_slice()
             if running is not None:

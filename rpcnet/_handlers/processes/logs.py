@@ -42,7 +42,9 @@ class _Error(NamedTuple):
         return error.with_traceback(trace)
 
     def _instance(self) -> BaseException:
-        base, text = getattr(builtins, self.base), self.text
+        """Create the exception. Unless its built-in class gives the same text, a class of the same name is made up."""
+        base = getattr(builtins, self.base)
+        text = self.text
         is_group = issubclass(base, BaseExceptionGroup)
         arguments = (str(self.arguments[0]), [each.rebuilt() for each in self.members]) if is_group else self.arguments
         error: BaseException

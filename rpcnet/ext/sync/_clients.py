@@ -131,7 +131,8 @@ class OwnConnection:
     async def _opened_in_simulation(self, until: float) -> tuple[ThreadBridge, Any]:
         if self._is_closed:
             raise Unavailable("the client has been closed", never_ran=True)
-        self._simulated, run = self._simulated or SimulatedClients(self._opener), current_serving_run()
+        self._simulated = self._simulated or SimulatedClients(self._opener)
+        run = current_serving_run()
         return TurnBridge(run), await self._simulated.opened(until)
 
     def close(self) -> None:
@@ -225,7 +226,8 @@ class Method:
         bridge, remote, until = self.bind()
         if is_streaming:
             return call_with_requests(bridge, remote, until, args, kwargs)
-        if callable(request := prepare_call(remote, args, kwargs)):
+        request = prepare_call(remote, args, kwargs)
+        if callable(request):  # the call needs a Trio task, for example because of middleware
             return BridgedTask(bridge, remote.name, until, partial(request, None)).run()
         return UnaryCall(bridge, remote, request, until).run()
 

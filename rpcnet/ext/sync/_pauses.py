@@ -31,7 +31,8 @@ class PausingClock(trio.abc.Clock):
 
     def current_time(self) -> float:
         """Return the time. Only for the thread of the run."""
-        (before, paused), now = self._reading, perf_counter()
+        before, paused = self._reading
+        now = perf_counter()
         if now - before >= _SHORTEST_PAUSE:
             paused += now - before - _TICK
         self._reading = now, paused
@@ -43,5 +44,6 @@ class PausingClock(trio.abc.Clock):
 
     def paused(self) -> float:
         """Return the seconds that were left out so far. For any thread, even if it wakes before the run."""
-        (before, paused), now = self._reading, perf_counter()
+        before, paused = self._reading
+        now = perf_counter()
         return paused if now - before < _SHORTEST_PAUSE else paused + now - before - _TICK

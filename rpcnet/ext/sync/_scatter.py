@@ -142,7 +142,8 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
 
     def _submit(self, slot: Slot, job: Job) -> None:
         position = self._window.farm.taken
-        self._jobs[position], job.on_end = (slot, job), partial(self._ended.add, position)
+        self._jobs[position] = slot, job
+        job.on_end = partial(self._ended.add, position)
         self._window.add(slot)
         job.bridge.submit(job)
 
@@ -307,7 +308,8 @@ def scatter(
     called: object = fixed.func
     if isinstance(called, Method):
         if called.definition.shape is not Shape.UNARY:
-            name, shape = called.definition.full_name, called.definition.shape.value
+            name = called.definition.full_name
+            shape = called.definition.shape.value
             raise ConfigError(f"{name} is {shape}: this requires a method without streams")
         check_no_retry(retry)
         job: Method | ScatteredFunction = called.narrowed(Selector.parse(where))

@@ -39,10 +39,16 @@ class FunctionThreads(ThreadBridge):
 
     def __init__(self, function: ScatteredFunction, farm: Farm, max_threads: int) -> None:
         watch_collections()
-        self.function, self.farm = function, farm
-        self._thread, self._pid, self.clock = 0, os.getpid(), None
+        self.function = function
+        self.farm = farm
+        # There is no Trio run, so only these attributes of the base class are set. No thread has the id 0.
+        self._thread = 0
+        self._pid = os.getpid()
+        self.clock = None
         self._executor = ThreadPoolExecutor(max_threads, f"rpcnet scatter {function.name}")
-        self._simulated, self._ended = 0, new_mailbox()
+        self._simulated = 0
+        """How many functions are running in a simulation."""
+        self._ended = new_mailbox()
 
     def submit(self, job: Job) -> None:
         self.function.budget.deposit()
@@ -106,7 +112,9 @@ class FunctionCall(Job):
             except Exception as error:
                 if (delay := self._function.backoff(error, attempt)) is None:
                     raise
-            self._check(mailbox := new_mailbox())
+            # Sleep for the backoff on a mailbox, so that a cancellation ends the sleep.
+            mailbox = new_mailbox()
+            self._check(mailbox)
             with suppress(Empty):
                 mailbox.get(timeout=delay)
         if inspect.iscoroutine(result):

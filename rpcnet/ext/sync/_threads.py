@@ -252,7 +252,8 @@ _process = Process()
 def process() -> Process:
     """Return the state of this process. In a forked child, the first call abandons the threads of the parent."""
     global _process  # noqa: PLW0603 - replaced as a whole, so that no lock is inherited
-    known, pid = _process, os.getpid()
+    known = _process
+    pid = os.getpid()
     if known.pid == pid:
         return known
     for thread in known.threads:
