@@ -5,7 +5,7 @@ calls (``caller.py``, ``hedging.py``). The methods that it overrides are documen
 
 Terms:
 
-* A *worker* is a node that advertises the service. A node is *degraded* if it is alive, but slow to respond.
+* A *worker* is a node that advertises the service. A node is *degraded* if its event loop has stalled lately.
 * A node is *ejected* while this client avoids it, because it has failed too many calls; see ``watch.py``.
 * A call may have a *key*. All calls with that key go to one node, its *owner*, unless the owner is so busy that they
   *spill over* to another node.

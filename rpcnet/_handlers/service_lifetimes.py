@@ -51,7 +51,7 @@ class ServiceLifetimes:
         self._managers = [lifetime for service in services if (lifetime := _lifetime(service, table)) is not None]
         """The context managers, in the order in which they are entered."""
         if table.loaded:
-            # Services may use loaded values while they are entered and left. Unused values are closed before that end.
+            # Services may use loaded values while they are entered and left, but unused values are closed first.
             loaded = table.loaded
             self._managers = [loaded.running(), self._reporting(), *self._managers, loaded.closing_unused()]
         self._managers = [*around, *self._managers]
