@@ -22,11 +22,11 @@ import attrs
 
 from rpcnet._util.bounded_dict import BoundedDict
 
-_SAMPLES = 7
+_SAMPLES = 7  # The usual duration is updated with the median of this many calls.
 _IN_A_ROW = 3
-_SLOW_FACTOR = 2.0
+_SLOW_FACTOR = 2.0  # A call is slow if it takes this many times the usual duration, plus the margin in seconds.
 _SLOW_MARGIN = 0.01
-_DOUBLES_AFTER = 120.0
+_DOUBLES_AFTER = 120.0  # The usual duration rises at most at the rate that would double it in this many seconds.
 _LIFETIME = 10.0
 _MAX_REMEMBERED = 4096
 

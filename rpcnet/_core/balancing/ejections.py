@@ -18,9 +18,9 @@ The rules of this file:
   ejected for several methods, the trial of a method with repeatable calls comes first, and the other methods wait.
 * When a node recovers for a method, trials begin immediately for its other methods, and for the other nodes of that
   method. Their failures may have had the same cause, and the recovered node must not get all calls.
-* If all nodes are ejected, all are called. Overload can make healthy nodes slow, so of the nodes that are ejected for
-  such reasons, only a share is skipped, the earliest first ("panic threshold" and "outlier detection" in Envoy's
-  documentation).
+* If all nodes are ejected, all are called. Overload can make healthy nodes slow, and skipping all slow nodes would
+  overload the rest. So only a share of the nodes is skipped for being slow, those that were ejected first ("panic
+  threshold" and "outlier detection" in Envoy's documentation).
 * Bad requests can eject healthy nodes. So when the remaining nodes are overloaded, the ejected nodes get their trials
   immediately.
 * A call with a key needs the state at the key's owner, so most ejections do not apply to it; see :class:`Tie`.
@@ -68,7 +68,11 @@ _BROKEN = (Reason.ERRORS, Reason.REFUSALS, Reason.ANNOUNCED)
 
 
 class Tie(enum.IntEnum):
-    """How firmly a call belongs to one node. An ejection only diverts the calls whose tie it ``breaks``."""
+    """How firmly a call belongs to one node.
+
+    An ejection only diverts the calls up to a certain tie, its ``breaks``. For example, with ``breaks=Tie.NONE``, calls
+    without a key avoid the ejected node, but calls with a key still go there.
+    """
 
     NONE = 0
     """The call has no key, so any node will do."""
@@ -236,6 +240,7 @@ class Ejections:
 
     def on_time(self, now: float) -> None:
         """Offer trials to the nodes whose pause is over, and end the ejections that are over."""
+        # The nodes for which some method has trials that cost nothing, because a failed trial is repeated elsewhere.
         has_free_trials = {ejection.node.id for ejection in self.current.values() if ejection.is_repeatable}
         for ejection in [ejection for ejection in self.current.values() if ejection.due <= now]:
             can_wait = (

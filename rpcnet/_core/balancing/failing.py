@@ -42,7 +42,8 @@ _KEPT = 0.95  # The weight that the average share of failures keeps with each ca
 _TRIAL_GAP = 2.0
 """A failure that comes after this many seconds without any failure is taken to be a client's trial."""
 _LIFETIME = 45.0  # An announcement is withdrawn after this many seconds without a failure.
-# A client's pause is ``_MIN_PAUSE`` plus a random part of a spread, which is shorter if the trial can be repeated.
+# A client's pause is ``_MIN_PAUSE`` plus a random part of a spread, in seconds. The spread is shorter for a
+# *repeatable* method, whose failed trial is retried on another node and so costs no call.
 _MIN_PAUSE = 3.0
 _REPEATABLE_SPREAD = 10.0
 _SPREAD = 37.0

@@ -30,17 +30,17 @@ import attrs
 from rpcnet._core.common_signals import LoadReported
 from rpcnet.events import ClusterEvent, NodeFailed, NodeJoined, NodeLeft, NodeReplaced
 
-_HALF_LIFE = 4.0
+_HALF_LIFE = 4.0  # Seconds in which the count in an answer loses half of its weight.
 _LATENCY_HALF_LIFE = 60.0
-_PRIOR_ANSWERS = 10.0
-_USUAL_KEPT = 0.999
-_CROWDED = 2.0
-_HALF = 0.5
-_REPORT_LIFETIME = 30.0
-_LEAST_SECONDS = 1e-6
+_PRIOR_ANSWERS = 10.0  # In the latency of one node, the mean of all nodes weighs as much as this many answers.
+_USUAL_KEPT = 0.999  # In the mean of all nodes, the weight that earlier answers keep with each new one.
+_CROWDED = 2.0  # A gossiped load only counts beyond this multiple of the average.
+_HALF = 0.5  # An estimate of at most half a call counts as idle.
+_REPORT_LIFETIME = 30.0  # Seconds after which the count in an answer is dropped.
+_LEAST_SECONDS = 1e-6  # A response time of 0 would have no logarithm.
 _REFRESH_INTERVAL = 0.5
 _FORGET_INTERVAL = 10.0
-_FORGET_AFTER = 300.0
+_FORGET_AFTER = 300.0  # Seconds without an answer after which a node's latency is forgotten.
 _MAX_NODES = 4096
 
 
@@ -84,8 +84,8 @@ class ReportedLoads:
         """Return by how many calls each node exceeds twice the average of the other workers, if it does; by node id."""
         calls = {node_id: load.calls for node_id, load in self.by_node.items() if load.until >= now}
         total = sum(calls.values())
-        part = _CROWDED / max(n_workers - 1, 1)
-        excess = {node_id: count - (total - count) * part for node_id, count in calls.items()}
+        allowed_share = _CROWDED / max(n_workers - 1, 1)  # Of the calls on all other workers together.
+        excess = {node_id: count - (total - count) * allowed_share for node_id, count in calls.items()}
         return {node_id: count for node_id, count in excess.items() if count > 0.0}
 
     def after(self, *events: ClusterEvent) -> ReportedLoads:
@@ -150,7 +150,7 @@ class LoadEstimator:
             self._reports[node_id] = (0, now)
 
     def sent(self, node_id: str, now: float) -> None:
-        """Record that a measured call was sent."""
+        """Record that a call was sent whose response time will be reported, unless it is :meth:`abandoned`."""
         self._waiting[node_id] = now
 
     def answered(self, node_id: str, seconds: float, now: float) -> None:

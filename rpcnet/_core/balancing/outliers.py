@@ -52,21 +52,22 @@ _UNKNOWN_SHARE = 0.15  # This is assumed of peers without any attempts.
 _BROKEN_SHARE = 0.5  # This is assumed of a broken node.
 _EVIDENCE = 6.0
 """The evidence that ejects a node: the logarithm of how much likelier its outcomes are if it is broken."""
-_EVIDENCE_PER_EJECTED = 2.0
-_HOPELESS_RUN = 6
-_BY_CHANCE = 1e-6
+_EVIDENCE_PER_EJECTED = 2.0  # The threshold rises by this much for each ejected node, up to three nodes.
+_HOPELESS_RUN = 6  # Once some node is ejected, this many failures in a row eject another one.
+_BY_CHANCE = 1e-6  # A run of refusals ejects a node if it is less probable than this.
 _DOUBTED_PAUSE = 1 / 16
 """The share to which a pause is cut if the ejection may have another explanation."""
 _LOW_RATE = 10.0
 """The calls per second up to which ``_EVIDENCE`` and ``_FIRST_PAUSE`` apply unchanged."""
 _MIN_PAUSE = 0.5
 _FIRST_PAUSE = 4.0
-_MIN_RESULTS = 5
-_MIN_KEYS = 6
+_MIN_RESULTS = 5  # Fewer attempts on the peers allow no comparison with them.
+_MIN_KEYS = 6  # This many different keys must fail before a node loses its keys.
+# An attempt is late after this factor times the longest attempt on the peers, plus a margin, but not before 0.1 s.
 _LATE_FACTOR = 3.0
 _LATE_MARGIN = 0.05
 _MIN_LATE = 0.1
-_JOB_SECONDS = 1.0
+_JOB_SECONDS = 1.0  # Calls that can take longer are jobs, and never late.
 _MAX_REMEMBERED = 1024
 
 _Outcome = tuple[NodeInfo, float, float | None]
@@ -117,6 +118,7 @@ class Outliers:
         self._recent.append((node, now, now - begun))
         # This runs for every call, so the usual case of no ejections and no suspects is checked first.
         if self._ejections.current and (ejection := self._ejections.get(node, self._method)) is not None:
+            # An attempt that began before the ejection is no trial.
             if begun < ejection.since:
                 return
             self._ejections.restore(ejection, now)
@@ -142,6 +144,7 @@ class Outliers:
         """Count an attempt that has failed or is late, and eject its node if the evidence suffices."""
         ejection = self._ejections.get(node, self._method)
         suspect = self._suspect(node)
+        # An ejection for a call with a key must also divert the calls with keys; see ``Tie``.
         tie = Tie.NONE if key is None else Tie.STRICT_KEY
         if ejection is not None and ejection.breaks >= tie:
             if begun < ejection.since or ejection.restored_at == math.inf:
@@ -195,6 +198,7 @@ class Outliers:
         full_windows = [window for window in (self._recent, self._refused) if len(window) == _WINDOW]
         since = max([_oldest_end(window) for window in full_windows], default=-math.inf)
         outcomes = self._on_peers(node, self._recent, since) + self._on_peers(node, self._refused, since)
+        # The share of the attempts on the peers that were refused or have failed. The 1 keeps it above zero.
         share = (outcomes.count(None) + 1) / (len(outcomes) + 1)
         return share <= _BROKEN_SHARE and share**suspect.refusals < _BY_CHANCE
 
@@ -210,6 +214,7 @@ class Outliers:
         # Peers in the same state do not count, or two broken nodes would excuse each other.
         alike = {node_id for (node_id, _), record in self._suspects.items() if record.keys >= _MIN_KEYS}
         outcomes = [took for peer, end, took in self._recent if end >= suspect.keys_fail_since and peer.id not in alike]
+        # The peers work if their failures are rare, compared both with their own attempts and with this node's keys.
         return len(outcomes) >= _MIN_RESULTS and outcomes.count(None) < _RARE_SHARE * min(len(outcomes), suspect.keys)
 
     def _fails_more(self, node: NodeInfo, suspect: _Suspect, now: float) -> bool:
@@ -217,6 +222,7 @@ class Outliers:
         self._recent.append((node, now, None))
         n_ejected = [method for _, _, method in self._ejections.current].count(self._method)
         needed = _EVIDENCE + math.log(self._pace(now)) + _EVIDENCE_PER_EJECTED * min(n_ejected, 3)
+        # How much likelier this failure is on a broken node than on a node like the peers, as a logarithm.
         step = math.log(_BROKEN_SHARE / min(self._share_on_peers(node), _BROKEN_SHARE))
         suspect.evidence = min(suspect.evidence + step, needed)
         suspect.in_a_row += 1

@@ -115,9 +115,10 @@ class FailureRun:
 
 @attrs.define(eq=False)
 class PlaceRecord:
-    """What is known about one place. Call :meth:`check_health` after changing ``succeeded``, ``lasting`` or ``run``.
+    """What is known about one place.
 
-    All floats are times, and ``-inf`` means never.
+    All floats are times, and ``-inf`` means never. Call :meth:`check_health` after changing ``succeeded``,
+    ``outlasting`` or ``run``.
     """
 
     state: State = State.HEALTHY

@@ -9,19 +9,16 @@ For example, node b lacks a package. It fails the jobs 1, 2 and 3, which are ret
 succeeds there, they may be bad inputs, and b goes on getting jobs. The first success on a is the *proof* that b is
 broken. Now b *pauses*, and afterwards gets one job as a *trial*. If that fails too, the pause doubles.
 
-``place_record.py`` has the states of a place, and ``retry_choice.py`` chooses places for retries. A *run* is the
-failures of a place since its latest success. A running job has *outlasted* the failures if it has lasted twice as long
-as they took, and then counts as a success. The rules of this file:
+The words of this file:
 
-* A place that fails jobs in a row is *to blame* while another place does better. Only a place that is to blame pauses.
-* Blame needs proof, if proof can be had. So if the failed jobs are retried, the place only pauses once one of them has
-  succeeded elsewhere.
-* The retries may be waiting behind a long job, which delays the proof. Many quick failures then stand in for the proof,
-  so that retries may test whether the place has been repaired.
-* When a place recovers by itself, its failures had some other cause, which may also explain the failures of the other
-  places. So these places get a trial immediately.
-* The place that does best may break too. While it keeps failing, places that have failed less get extra trials.
-* The processes of a pool share a machine and its code, so at most half of them pause without proof.
+* A place's *run* is its failures in a row, since its latest success.
+* A failing place is *to blame* while another place does better. Only a place that is to blame pauses, so if all places
+  fail alike, all go on getting jobs. If the failed jobs are retried, blame also needs the proof. If they are not
+  retried, no proof can ever come, so none is awaited.
+* A running job has *outlasted* the failures once it has run for twice as long as they took. It has then probably got
+  past their cause, and counts as a success. So nobody has to wait for the end of a long job to see that a place works.
+
+``place_record.py`` has the states of one place, and ``retry_choice.py`` chooses places for retries.
 """
 
 from __future__ import annotations
@@ -63,10 +60,11 @@ class Failure(NamedTuple, Generic[K]):
 class Places(Generic[K]):
     """Judges the places that run the jobs of one method. ``K`` is the type of the key that names a place.
 
-    The owner reports the outcome of each job, then calls :meth:`review`, and reads :attr:`paused`.
+    The owner reports the outcome of each job, then calls :meth:`review`, and reads :attr:`paused`. In all methods,
+    ``begun`` is when a job's attempt began, and ``earlier`` are the failed attempts of the same job before that one.
 
     Args:
-        share_one_machine: whether the places are the processes of one pool.
+        share_one_machine: whether the places are the worker processes of one pool, instead of nodes.
     """
 
     def __init__(self, *, share_one_machine: bool = False) -> None:
@@ -119,11 +117,12 @@ class Places(Generic[K]):
             place.lasting = place.hopeful = -inf
             place.check_health()
 
-        # The job seems to be a bad input, which speaks for the places where it has failed before.
+        # If the job has failed elsewhere too, it seems to be a bad input, which speaks for those other places. They
+        # need a new proof before they pause: an older proof may have come from an error that has passed.
         failed_elsewhere = [failure for failure in earlier if failure.place != key]
         for failure in failed_elsewhere:
             self._place(failure.place).bad_inputs += 1
-            self._demand_proof(failure)  # An older proof may have come from an error that has passed.
+            self._demand_proof(failure)
 
         if place.is_healthy:
             place.run = FailureRun(begun)
@@ -133,13 +132,15 @@ class Places(Generic[K]):
         run.length += 1
         run.quickest = min(run.quickest, took)
 
-        # A retry says little about this place if it got much further than the other failures here, or if it has already
-        # failed in two other places. It then does not postpone the time from which retries may test this place.
+        # A retry tests a failing place for a repair once the place has had no failure for a while, from ``tried_at``.
+        # A bad input says little about the place, so it does not restart that wait. A retry seems to be a bad input if
+        # it got much further than the other failures here, or if it has already failed in two other places.
         got_further = bool(earlier) and took > max(2 * run.quickest + _JITTER, (self.job_seconds or 0.0) / 2)
         seems_bad_input = got_further or len({failure.place for failure in failed_elsewhere}) > 1
         if run.length == 1 or not seems_bad_input:
             run.tried_at = now
 
+        # Prepare the pause, with exponential backoff. It only takes effect if ``review`` finds the place to blame.
         # Only a job that began after the last pause doubles the pause, so jobs that were sent together count once.
         if run.length > run.allowed and (begun >= run.resumes_at or run.pause < _JITTER):
             first = max(took, _PAUSE_PER_JOB * min(self.job_seconds or 1.0, 1.0))
@@ -150,11 +151,11 @@ class Places(Generic[K]):
         self._fails_after = took
         self.failing[key] = place
         if earlier:
-            self.repeats(Failure(key, begun))
+            self.repeats(Failure(key, begun))  # This job is of the kind that is retried, so a proof can be had.
         return run.length
 
     def repeats(self, failure: Failure[K]) -> None:
-        """Record that a job gets another attempt after a failure, which may prove its place broken."""
+        """Record that a job is retried after this failure. Its place then awaits the proof, unless it has one."""
         if not self._place(failure.place).is_proven_broken:
             self._demand_proof(failure)
 
@@ -215,8 +216,12 @@ class Places(Generic[K]):
     def _presume_outage(self, keys: Collection[K], now: float) -> float:
         """Treat nodes with many quick failures as proven broken, if a long job may be delaying the real proof.
 
+        The retries of the failed jobs may be waiting behind that long job. A retry only returns to a node where it has
+        failed if that node is proven broken and has *rested*, that is, has had no failure for a while. So without the
+        presumption, no retry would find out that the node has been repaired.
+
         Returns:
-            When that may next be due, because a place will have rested.
+            When the next such node will have rested, so that another review is due.
         """
         if self._share_one_machine:
             return inf
@@ -240,6 +245,9 @@ class Places(Generic[K]):
         self, keys: Iterable[K], running: Iterable[tuple[K, float]], now: float
     ) -> tuple[set[K], float]:
         """Count the running jobs that have outlasted the failures as successes of their places.
+
+        A place records the start of its latest such job twice: as ``barely_outlasting`` immediately, and as
+        ``outlasting`` once ``_JITTER`` cannot explain the job's length either. Only the second makes it healthy.
 
         Returns:
             The places that run a job which began during their current run of failures, and the next time at which a
@@ -270,7 +278,8 @@ class Places(Generic[K]):
     def _excuse(self, length: int, now: float) -> None:
         """End the pauses of all places that do not hang, because one place has recovered from ``length`` failures.
 
-        The processes of a pool are alike, so each of them may then fail that many jobs too before it pauses.
+        Those failures had some other cause, which may explain the failures of the other places too. Places whose jobs
+        time out are left as they are.
         """
         for run in [place.run for place in self.failing.values() if not place.run.hangs]:
             run.resumes_at = min(run.resumes_at, now)
@@ -281,7 +290,8 @@ class Places(Generic[K]):
     def _doubt(self, run: FailureRun, now: float) -> None:
         """Give other places extra trials, because the place that does best keeps failing: ``run`` is its run.
 
-        This happens once in ``_FAR_MORE`` failures, for the places that pause without proof and after fewer failures.
+        That place may have broken as well. The trials go to the places that have failed fewer jobs than are in its
+        ``best_run``, and whose failures may have been bad inputs.
         """
         if run.length < run.doubted + _FAR_MORE:
             return
@@ -293,7 +303,7 @@ class Places(Generic[K]):
                 place.run.resumes_at = now
 
     def _to_blame(self, keys: Collection[K], now: float) -> set[K]:
-        """Return the places that are to blame, and so pause. Places that are no worse than the others start afresh."""
+        """Return the places that are to blame, and so pause. A place that is no worse than the rest loses its pause."""
         places = [self._place(key) for key in keys]
         best_standing = max([place.standing for place in places], default=-inf)
         all_hang = all(place.hangs for place in places)
@@ -308,6 +318,7 @@ class Places(Generic[K]):
                 run.cancel_pause()
                 self._doubt(run, now)
             elif run.pause >= _JITTER and not place.is_healthy and (place.hangs or not run.lacks_proof):
+                # The pause is long enough to matter, and no proof is awaited. A place that hangs needs no proof.
                 blamed.append(key)
 
         if keys and set(blamed).issuperset(keys):
@@ -316,7 +327,8 @@ class Places(Generic[K]):
         if not self._share_one_machine:
             return set(blamed)
 
-        # Without proof, only half of a pool pauses: the processes whose last success is longest ago.
+        # The processes of a pool share a machine and its code. So without proof, at most half of them pause: the
+        # processes whose last success is longest ago.
         worst = sorted([key for key in blamed if key in keys], key=lambda key: self.failing[key].worked)
         return {key for rank, key in enumerate(worst) if rank < len(keys) // 2 or self.failing[key].is_proven_broken}
 

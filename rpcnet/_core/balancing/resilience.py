@@ -137,7 +137,7 @@ def may_retry(error: BaseException, *, idempotent: bool) -> bool:
 
 
 class Prospect(enum.Enum):
-    """Whether another attempt can help after an error for which :func:`is_doubtful` is true."""
+    """Whether another attempt can help after a *doubtful* error, which either the call or its node may have caused."""
 
     NONE = enum.auto()
     """Another attempt would fail too."""

@@ -80,7 +80,8 @@ class RetryChoice:
         """Return how safe a place is, as a sort key in which greater is safer.
 
         Healthy places come first, then failing places by how recently they have worked, and hung places last. The
-        merit only breaks ties.
+        *merit* breaks ties. Among failing places, it favours short runs. Among healthy places, for a job that has
+        already failed twice, it favours the places that have had a success.
         """
         if not place.is_healthy:
             merit = 1 if place.run.length <= FEW_FAILURES else 0

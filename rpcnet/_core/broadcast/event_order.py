@@ -135,7 +135,7 @@ class EventOrder:
         heard = self._heard.get(sender)
         delivered = list[Event]()
         if heard is None or boot_id > heard.boot_id:
-            # The sender is new or has restarted.
+            # The sender is new or has restarted. ``behind`` says how many earlier events may still be on their way.
             delivered = self._release(sender, float("inf"))
             heard = Heard(boot_id, max(1, number - event.behind))
         elif boot_id < heard.boot_id or number < heard.next or number in self._held.get(sender, ()):

@@ -275,7 +275,8 @@ class UserEventMachine:
         local = self._local()
         if local.boot_id != self._boot_id:
             # The node has raised its boot id, to get above an earlier process whose clock was ahead. Receivers ignore
-            # lower boot ids, so events need the new one. Receivers must not wait for the earlier numbers under it.
+            # lower boot ids, so events need the new one. The earlier events had the old boot id, and are forgotten here
+            # so that the next event does not make receivers wait for them.
             self._boot_id = local.boot_id
             self._repair.forget_own()
         identity = Identity(local.id, self._boot_id, self._number + 1)

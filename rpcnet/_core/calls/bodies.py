@@ -37,7 +37,7 @@ from .framing import MAX_TIMEOUT_MS, timeout_to_wire
 
 MAX_MESSAGE_CHARS = 8192
 _MAX_CHAR_BYTES = 4
-_ERROR_OVERHEAD = 64
+_ERROR_OVERHEAD = 64  # The bytes of an ERROR body that are kept free for everything but the message.
 _MAX_HOPS = 32
 _MAX_TRACEBACK_CHARS = 1 << 16
 _MAX_NAME_CHARS = 256

@@ -6,27 +6,16 @@ see it. The node only knows how long each call took, and its *company*: how many
 From these two numbers, :class:`ConcurrencyLimit` infers whether there is a queue. It keeps the average duration for
 each *octave* of company: 0, 1, 2 to 3, 4 to 7, and so on.
 
-When a call is refused:
+A new call is refused if both of these hold:
 
-* Nothing is refused without evidence of a queue: recent calls took a good part of the timeout, and clearly longer than
-  calls that had less company. A method that is merely slow, or whose calls differ, gives no such evidence.
-* With evidence, the expected duration of a new call is the number of running calls, including itself, times the recent
-  seconds per running call (Little's law). Twice the mean deviation is added, as for TCP's retransmission timer
-  (RFC 6298). The call is refused if it has less time than that.
-* A call that has missed its deadline may have been cut short, so its duration counts twice. Many such calls in a row
-  are evidence too, if they could not be cancelled and the node ran out of threads. Otherwise they may be long polls.
-* Starting to refuse needs strong evidence, but going on needs only weak evidence. If fewer calls turn out to be no
-  faster, the evidence disappears. The limit then rises by a third with each round of calls, until it refuses none.
+* It is expected to be late. Its expected duration is the number of running calls, including itself, times the recent
+  seconds per running call (Little's law). In the example, that is 201 times 10 ms.
+* There is *evidence* of a queue: recent calls took a good part of the timeout, and clearly longer than calls that had
+  less company. A method that is merely slow, or whose calls differ, gives no such evidence.
 
-When a call is admitted nevertheless:
-
-* Calls with as much company have needed less than half of this call's time.
-* Before the first refusal: the latest call alone does not predict a miss, or as many concurrent calls have just been
-  served in time. So bursts pass.
-* Before the first refusal: the company has not doubled, and no call has nearly missed its deadline. A method that
-  slowly becomes slower also gets more company, which only looks like a queue.
-* The method's own calls cannot explain the queue, judging by their *work*: their duration without their longest wait.
-  That exempts long polling, and cheap methods that wait behind expensive ones.
+A needless refusal is worse than a late call, so the first refusal needs strong evidence, and bursts are spared. After a
+refusal, the method is *limited* for a while, and weak evidence is enough. If fewer calls turn out to be no faster, the
+evidence disappears. The limit then rises by a third with each round of calls, until it refuses none.
 """
 
 from __future__ import annotations
@@ -48,10 +37,10 @@ _LESS_CONCURRENCY = 0.75  # Up to this share of the recent company counts as les
 _MARGIN = 0.05  # A call must be expected to end this share of its time before its deadline.
 _GROWTH = 1.3  # The factor by which the limit rises when the evidence has gone.
 _SURGE = 2.0  # Company that has grown by this factor is no gradual change.
-_NEARLY_LATE = 0.9
-_SLOWER = 4.0
+_NEARLY_LATE = 0.9  # A call that takes this share of the timeout has nearly missed its deadline.
+_SLOWER = 4.0  # A call that takes this many times longer than a queue could explain shows that the method has changed.
 _OWN_SHARE = 1 / 4  # The work of the running calls must amount to this share of the timeout.
-_WORK_DECAY = 1 / 256
+_WORK_DECAY = 1 / 256  # Like ``_GAIN``, but for a call with less work than usual.
 _FORGET_AFTER = 5.0  # Seconds without a call after which the recent averages are void.
 _RECENT_CALLS = 32
 
@@ -89,10 +78,11 @@ class ConcurrencyLimit:
         self._noise = _Average()
         """By how much the duration differs from one call to the next."""
         self._work = 0.0
-        """The usual seconds of a call without its longest wait."""
+        """The usual *work* of a call: its seconds without its longest wait. A long poll has hardly any."""
         self._limited_until = -math.inf
         """Until when the method counts as limited, so that weak evidence is enough."""
         self._late_in_a_row = 0
+        """How many calls in a row have missed their deadlines while the node had run out of threads."""
         self._most_served = 0
         """The most concurrent calls that were served in time since a call was last late."""
         # About the latest call: its end, the calls that ran then, its duration, and its duration per running call.
@@ -107,7 +97,7 @@ class ConcurrencyLimit:
         """Record a call that has ended.
 
         Args:
-            ahead: the number of other calls that were running when the call started.
+            ahead: the call's company: the number of other calls that were running when it started.
             seconds: how long the call ran.
             now: the time.
             work: these seconds without the call's longest wait; all of them if that wait is unknown.
@@ -138,6 +128,7 @@ class ConcurrencyLimit:
         self._last = seconds
         self._seconds.add(seconds)
         self._concurrency.add(ahead + 1)
+        # A call that has missed its deadline may have been cut short, so its duration counts twice.
         self._last_per_call = max(2 * per_call, self._per_call.mean) if is_late else per_call
         self._per_call.add(self._last_per_call)
 
@@ -163,11 +154,14 @@ class ConcurrencyLimit:
     def refusal(self, time_left: float, now: float) -> float | None:
         """Decide about a new call: return the seconds that it would take if it must be refused, or None to admit it."""
         if self.running < _MIN_RUNNING or self._work * self.running < _OWN_SHARE * time_left:
-            return None  # The calls of this method cannot explain a queue.
+            # The work of this method's own calls cannot explain a queue. That exempts long polling, and cheap methods
+            # that wait behind expensive ones.
+            return None
+        # Twice the mean deviation is added, as for TCP's retransmission timer (RFC 6298).
         expected = (self._per_call.mean + 2 * self._per_call.deviation) * (self.running + 1)
         similar = self._by_octave.get(self.running.bit_length())
         if expected <= time_left * (1 - _MARGIN) or (similar is not None and similar.mean < time_left / 2):
-            return None
+            return None  # The call should be in time, or calls with as much company have needed under half its time.
         is_limited = now < self._limited_until
         if not is_limited and self._may_be_in_time(time_left):
             return None
@@ -180,7 +174,10 @@ class ConcurrencyLimit:
 
     def _may_be_in_time(self, time_left: float) -> bool:
         """Return whether there is any reason to spare a call the first refusal."""
+        # As many concurrent calls have just been served in time, so this is only a burst.
         has_served_as_many = self.running < self._most_served and self._seconds.mean < time_left
+        # The company has not doubled, and the latest call was not nearly late. A method that slowly becomes slower also
+        # gets more company, which only looks like a queue.
         usual = min(self._concurrency.mean, self._running_at_end)
         is_gradual = self.running < _SURGE * usual and self._last < _NEARLY_LATE * time_left
         latest_predicts_success = self._last_per_call * (self.running + 1) <= time_left * (1 - _MARGIN)
@@ -192,7 +189,7 @@ class ConcurrencyLimit:
         if now - self._ended_at > _FORGET_AFTER + 2 * recent.mean:
             return False
         if self._late_in_a_row >= _RECENT_CALLS:
-            return True
+            return True  # These calls could not be cancelled, and have used up the threads, so they are no long polls.
 
         # Compare the recent calls with a baseline, which takes in one octave of less company after the other.
         base_seconds = base_weight = 0.0
@@ -202,6 +199,7 @@ class ConcurrencyLimit:
             base_seconds += average.mean * average.weight
             base_weight += average.weight
             base = base_seconds / base_weight
+            # The standard error of the difference between the two averages.
             error = self._noise.mean * math.sqrt(1 / base_weight + 1 / recent.weight)
             if recent.mean > max(_LATE_SHARE * time_left, _STRONG_RATIO * base, base + _STANDARD_ERRORS * error):
                 return True

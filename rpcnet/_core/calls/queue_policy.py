@@ -16,9 +16,10 @@ The rules of this file:
   expected to be one of the fast calls of its method.
 * A method may have become faster, as after a cold start. So a new queue refuses nothing for a fifth of the timeout.
 * A queue that has not been empty for a whole timeout and still refuses calls is a *standing* queue, which adds delay
-  but no throughput (Nichols and Jacobson, "Controlling Queue Delay", 2012). It is then kept short: each method may only
-  queue a little work. The limit is per method, so an expensive method cannot crowd out a cheap one. The limit ends when
-  it leaves servers idle, or when no call has been refused for a while.
+  but no throughput (Nichols and Jacobson, "Controlling Queue Delay", 2012). It is then *kept short*: each method may
+  only queue a tenth of a second of work, and further calls are refused even if they would be in time. The limit is per
+  method, so an expensive method cannot crowd out a cheap one. The limit ends when it leaves servers idle, or when no
+  call has been refused for a while.
 * Reviews take a bounded share of the time: the longer the queue, the rarer they are.
 """
 
@@ -40,9 +41,12 @@ _MARGIN = 0.05
 _SHORT_QUEUE = 0.1
 """Seconds of work that one method may have in a standing queue."""
 _SIMILAR_TIMEOUT = 1.25
+"""The limit of a standing queue applies to calls with up to this multiple of the timeout of the refused calls."""
 _CALM_AFTER = 1.0
+"""An overload counts as over after this many seconds without a refusal, at the earliest."""
 _TOLERATED_IDLE = 0.05
-"""The share of the capacity that a short queue may leave unused."""
+"""The share of the servers that may be idle while the queue is kept short."""
+# Seconds between two reviews: a fixed part, and a part for each call that the review has looked at.
 _REVIEW_INTERVAL = 0.01
 _REVIEW_INTERVAL_PER_CALL = 2e-5
 
@@ -75,9 +79,10 @@ class QueuePolicy:
         self._busy_since = math.inf
         """Since when the queue has not been empty; infinite while it is empty."""
         self._free = 0
-        """The servers that have been free since ``_counted_at``."""
+        """How many servers have been free since ``_counted_at``."""
         self._idle = 0.0
-        """The seconds of the whole capacity that a short queue has left unused, beyond what is tolerated."""
+        """The time that keeping the queue short has wasted, beyond ``_TOLERATED_IDLE``, in seconds of all servers. For
+        example, if 11 of 20 servers are free for 0.2 s, that adds (0.55 - 0.05) * 0.2 = 0.1."""
         self._standing_timeout = 0.0
         """The longest timeout of the calls that a standing queue has refused; 0 if the queue is not standing."""
         self.review_at: float = -math.inf
@@ -93,7 +98,10 @@ class QueuePolicy:
         self._durations[method].record(seconds, now)
 
     def assume(self, servers: int, seconds: float, now: float) -> None:
-        """Set the number of servers and the cost of method 0, for a queue at a caller, which sees no calls run."""
+        """Set the number of servers, and the seconds that a call takes, instead of measuring them.
+
+        This is for a queue at a caller, which sees no calls run. Such a queue has only one method, with the number 0.
+        """
         self.servers = servers
         self._durations[0].assume(seconds, now)
 
@@ -108,6 +116,7 @@ class QueuePolicy:
         self._free = free
 
     def _count_idle(self, now: float) -> None:
+        """Add the time since the last count to ``_idle``. Time in which all servers were busy reduces it."""
         if self.is_standing:
             unused = self._free / self.servers - _TOLERATED_IDLE
             self._idle = max(self._idle + unused * (now - self._counted_at), 0.0)

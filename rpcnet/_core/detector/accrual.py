@@ -23,7 +23,7 @@ from collections import deque
 from rpcnet._util.checks import is_number
 from rpcnet.errors import ConfigError
 
-_EXACT_UNTIL = 25.0
+_EXACT_UNTIL = 25.0  # In standard deviations.
 _SQRT_2 = math.sqrt(2.0)
 _LOG_SQRT_2_PI = 0.5 * math.log(2.0 * math.pi)
 

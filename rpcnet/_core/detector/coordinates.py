@@ -32,10 +32,10 @@ ORIGIN: Coordinates = (0.0, 0.0, 1e-4, 1.0)
 
 _MAX_SECONDS = 10.0
 _MAX_ERROR = 1.5
-_SUREST = 0.02
+_SUREST = 0.02  # The least error.
 _LEAST_HEIGHT = 1e-5
 _GAIN = 0.25
-_POINT = 1e-9
+_POINT = 1e-9  # Two nodes that are closer than this are at the same point.
 # A new position is published if it has moved by this share of a typical round trip and by this many seconds, or if its
 # error has changed by this much.
 _MOVED_PART = 0.2

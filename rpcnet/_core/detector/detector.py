@@ -107,7 +107,7 @@ _ACCUSERS_FIRST = 3.0  # Other nodes wait for the accusers' verdict for this man
 _MAX_REPEATS = 2
 _LONGEST_PAUSE = 60.0  # Announced stalls extend a suspect's time up to this many seconds.
 _GIVE_UP_TIMEOUTS = 4.0  # A node that is cut off gives up the others after this many times a suspect's usual time.
-_MAX_SLOWDOWN = 4
+_MAX_SLOWDOWN = 4  # Stalls of this node lengthen its periods by at most this factor.
 _SEVERE_STALL = 2.0  # Seconds. A longer stall of this node means that its machine is severely overloaded.
 
 

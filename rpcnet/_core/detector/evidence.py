@@ -36,9 +36,9 @@ from .probe_schedule import Peers
 from .prober import Cycle
 from .suspicion import REFUSED_PHI, SuspicionTable
 
-_LEAST_TARGETS = 5
-_FEWEST_TARGETS = 2
-_MOST_INTERVALS_OVERDUE = 4
+_LEAST_TARGETS = 5  # A node must have probed this many members before it can seem cut off,
+_FEWEST_TARGETS = 2  # or all of them in a smaller cluster, but at least this many.
+_MOST_INTERVALS_OVERDUE = 4  # Short stalls postpone giving up members by at most this many times the usual wait.
 
 
 def looks_isolated(outcomes: Sequence[tuple[str, bool]], accused_by_others: Sequence[str], n_others: int) -> bool:
@@ -226,7 +226,7 @@ class Evidence:
             self.isolation.begin(failed, give_up_after, now)
             return [SelfIsolated(failed=tuple(failed), at=now)]
         self.isolation.end()
-        self._suspicions.delay(0.0, now, judge_from=now, is_long=True)
+        self._suspicions.delay(0.0, now, judge_from=now, is_long=True)  # As after a long stall, the clocks restart.
         return []
 
     def expired_members(self, now: float) -> list[NodeInfo]:

@@ -30,8 +30,8 @@ _MOST_SLOWNESS = 4.0
 _MANY_ARRIVALS = 32
 _ARRIVALS_COUNT_FOR = 20.0
 _LENIENT_FOR = 20.0
-_CROWDED_FOR = 40.0
-_HOLD_FOR = 3.0
+_CROWDED_FOR = 40.0  # Seconds after a mass join for which suspects have the most time.
+_HOLD_FOR = 3.0  # Seconds for which a node that has just started holds back the announcement of its stalls.
 _LONGEST_HOLD = 6.0
 
 

@@ -4,47 +4,30 @@ A fixed timeout is too short on a lossy network, and too long on a good one. An 
 probable the observed silence would be if the member were alive. *Phi* is ``-log10`` of that probability, so a phi of 2
 is one chance in a hundred (Hayashibara et al. 2004). There are two stages.
 
-**1. The evidence of one observer.** A probe is a *cycle* of several attempts to get an answer: direct pings, and pings
+**1. The evidence of one observer.** A probe is a *cycle* of several *trials* to get an answer: direct pings, and pings
 through other nodes, the *helpers*. A live member can stay silent in three ways:
 
-* *A packet is lost.* :class:`LossModel` estimates the probability ``l`` that a ping or its answer is lost, from all
-  probes together. It starts at one in twenty (a Beta prior), and old probes fade. The one-way loss is
-  ``1 - sqrt(1 - l)``. Gossip must react within seconds when loss begins, so it gets the greater of this estimate and
-  one from about the last ten probes.
+* *A packet is lost,* with the probability ``l`` that :class:`LossModel` estimates.
 * *The answer is still on its way.* ``F(t)`` is the probability that an answer that is not lost has arrived ``t``
   seconds after its ping (``round_trips.py``).
-* *The observer itself is the cause,* with the probability ``q``. :class:`Credibility` derives it from the share ``f``
-  of failures in the latest cycles to 20 distinct targets (Lifeguard's local health, as a probability). Targets that
-  other nodes accuse too are left out.
+* *The observer itself is the cause,* with the probability ``q`` that :class:`Credibility` estimates.
 
-With attempts at the times ``t_e``, each with its own loss ``l_e``::
+With trials at the times ``t_e``, each with its own loss ``l_e``::
 
-    m(t) = product over the attempts e of [ l_e + (1 - l_e) (1 - F(t - t_e)) ]     all are lost or late
-    q    = max(0.001, f^2),   f = failed / (tested + 10)
+    m(t) = product over the trials e of [ l_e + (1 - l_e) (1 - F(t - t_e)) ]     all are lost or late
     phi  = -log10( m(t) + q )
 
-For example, six pings that are long overdue at 5 % loss give m = 0.05^6, so ``q`` dominates, and phi is 3. No observer
-reports more than that, and an observer whose probes fail everywhere reports hardly anything.
+For example, six pings that are long overdue at 5 % loss give m = 0.05^6. ``q`` is at least 0.001, so it dominates, and
+phi is 3. No observer reports more than that, and an observer whose probes fail everywhere reports hardly anything.
 
-A helper reports if it got no answer either (Lifeguard's nack). The request has then reached the helper, so its factor
-in ``m`` is reduced to the probability that all of its own pings were lost. It also counts as an answering target in
-``f``. If no helper of a cycle reports anything, that counts as half a failed target in ``f``.
+**2. The verdict.** An observer with enough evidence *accuses* the member. The suspect is declared failed, or
+*convicted*, when two conditions hold (:func:`joint_phi`):
 
-**2. The verdict.** A suspect is declared failed, or *convicted*, when there is enough evidence from all accusers *and*
-it has had the time to refute. In a cluster of N nodes, ``t`` seconds after the suspicion began::
+* The phi of all accusers adds up to what is *needed* (:func:`needed_evidence`).
+* The suspect has had the time to *refute* the suspicion. That *minimum timeout* is the longest pause that a live node
+  may have, plus the time in which gossip spreads its refutation. ``suspicion.py`` sets it.
 
-    Phi    = conviction_phi + max(0, log10(N / 40))     the threshold
-    E      = the sum of the accusers' phi
-    need   = min(Phi, 2 ceil((N - 1) / 2))              the evidence that is enough; less if few nodes can accuse
-    P      = pause_tolerance + the longest stall that the suspect announces, at most 60 s
-    D      = the measured time in which gossip reaches 99 % of the nodes (``gossip.py``)
-    T_s    = P + D                                      the minimum timeout
-    S      = 1 + the seconds by which this node was repeatedly late, at most 4 (``overload.py``)
-    phi(t) = -log10( [10^(-Phi E / need) + 10^(-Phi t / (S T_s))] / 2 )
-
-The last line is a smooth minimum of ``Phi E / need`` and ``Phi t / (S T_s)``, so neither evidence nor time is enough
-alone. A node that pauses for up to ``P`` still has ``D`` left to refute, for every N. The suspect has failed when
-``phi(t) >= Phi``, and after ``4 T_s`` regardless of the evidence.
+With weaker evidence, the verdict comes later. After four times the minimum timeout, it comes regardless.
 """
 
 from __future__ import annotations
@@ -62,15 +45,15 @@ MOST_TIMEOUTS = 4.0
 """A suspect has at most this many times the minimum timeout."""
 
 _FORGET = 0.99  # The weight that earlier probes keep with each new one.
-_FORGET_SOON = 0.9
-_WINDOW = 20
+_FORGET_SOON = 0.9  # The same for the recent loss, which so covers about ten probes.
+_WINDOW = 20  # The number of distinct targets by which a node judges its own probes.
 _MIN_DOUBT = 1e-3
 _RECENT = 10
-_SILENT_HELPERS = 0.5
+_SILENT_HELPERS = 0.5  # If no helper of a cycle reports anything, that counts as this much of a failed target.
 
 
 class LossModel:
-    """How often a ping or its answer is lost, pooled over all probes."""
+    """Estimates how often a ping or its answer is lost, from all probes together. Old probes fade."""
 
     def __init__(self) -> None:
         self._lost = self._recently_lost = 0.0
@@ -95,7 +78,7 @@ class LossModel:
 
     @property
     def recent_one_way(self) -> float:
-        """Like :attr:`one_way`, but higher if the latest probes have lost more."""
+        """Like :attr:`one_way`, but higher if the latest probes have lost more, so that gossip can react in seconds."""
         round_trip = self._recently_lost / (self._recently_lost + self._recently_arrived + 2.0)
         return max(1.0 - math.sqrt(1.0 - round_trip), self.one_way)
 
@@ -117,7 +100,11 @@ class Trial:
     loss: float
     """The probability that no answer comes although the target is alive."""
     hops: int = 1
-    """The round trips that an answer needs: 2 through a helper. It is 0 once the helper has reported no answer."""
+    """The round trips that an answer needs: 2 through a helper.
+
+    It is 0 once the helper has reported that it got no answer either (Lifeguard's nack). No answer is then on its way,
+    and ``loss`` becomes the probability that all of the helper's own pings were lost.
+    """
 
 
 def silence_probability(model: RoundTripModel, peer: str, trials: Iterable[Trial], now: float) -> float:
@@ -130,7 +117,10 @@ def silence_probability(model: RoundTripModel, peer: str, trials: Iterable[Trial
 
 
 class Credibility:
-    """How credible this node's own probes are, judging by the latest cycles to 20 distinct targets."""
+    """How credible this node's own probes are, judging by the latest cycles to 20 distinct targets.
+
+    This is Lifeguard's local health, as a probability. A helper that reports anything counts as an answering target.
+    """
 
     def __init__(self) -> None:
         self._outcomes: BoundedDict[str, float] = BoundedDict(_WINDOW)
@@ -155,6 +145,8 @@ class Credibility:
     def doubt(self, accused_by_others: Container[str]) -> float:
         """Return q, the probability that this node itself causes its probes to fail.
 
+        It is ``(failed / (tested + 10))^2``: 0.001 if one target in 20 fails, and 0.44 if all 20 do.
+
         Args:
             accused_by_others: targets that other nodes accuse too, which say nothing about this node.
         """
@@ -166,17 +158,25 @@ class Credibility:
 
 
 def conviction_phi(base: float, n_members: int) -> float:
-    """Return Phi: the phi required to declare a node failed in a cluster of ``n_members``."""
+    """Return the phi required to declare a node failed: ``base`` up to 40 members, and one more for each factor 10."""
     return base + max(0.0, math.log10(max(n_members, 1) / 40))
 
 
 def needed_evidence(phi: float, n_members: int) -> float:
-    """Return the accusers' total evidence that is enough for a verdict: ``phi``, or less in a very small cluster."""
+    """Return the accusers' total evidence that is enough for a verdict.
+
+    That is the required ``phi``, unless too few nodes could accuse: a phi of 2 from half of the other nodes is enough.
+    """
     return min(phi, 2.0 * math.ceil(max(n_members - 1, 1) / 2))
 
 
 def joint_phi(phi: float, evidence: float, need: float, elapsed: float, min_timeout: float) -> float:
-    """Return how strongly a suspect is suspected: the smooth minimum of evidence and time, as in the file's header.
+    """Return how strongly a suspect is suspected. The verdict is due when the result reaches the required ``phi``.
+
+    Evidence and time are each scaled so that they equal ``phi`` when they are just enough. The result is a smooth
+    minimum of the two, so neither is enough alone::
+
+        -log10((10 ^ -by_evidence + 10 ^ -by_time) / 2)
 
     ``elapsed`` is the age of the suspicion in seconds. The other arguments are as for :func:`conviction_time`.
     """

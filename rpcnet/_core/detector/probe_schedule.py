@@ -33,9 +33,9 @@ from rpcnet.events import NodeInfo
 if TYPE_CHECKING:
     import random
 
-_UNKNOWN = -1.0
+_UNKNOWN = -1.0  # Marks the coordinates of a member that has not sent any; a real error is never negative.
 _N_COLUMNS = 4  # x, y, height, error
-_TRIES = 4
+_TRIES = 4  # A sample draws at most this many times as many members as it needs.
 
 
 class Peers:

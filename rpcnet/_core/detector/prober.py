@@ -66,7 +66,7 @@ HELPER_PINGS = 3
 ASKING_AFTER = 0.1
 """The part of a period after which helpers are asked."""
 
-_SLOTS = (0, 1, 3, 7, 15, 31)  # The times of the pings, in steps.
+_SLOTS = (0, 1, 3, 7, 15, 31)  # The times of the pings, in *steps*; a step is the ``r`` of the file's header.
 _SHORTEST_STEP = 0.01  # This and the next are parts of a period.
 _EARLIEST_END = 0.4
 _FIRST_ASKING = 2  # The index of the earliest ping that may be sent with requests to helpers.
@@ -182,7 +182,7 @@ class Cycle:
 
 
 _LATE_ANSWERS = 4.0  # For how many periods a ping is remembered.
-_MOST_STALLS = 4
+_MOST_STALLS = 4  # The pauses of one cycle add up to at most this many times the longest recent stall.
 _BRIEF_SLOWDOWN = 2  # A node that has slowed down by more than this factor sends fewer pings.
 _SURE = 0.5  # Coordinates with a greater error are not used to time pings.
 _ZONE = "zone"

@@ -24,12 +24,12 @@ from collections.abc import Callable
 from rpcnet._util.bounded_dict import BoundedDict
 
 _Z90 = 1.2815515655446004  # The 90th percentile of the standard normal distribution.
-_FORGET = 0.99
-_MIN_SIGMA = 0.1
-_PRIOR_WEIGHT = 4.0
-_OWN_HISTORY_GAIN = 0.25
+_FORGET = 0.99  # The weight that earlier samples keep with each new one.
+_MIN_SIGMA = 0.1  # The least standard deviation: round trips are assumed to vary by at least a tenth.
+_PRIOR_WEIGHT = 4.0  # The initial assumption weighs as much as this many samples.
+_OWN_HISTORY_GAIN = 0.25  # The weight of a new sample in the typical round trip of its peer.
 _MAX_PEERS = 1024
-_LEAST = 1e-6
+_LEAST = 1e-6  # A round trip of 0 would have no logarithm.
 
 
 def _normal_cdf(z: float) -> float:
@@ -65,6 +65,7 @@ class RoundTripModel:
     def observe(self, peer: str, rtt: float) -> None:
         """Record a measured round trip of ``rtt`` seconds."""
         value = math.log(max(rtt, _LEAST))
+        # Update the exponentially weighted mean and variance of the deviation from the prediction.
         residual = value - self._expected(peer)
         self._weight = self._weight * _FORGET + 1.0
         gain = 1.0 / self._weight
@@ -72,6 +73,7 @@ class RoundTripModel:
         self._mean += gain * surprise
         self._variance = (1.0 - gain) * (self._variance + gain * surprise * surprise)
 
+        # Update the predictions, for all peers and for this one.
         self._all += max(gain, 1.0 - _FORGET) * (value - self._all)
         typical = self._typical.get(peer, value)
         self._typical.renew(peer, typical + _OWN_HISTORY_GAIN * (value - typical))

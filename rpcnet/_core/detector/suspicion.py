@@ -35,12 +35,8 @@ A closed port:
 
 Stalls of this node's own event loop:
 
-* A stall pauses the clock of a suspicion. But these pauses must not multiply with the extra time for overload or weak
-  evidence, so the total has a limit. With S as the longest recent stall of this node or of the suspect, the limit is
-  four times the minimum timeout plus 4 S. It is at least 20 S, because gossip takes many iterations of late event
-  loops. For a closed port, the limit is the minimum timeout, and at least 4 S.
-* Any ping or answer of the suspect lifts that limit. A node that is starved of CPU time answers old pings long before
-  it reads that it is suspected.
+* A stall pauses the clock of a suspicion, because the refutation may be waiting in the socket. But these pauses must
+  not multiply with the extra time for overload or weak evidence, so the total has a limit, ``latest_at``.
 """
 
 from __future__ import annotations
@@ -63,8 +59,8 @@ REFUSED_PHI = 3.0
 
 _HASH_BITS = 64
 _LEAST_REFUSERS = 2
-_STALLS_TO_ANSWER = 4
-_STALLS_TO_REFUTE = 20
+_STALLS_TO_ANSWER = 4  # Between nodes that keep stalling, a round trip may take this many stalls.
+_STALLS_TO_REFUTE = 20  # Gossip takes many iterations of late event loops, so a refutation may take this many.
 
 
 @attrs.define(eq=False)
@@ -144,6 +140,7 @@ class OpenSuspicion:
     def latest_at(self) -> float:
         """The time beyond which stalls of this node do not postpone the verdict."""
         if self.is_heard:
+            # A node that is starved of CPU time answers old pings long before it reads that it is suspected.
             return math.inf
         time_to_answer = _STALLS_TO_ANSWER * self.longest_stall
         if self.is_refused():

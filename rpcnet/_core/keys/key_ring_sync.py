@@ -15,7 +15,8 @@ The rules of this file:
   one, the first node sends its keys in a second note.
 * A certificate alone is not enough to get or set keys. The connection must have verified the other node's name, and the
   node must also prove that it knows a key that this node has or had. A *proof* is a hash of the prover's name under
-  that key, so it is useless to other nodes. Of a removed key, a node only keeps the value that checks proofs.
+  that key, so it is useless to other nodes. Of a removed key, a node only keeps its *checker*: a derived value that
+  makes and checks proofs, but cannot decrypt.
 * A configured key also stands for its *substitutes*, the derived keys that a ring installs if the key's one-byte id is
   taken (``keyring.py``). The cluster may have installed one of them instead of the key.
 * Messages are validated completely before any part is used.
@@ -69,7 +70,7 @@ class RingVersion:
 
 
 def print_of(fingerprints: Sequence[str]) -> bytes:
-    """Return the hash of a ring, given the fingerprints of its keys, the one in use first."""
+    """Return the hash (the *print*) of a ring, given the fingerprints of its keys, the one in use first."""
     text = "/".join((fingerprints[0], *sorted(fingerprints[1:])))
     return hashlib.blake2b(text.encode(), digest_size=_PRINT_BYTES, person=b"rpcnet key ring").digest()
 

@@ -6,10 +6,11 @@ compare one hash per bucket, and they transfer only the buckets that differ. A *
 
 The rules of this file:
 
-* A table has 64 buckets. A record's bucket depends only on its id; its hash covers its id, its address and what orders
-  records: boot id, incarnation, state, meta version. The metadata itself is not hashed, since its owner promises one
-  content per meta version. Neither are vitals (stall class, coordinates, epoch), which change without being news. The
-  address is hashed because two nodes of one name that started in the same millisecond differ in nothing else.
+* A table has 64 buckets. A record's bucket depends only on its id. The record's hash covers its id, its address, and
+  the fields that tell which of two records is newer (``members.py``): boot id, incarnation, state and meta version. The
+  address is included because two nodes of one name that started in the same millisecond differ in nothing else.
+* A node's metadata is not hashed, because the node promises one content per meta version. Neither are its *vitals*,
+  such as its stalls and network coordinates, which change without being news.
 * A bucket's hash is the exclusive or of its records' hashes, so a change costs two hashes regardless of the table's
   size, and the order of changes does not matter. Equal tables have equal hashes. Different tables have equal hashes by
   accident once in 2**64; a member could hide a difference on purpose, but could as well keep silent.

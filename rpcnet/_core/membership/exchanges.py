@@ -334,6 +334,7 @@ class AskerExchange:
         self._to_show = shown
         self._max_records = max_records
         self._pages_left = 2 + max_records // _LEAST_PER_PAGE
+        """How many more pages an honest answerer could need, so that no answerer can keep the exchange going."""
         self._mask = ALL_BUCKETS
         """The buckets that are being read."""
         self._cursor = ""

@@ -7,52 +7,16 @@ is a short report that a node is still alive. Below, N is the size of the cluste
 The rules of the queue of updates:
 
 * At most one update per subject is queued, the newest. A newer update restarts the count of transmissions.
-* One node sends an update at most ``max(8, multiplier * ceil(log10(N + 1)))`` times and then drops it. This is
-  memberlist's formula with a floor of 8. Without the floor, the limit would be 4 below ten nodes, and at 30 % loss some
-  nodes would wait for seconds.
-* A share of ``exp(-limit)`` of the nodes misses an update, where only the datagrams that arrive count. So the limit is
-  divided by the measured share that arrives. Otherwise one node in five thousand would miss an update at 30 % loss.
+* One node sends an update at least 8 times, more in a large cluster or with packet loss, and then drops it.
 * Failures and departures are sent twice as often. A node that misses a failure notices nothing until it probes the
   subject or compares tables with another node, and the loss rate is known only after many probes.
-* If many updates about joined nodes wait, and another member's table equals this node's, these updates have spread, and
-  are dropped. After hundreds of nodes have started at once, every node would otherwise repeat them for many seconds. A
-  node that missed some of the updates notices this when it compares its table.
 * The least-sent update goes first, the older before the newer. An update about the receiver precedes all others.
 * An update carries its age: the sum of the times that it has spent in nodes since it was first published.
 * A refresh is not news: it waits to be piggybacked on a probe or an answer, and each node passes it on at most six
   times. So all refreshes together use a bounded share of existing traffic.
 
-The rules of rounds:
-
-* In a small cluster, a round avoids the receivers of the last rounds. With independent choices, one update in forty
-  misses one of ten nodes when 30 % loss has just begun.
-* A round that begins late shows that the machine is overloaded. The next round is then postponed by four times the
-  lateness, but by at most ten intervals.
-* If probes and answers carry the remaining news away between two rounds, the timer of the second round still fires.
-  Otherwise the round for the next news would seem to be late.
-
-The *dissemination time* D says how long news takes to reach 99 % of the nodes. The failure detector waits that long for
-a suspect's refutation. Each node estimates D from the ages of the news that it receives (:class:`DisseminationTime`):
-
-* News spreads like an epidemic. At first, the number of informed nodes grows exponentially with a time constant
-  ``tau``, so a typical node is informed after ``tau ln(N + 1)``. Then the number of uninformed nodes shrinks with the
-  same constant: one node in 100 is still uninformed ``tau ln(100)`` later, and one in 10^4 ``tau ln(10^4)`` later. With
-  the loss rate p, the formula is::
-
-      tau = gossip_interval / ((fanout / 2)(1 - p))
-      D = tau(ln(N + 1) + 4.61)
-
-* It is acceptable that one node in 100 misses a refutation, because a node probes the suspect itself shortly before it
-  declares the suspect failed. Whether gossip is fresh is judged by the longer time, after which all but one node in
-  10^4 are informed.
-* Measurements correct the formula in two ways. The mean age shifts D, and the spread of the ages scales the term 4.61.
-  By the formula, the standard deviation of the ages is ``tau pi / sqrt(3)``.
-* Samples are divided by ``tau`` before they are used, so that they stay valid when the cluster grows or the loss
-  changes. Mean and spread start at the formula's values, with the weight of ten samples. A quiet cluster yields two
-  samples per minute. At that rate, old samples lose half of their weight in about half an hour.
-* No single sample may dominate, because a node that was away for an hour hears news that is an hour old. So a sample is
-  capped at the age that one sample in a hundred exceeds, according to the measurements so far. D is always between half
-  the formula's value and six times that value.
+The failure detector must know how long a suspect's refutation may take to arrive. So each node also estimates how long
+news takes to spread, from the ages of the news that it receives (:class:`DisseminationTime`).
 """
 
 from __future__ import annotations
@@ -90,7 +54,11 @@ _MAX_PAUSES = 10.0
 
 
 def transmit_limit(multiplier: int, n_members: int) -> int:
-    """Return how often one node sends an update in a cluster of ``n_members``."""
+    """Return how often one node sends an update in a cluster of ``n_members``.
+
+    This is memberlist's formula with a floor of 8. Without the floor, the limit would be 4 below ten nodes, and at 30 %
+    loss some nodes would wait for seconds.
+    """
     return max(_MIN_TRANSMISSIONS, multiplier * math.ceil(math.log10(n_members + 1)))
 
 
@@ -113,12 +81,17 @@ class GossipRounds:
 
     @property
     def is_expected(self) -> bool:
-        """Whether the last round left news for the next one."""
+        """Whether the last round left news for the next one.
+
+        The timer of that next round must fire even if probes and answers have carried the news away meanwhile.
+        Otherwise the round for the next news would seem to be late.
+        """
         return self._expected < math.inf
 
     def begin(self, now: float, *, is_leaving: bool) -> None:
         """Begin a round, and schedule the next."""
         interval = self._interval / (_LEAVE_HASTE if is_leaving else 1)
+        # A round that begins late shows that the machine is overloaded, so the next round is postponed.
         lateness = max(now - self._expected, 0.0)
         self.at = now + interval + min(_PAUSE_IF_LATE * lateness, _MAX_PAUSES * interval)
 
@@ -127,6 +100,8 @@ class GossipRounds:
         n_others = len(peers) - fanout
         if n_others <= 0 or len(peers) > _FEW_PEERS:
             return rng.sample(peers, min(fanout, len(peers)))
+        # In a small cluster, avoid the receivers of the last rounds. With independent choices, one update in forty
+        # misses one of ten nodes when 30 % loss has just begun.
         avoided = self._latest[-min(n_others, _MIN_TRANSMISSIONS) :]
         chosen = rng.sample([peer for peer in peers if peer not in avoided], fanout)
         self._latest = avoided + chosen
@@ -198,7 +173,11 @@ class GossipQueue(TransmitQueue[str, tuple[bytes, float]]):
         """The subjects whose update says that they have joined."""
 
     def transmit_limit(self, n_members: int) -> int:
-        """Return how often an update is sent in a cluster of ``n_members``, given the loss."""
+        """Return how often an update is sent in a cluster of ``n_members``, given the loss.
+
+        A share of ``exp(-limit)`` of the nodes misses an update, where only the datagrams that arrive count. So the
+        limit is divided by the share that arrives. Otherwise one node in 5,000 would miss an update at 30 % loss.
+        """
         return round(transmit_limit(self._multiplier, n_members) / (1.0 - self.loss))
 
     def put(
@@ -227,7 +206,12 @@ class GossipQueue(TransmitQueue[str, tuple[bytes, float]]):
         return update
 
     def drop_arrivals(self, more_than: int = MUCH_NEWS) -> None:
-        """Drop all updates about nodes that have joined, if there are more than ``more_than`` of them."""
+        """Drop all updates about nodes that have joined, if there are more than ``more_than`` of them.
+
+        This is called when another member's table equals this node's, which shows that these updates have spread.
+        After hundreds of nodes have started at once, every node would otherwise repeat them for many seconds. A node
+        that missed some of the updates notices this when it compares its table.
+        """
         if len(self._arrivals) > more_than:
             for subject in tuple(self._arrivals):
                 self.discard(subject)
@@ -337,10 +321,11 @@ class RefreshQueue:
 
 _NEARLY_ALL = 9.21  # ln(10^4)
 _MOST = 4.61  # ln(100)
-_MAX_SURPRISE = math.log(100.0)
+_MAX_SURPRISE = math.log(100.0)  # One sample in a hundred is this much later than usual, in units of tau.
 _DEVIATIONS = math.pi / math.sqrt(3.0)  # The standard deviation of the ages by the formula, in units of tau.
-_PRIOR_WEIGHT = 10.0
-_FORGET = 0.99
+_PRIOR_WEIGHT = 10.0  # Mean and variance start at the formula's values, with the weight of this many samples.
+_FORGET = 0.99  # At the two samples per minute of a quiet cluster, old ones lose half their weight in half an hour.
+# The measured time is always between these multiples of the formula's value.
 _LEAST_PART = 0.5
 _MOST_PART = 6.0
 
@@ -351,12 +336,28 @@ def time_constant(interval: float, fanout: int, one_way_loss: float) -> float:
 
 
 def dissemination_time(interval: float, fanout: int, n_members: int, one_way_loss: float) -> float:
-    """Return the seconds until news has reached 99.99 % of the cluster, by the formula alone."""
+    """Return the seconds until news has reached 99.99 % of the cluster, by the formula alone.
+
+    This time is for judging whether gossip is fresh. :class:`DisseminationTime` explains the formula.
+    """
     return time_constant(interval, fanout, one_way_loss) * (math.log(n_members + 1) + _NEARLY_ALL)
 
 
 class DisseminationTime:
-    """This node's measurements of the dissemination time."""
+    """Estimates D, the seconds in which news reaches 99 % of the nodes.
+
+    News spreads like an epidemic. At first, the number of informed nodes grows exponentially with the time constant
+    ``tau``, so a typical node is informed after ``tau ln(N + 1)``. Then the number of uninformed nodes shrinks with the
+    same constant, so one node in 100 is still uninformed ``tau ln(100)`` later::
+
+        D = tau(ln(N + 1) + ln(100))
+
+    It is acceptable that one node in 100 misses a refutation, because a node probes the suspect itself shortly before
+    it declares the suspect failed.
+
+    Measurements correct both terms: the mean age of the news shifts the first, and the spread of the ages scales the
+    second. They are kept in units of ``tau``, so that they stay valid when the cluster grows or the loss changes.
+    """
 
     def __init__(self, interval: float, fanout: int) -> None:
         self._interval = interval
@@ -372,7 +373,8 @@ class DisseminationTime:
         if not 0.0 <= age < math.inf:
             return
         tau = time_constant(self._interval, self._fanout, one_way_loss)
-        # How much later than usual the news came, capped so that one very old sample cannot dominate.
+        # How much later than usual the news came. A node that was away for an hour hears news that is an hour old, so
+        # this is capped at what one sample in a hundred exceeds, according to the measurements so far.
         surprise = age / tau - math.log(n_members + 1) - self._shift
         surprise = min(surprise, _MAX_SURPRISE * math.sqrt(self._variance) / _DEVIATIONS)
         # Update the exponentially weighted mean and variance.

@@ -44,20 +44,20 @@ from .roster import Roster
 LOADS = b"\x07"
 """The first byte of a string of loads."""
 
-_FULL_STEP = 41
-_ENTRY = struct.Struct("!8sHB")
-_AGED = struct.Struct("!H8sHB")
+_FULL_STEP = 41  # The highest step, which stands for a node at its limit.
+_ENTRY = struct.Struct("!8sHB")  # Key, boot and step.
+_AGED = struct.Struct("!H8sHB")  # The same after the age, as it is sent.
 _MOST_AT_ONCE = 16
 _TRANSMISSIONS = 4
 _LEAST_INTERVAL = 2.0
-_MEMBERS_PER_SECOND = 8.0
+_MEMBERS_PER_SECOND = 8.0  # All nodes together report at most this many changes per second.
 _REPEAT_AFTER = 30.0
 _REPEAT_INTERVALS = 4.0
 _LEASE = 3.0  # A load expires if its repetition is missing for this many periods.
 _DOUBT = 1.0  # Seconds. Ages are inexact, so a report that is not newer by this much counts as a copy.
-_HALF_LIFE = 2.0
+_HALF_LIFE = 2.0  # Seconds in which a measurement loses half of its weight in the average.
 _LATENESS_OF_A_CALL = 0.01  # This many seconds of lateness weigh as much as one call.
-_HYSTERESIS = 1.5
+_HYSTERESIS = 1.5  # The average must leave the reported load by this factor before another load is reported.
 _IDLE_AFTER = 60.0
 
 

@@ -45,14 +45,15 @@ MAX_FETCH_BYTES = 192 << 10
 
 _SIZE = struct.Struct("!I")
 _MAX_STORE_BYTES = 64 << 20
-_MAX_FETCHES = 4
-_MANY = 8
+_MAX_FETCHES = 4  # Concurrent requests.
+_MANY = 8  # If more bodies than this are due at once, the node first asks one member for all of them.
 _MAX_ATTEMPTS = 6
 _MAX_SILENT = 64
 _FETCH_TIMEOUT = 15.0
 _FIRST_PAUSE = 1.0
 _LONGEST_PAUSE = 30.0
-_SOON = 0.1
+_SOON = 0.1  # Seconds after which a body is considered again if no request had room for it.
+# The longest random wait before a first attempt, in seconds: for each member, and in total.
 _SPREAD_PER_MEMBER = 0.002
 _LONGEST_SPREAD = 2.0
 

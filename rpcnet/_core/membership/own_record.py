@@ -14,12 +14,8 @@ The rules of this file:
   failed, or a higher number.
 * If a new incarnation cannot outbid the news (the news has a higher boot id, or no incarnation is left), the node
   raises its boot id. It does so at most once a second, so that two processes with one name do not cause a storm.
-* Every change is news, with two exceptions. Network coordinates are sent with answers and refreshes. A stall is news
-  only if it becomes long enough to matter to other nodes, and only while little other news waits. Other stalls are sent
-  as a refresh, because gossip about the stalls of all nodes would keep an overloaded machine busy.
-* In a large cluster, stalls that do not make the node degraded wait for the next regular refresh. One pause of a shared
-  machine would otherwise fill the probes of all nodes for minutes.
-* The first refresh is due after a random part of the interval, which grows as the node learns of more members.
+* Every change is news, except for network coordinates and for most stalls: gossip about the stalls of all nodes would
+  keep an overloaded machine busy.
 * Regular refreshes report that the node is still alive. One in 32 is sent as news instead, so that every node can
   measure how long news takes to spread, even in a quiet cluster.
 
@@ -28,13 +24,9 @@ Ids are derived from names, so two nodes with one name have the same id:
 * Either node notices when news about its own id contains another address, and sends a *claim* to the name there. Only
   a live node answers, so records from a node's previous start do no harm.
 * The node that started earlier keeps the name; if both started in the same millisecond, the one with the lower address
-  does. A claim contains the time of its sender's start, regardless of how the two have outbid each other's boot ids
-  since. If both have the same boot id, the node that keeps the name raises its boot id, because other nodes could not
-  tell their records apart.
+  does. A claim contains the time of its sender's start, because the two may have outbid each other's boot ids since.
 * The loser answers with its own claim, so that the winner learns of the conflict too, and then sends nothing more. The
   loser does not even announce its departure, because that would be taken for the winner's departure.
-* A node sends at most one claim per second to an address, and eight in total. The same limits apply to reports of
-  conflicts. The number of remembered addresses is bounded.
 """
 
 from __future__ import annotations
@@ -73,6 +65,7 @@ if TYPE_CHECKING:
 
     from rpcnet._core.signals import OwnVitals
 
+# For each address, a node sends at most one claim per second, and eight in total. The same holds for its reports.
 _INTERVAL = 1.0
 _MAX_CLAIMS = 8
 _MAX_ADDRESSES = 16
@@ -198,6 +191,7 @@ class OwnRecord:
         )
 
     def _set_vitals(self, vitals: Vitals, now: float) -> list[Effect]:
+        """Store new vitals, and publish them as news, as a refresh, or not yet, depending on how urgent they are."""
         old = self._roster.local
         if attrs.evolve(old.vitals, coordinates=vitals.coordinates) == vitals:
             # At most the coordinates have changed. They go out with the next answer or refresh.
@@ -206,6 +200,8 @@ class OwnRecord:
         local = _with_new_epoch(attrs.evolve(old, vitals=vitals))
         if local.boot_id == old.boot_id and self._is_minor(old.vitals, vitals):
             self._roster.set_local(local)
+            # In a large cluster, a stall that is too short to make the node degraded waits for the next regular
+            # refresh. One pause of a shared machine would otherwise fill the probes of all nodes for minutes.
             if self._roster.n_present <= MUCH_NEWS or max(old.vitals.stall, vitals.stall) >= DEGRADED_STALL:
                 self._refreshes.put(local.id, encode_refresh(local), now)
         else:
@@ -213,7 +209,10 @@ class OwnRecord:
         return [self._updated(old, now)]
 
     def _is_minor(self, old: Vitals, new: Vitals) -> bool:
-        """Return whether only the stall class has changed, and nodes need not learn it soon."""
+        """Return whether only the stall class has changed, and other nodes need not learn that soon.
+
+        They need to if the stall has grown and makes the node degraded, unless much other news waits.
+        """
         can_wait = new.stall < max(old.stall, DEGRADED_STALL) or len(self._queue) > MUCH_NEWS
         return can_wait and attrs.evolve(new, stall=old.stall, coordinates=old.coordinates) == old
 
@@ -223,6 +222,7 @@ class OwnRecord:
 
     def on_timer(self, now: float) -> None:
         """Send the refresh that is due; the first one is postponed if the cluster has grown."""
+        # The first refresh is due after a random part of the interval, which grows as the node learns of more members.
         # After the first refresh, this gives a time in the past, so the refresh below always happens.
         self.refresh_at = self._started_at + self._first_part * self.refresh_interval
         if now >= self.refresh_at:

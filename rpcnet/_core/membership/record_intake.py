@@ -26,7 +26,7 @@ What is passed on:
 
 * News is passed on with the age at which it arrived. Records from an exchange are passed on as fresh, because the node
   that lists them vouches for them, unless their lease has expired.
-* While much news waits, reports of stalls are not passed on.
+* While much news waits, reports that a node's event loop has stalled are not passed on.
 * In a large cluster, a new node passes on neither reports of stalls nor gossip about other nodes that have joined. When
   hundreds of nodes start at once, each would repeat the news of all, although they compare their tables anyway. When a
   new node finds out that the cluster is large, it also drops what it has already queued about joined nodes.
@@ -53,7 +53,7 @@ from .roster import Member, Origin, Origins, Roster
 from .sync_schedule import SyncSchedule
 from .unverified_records import UnverifiedRecords
 
-_LEASE = 3.0
+_LEASE = 3.0  # In refresh intervals.
 _FRESH_LOSS = 0.3  # The loss rate that is assumed when judging whether gossip is fresh.
 _MAX_CHECKS_IF_NEW = 4
 
@@ -112,10 +112,11 @@ class RecordIntake:
         if record.id == self._roster.local.id:
             return self._own.receive(record, origin.at)
         member = self._roster.get(record.id)
+        # *Present* means alive or suspect. An *arrival* is a record that would make a node present here.
         is_arrival = record.is_present and (member is None or not member.record.is_present)
-        is_unheard_of = member is None and record.state is NodeState.SUSPECT
+        is_unknown_suspect = member is None and record.state is NodeState.SUSPECT
         is_old_arrival = is_arrival and origin.age and origin.age > self._fresh_for
-        if is_unheard_of or is_old_arrival:
+        if is_unknown_suspect or is_old_arrival:
             # The record may be about a node that is long gone, so it must be verified first. A new node that has much
             # to do drops gossip of this kind instead, and lets its next exchange come sooner.
             is_crowded = self._roster.n_present > MUCH_NEWS or len(self._checks) >= _MAX_CHECKS_IF_NEW
@@ -212,7 +213,7 @@ class RecordIntake:
         was_alone = not self._roster.peers()
         effects: list[Effect] = []
         has_gap = False  # Whether the exchange brought news that gossip should have brought.
-        forgettable = min(self._config.dead_reap_after, MAX_AGE) / 2
+        forgettable = min(self._config.dead_reap_after, MAX_AGE) / 2  # Half the time for which gone nodes are kept.
         lease = self.lease
         for item in heard:
             member = self._roster.get(item.record.id)
@@ -228,6 +229,7 @@ class RecordIntake:
             age = 0.0 if item.age <= lease else item.age  # Within its lease, a record counts as fresh.
             origin = self._origins(now, age, heard_at=now - item.age)
             is_newer = is_news(record, None if member is None else member.record)
+            # A node that was alone passes nothing on: all other nodes know these records already.
             is_quiet = was_alone or is_history or not is_newer or (is_spread and member is None)
             record_effects = self.receive(record, origin, (), is_quiet=is_quiet)
             has_gap = has_gap or bool(record_effects and is_newer)

@@ -74,7 +74,7 @@ class Origin:
 
     @property
     def published_at(self) -> float:
-        """When the news was first published, as far as nodes have held it."""
+        """When the news was first published. The age only counts its time in nodes, not on the network."""
         return self.at - self.age
 
     @property
@@ -329,7 +329,7 @@ class Roster:
         return dead + self._transition(member, old, origin) + heard + _vitals_heard(old, new, origin)
 
     def refresh(self, member: Member, vitals: Vitals, origin: Origin) -> list[ClusterEvent] | None:
-        """Apply the vitals that a member reports for its present boot; returns None if they are not new."""
+        """Apply the *vitals* that a member reports, such as its stalls; return None if they are not new."""
         member.heard_at = max(member.heard_at, origin.published_at)
         if vitals.epoch <= member.record.vitals.epoch:
             return None

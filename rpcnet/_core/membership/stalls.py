@@ -26,13 +26,14 @@ from __future__ import annotations
 
 from rpcnet.events import DEGRADED_STALL, ClusterEvent, LocalDegraded
 
-_LEAST = 0.25
-_MOST = 64.0
+# All of these are seconds.
+_LEAST = 0.25  # The lowest class above 0.
+_MOST = 64.0  # The highest class.
 _MINUTE = 60.0
-_HANDLER_AGE = 1.0
-_PUNCTUAL_AFTER = 10.0
-_LEAST_LATENESS = 0.05
-_OVERLOADED = 1.0
+_HANDLER_AGE = 1.0  # A stall is attributed to a handler that has blocked the loop at most this long ago.
+_PUNCTUAL_AFTER = 10.0  # After this long without a stall, a node returns to slow ticks.
+_LEAST_LATENESS = 0.05  # Ticks that are late by no more than this are not added up.
+_OVERLOADED = 1.0  # The sum of repeated lateness from which the machine counts as overloaded.
 
 
 def stall_class(seconds: float) -> float:

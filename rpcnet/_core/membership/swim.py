@@ -14,13 +14,15 @@ The rules of this file:
 * The machine owns the member records (``roster.py``) and what is sent to other nodes. The failure detector
   (``detector.py``) decides when to probe a member and when silence means failure. The two communicate by events only.
 * ``record_intake.py`` decides which received records are accepted.
-* Alive never overrides suspect or failed at the same (boot id, incarnation). Only the owner raises its incarnation
-  (``own_record.py``).
+* A *boot id* tells the starts of a node apart. Alive never overrides suspect or failed at the same boot id and
+  incarnation, and only the node itself raises its incarnation (``own_record.py``).
 * A suspect can only refute what it knows. So a node that accuses a member, or hears from a member that it lists as
   suspect or failed, tells the member how it is listed, at most once a second.
 * Gossip runs in rounds while there is news and a peer to send it to. The first news after a silence is sent
   immediately. Signs of life, called *refreshes*, are only piggybacked on probes and answers.
 * The *lease* of a member expires if it is silent for three refresh intervals. The member is then probed out of turn.
+* A datagram has a *head*, such as a ping or its answer, an *ack*. A helper that gets no answer sends a *nack*. *Short*
+  pings and acks are for nodes that already list each other correctly (``probe_responder.py``).
 * A node that was alone does not pass on the records of its first exchange, only its own: the others know the rest.
 * Every method returns the effects to perform, in order, or raises without changing anything.
 """
@@ -101,9 +103,9 @@ __all__ = [
 ]
 
 _NOTIFY_INTERVAL = 1.0
-_MOST_LOSS = 0.5
-_REAP_LEASES = 4.0
-_LEASES_AT_ONCE = 8
+_MOST_LOSS = 0.5  # Gossip is repeated more often to make up for packet loss, up to this share.
+_REAP_LEASES = 4.0  # In a large cluster, a gone node is remembered for this many refresh intervals, one beyond a lease.
+_LEASES_AT_ONCE = 8  # How many members with an expired lease are probed at a time.
 _MAX_KNOWN = 1024
 
 
@@ -359,6 +361,7 @@ class SwimMachine:
     def _handle_nack(self, nack: Nack, now: float) -> list[Effect]:
         cause = self._origins(now).cause
         if nack.target == self.local.id:
+            # A nack about this node itself only serves to tell it that its advertised port is closed.
             return [Emit(AddressRefused(at=now, cause=cause))] if nack.refused else []
         nacked = ProbeNacked(
             node_id=nack.target, seq=nack.seq, helper=nack.sender, refused=nack.refused, at=now, cause=cause
@@ -367,12 +370,13 @@ class SwimMachine:
 
     def _handle_short_ack(self, ack: ShortAck, now: float) -> list[Effect]:
         member = self.roster.by_key(ack.key)
+        # A short ack has only the beginning of its sender's id, and the last 16 bits of its boot id.
         if member is None or member.record.boot_id & 0xFFFF != ack.boot:
             return []
         member.heard_at = now
-        self._store.want(member.record.digest, now)
+        self._store.want(member.record.digest, now)  # If the member's large tags are still missing, try again.
         if self._syncs.compare(member.record.address, ack.table, now):
-            self._queue.drop_arrivals()
+            self._queue.drop_arrivals()  # The member's table equals this node's, so the news of joins has spread.
         answered = ProbeAnswered(
             node_id=member.record.id,
             seq=ack.seq,
@@ -404,7 +408,8 @@ class SwimMachine:
             )
             effects.append(Emit(answered))
             effects += self._notify(member, origin.at)
-        # If the answering node has a wrong idea of this node, correct it immediately.
+        # If the answering node has a wrong idea of this node, correct it immediately. ``you`` is how it lists this
+        # node, if not as alive.
         if ack.you is not None:
             self._own.refute(ack.you, origin.at)
         if ack.is_sender_unknown or (ack.you is not None and ack.you != Status.of(self.local)):
@@ -425,6 +430,7 @@ class SwimMachine:
             return effects
         if ack.sender == ack.node:
             member.heard_at = origin.at
+        # The answer may have a new incarnation, which refutes a suspicion, or say that the node has left.
         if status.state not in (NodeState.ALIVE, NodeState.LEFT):
             return effects
         old = member.record
@@ -467,7 +473,7 @@ class SwimMachine:
 
     def receive(self, heard: Sequence[ReceivedRecord], now: float, address: str = "") -> list[Effect]:
         """Apply records received in an exchange; ``address`` is the other node's, if this node began the exchange."""
-        is_spread = self._syncs.is_with_seed(address, now)
+        is_spread = self._syncs.is_with_seed(address, now)  # Whether the other node has already gossiped about them.
         return [] if self.has_lost_name else self._intake.receive_exchange(heard, now, is_spread=is_spread)
 
     def joined(self, heard: Sequence[ReceivedRecord], address: str, now: float) -> list[Effect]:

@@ -4,22 +4,21 @@ Such an *exchange* repairs what gossip has missed, but costs a stream and possib
 tables are known to be equal, and brought forward when there are signs that something is missing. *Turnover* is the
 number of nodes that have joined, restarted or failed. A node is *new* for half a minute after it has joined.
 
-The rules of this file:
+Regular exchanges are with a random member. Large clusters need fewer, because each node has more peers to learn from.
+Answers to probes contain a hash of the answering node's table and key ring. If the latest hash equals this node's own,
+the next exchange is skipped. If it differs, the next exchange is with that node.
 
-* Regular exchanges are with a random member. Large clusters need fewer, because each node has more peers to learn from.
-* Answers to probes contain a hash of the answering node's table and key ring. If the latest hash equals this node's
-  own, the next exchange is skipped; if it differs, the next exchange is with that node. If no hash was equal for ten
-  seconds, this node has probably missed something that all others know, and makes an exchange soon.
-* Gossip misses a few nodes when many change at once. So an exchange that brought news, or the return of a failed node,
-  is followed by an exchange two seconds later, until an exchange brings no news. When the turnover reaches a tenth of
-  the cluster, an exchange follows after five seconds.
-* For ten seconds after the return of a failed node, a single different hash is enough for another exchange.
-* A new node makes an exchange one second after every few changes. It chooses the node through which it joined, because
-  the two are already connected. So nodes that start at the same moment learn of each other in bulk, which takes a
-  fraction of the work of gossip. While its table differs from the table of a member that it probes, the new node makes
-  an exchange every two seconds.
-* In a large cluster, a new node continues its exchanges until three seconds after the last changes, whatever the hashes
-  say. While nodes are still joining, neither an equal table nor an exchange without news proves that none is missing.
+Gossip misses a few nodes when many change at once. So these signs bring the next exchange forward::
+
+    an exchange has brought news, or a failed node has returned         within 2 s
+    no hash was equal for 10 s                                          within 2 s
+    one hash differs, up to 10 s after the return of a failed node      within 2 s
+    the turnover has reached a tenth of the cluster                     within 5 s
+    on a new node: one hash differs                                     within 2 s
+    on a new node: the turnover has reached four nodes                  within 1 s
+
+A new node prefers the node through which it joined, because the two are already connected. So nodes that start at the
+same moment learn of each other in bulk, which takes a fraction of the work of gossip.
 """
 
 from __future__ import annotations
@@ -36,12 +35,12 @@ if TYPE_CHECKING:
 _JITTER = 0.2
 _SOON = 2.0
 _AFTER_TURNOVER = 5.0
-_LITTLE_TURNOVER = 4
-_MUCH_TURNOVER = 0.1
+_LITTLE_TURNOVER = 4  # Fewer nodes never bring an exchange forward.
+_MUCH_TURNOVER = 0.1  # The share of the cluster that does, on a node that is not new.
 _NEW_FOR = 30.0
 _AFTER_TURNOVER_IF_NEW = 1.0
-_CATCH_UP_FOR = 3.0
-_SCALE_FROM = 32
+_CATCH_UP_FOR = 3.0  # Seconds after the last turnover for which a new node in a large cluster keeps exchanging.
+_SCALE_FROM = 32  # A cluster with more nodes is large.
 _DIFFERS_FOR = 10.0
 
 
@@ -75,6 +74,8 @@ class SyncSchedule:
         """Return the address for the exchange that is due, if one is needed, and schedule the next."""
         self.at = now + self._jittered(self._interval)
         if self.is_new(now) and self._roster.n_present > _SCALE_FROM and now < self._changed_at + _CATCH_UP_FOR:
+            # While nodes are still joining, neither an equal table nor an exchange without news proves that none is
+            # missing. So the exchanges go on, whatever the hashes say.
             self._schedule_within(_SOON, now)
         address, is_equal = self._compared or (self._choose_alive(now), False)
         self._compared = None

@@ -1,40 +1,26 @@
-"""Collects the answers that confirm a node's generations of voters, and shares these answers with other nodes.
+"""Collects the answers that confirm a change of a node's voters, and shares these answers with other nodes.
 
-The *voters* are the nodes whose majority decides which side of a partition may continue. Each change of the members
-begins a new *generation* of voters, and the old generation must expire before its voters are no longer needed
-(``generations.py``). Normally it expires by time, because the node would have noticed a partition in that time. A node
-whose event loop keeps stalling is *blind*: it might not notice. So it asks its voters, and a generation is *confirmed*
-when a quorum of it has answered since the next generation began.
+The *voters* are the nodes whose majority, a *quorum*, decides which side of a partition may continue. Each change of
+the members begins a new *generation* of voters, and for a while a node needs a quorum of the old generation too
+(``generations.py``). Normally the old generation then expires by time, because the node would have noticed a partition
+in that time. But a node whose event loop keeps stalling is *blind*: it might not notice. So it asks its voters. The
+change is *confirmed* when a quorum of the old generation has answered since the change. Until then it is *pending*::
+
+    10 s  d and e join a, b and c. The blind node a begins the generation (a b c d e), and starts to ask.
+    11 s  b answers. a and b are a quorum of (a b c), so the change is confirmed, and (a b c) may expire.
 
 Nodes are blind when they are short of CPU time, and often all nodes are. If each of N nodes asked a quorum after every
-change, N² datagrams would make them later still. Asking slowly is no remedy: until a change is confirmed, a smaller
-loss halts the cluster. So an answer includes a *tally*: the answers that its sender has collected so far. For example,
-if b has heard from c and d, one question from a to b brings the answers of b, c and d. Answers thus multiply with
-each round of questions, like gossip.
+change, N² datagrams would make them later still. Asking slowly is no remedy: while a change is pending, a smaller loss
+halts the cluster. So an answer includes a *tally*: the answers that its sender has collected so far. For example, if b
+has heard from c and d, one question from a to b brings the answers of b, c and d. Answers thus multiply with each round
+of questions, like gossip. :meth:`Confirmations._merge` explains why such second-hand answers are safe.
 
-The rules that keep tallies safe:
+``renewal.py`` calls :meth:`Confirmations.collect` in each *step*, that is, each run of its timer. A node that has
+pending changes is *collecting*, in one of two modes:
 
-* A question names the asker's unconfirmed generations by their digests. A node that has one of these generations too
-  adds its tally, which gives the age of each voter's answer.
-* The asker counts these ages back from when it asked. So no delay can make an answer seem newer than it is.
-* An answer in a tally only confirms the generations that the tally's sender had already begun when it got that answer,
-  and earlier generations. Otherwise one node that changes sides would bring along a quorum for voters of which that
-  quorum has never heard. Two generations of the same processes have the same digest, and count as one. That is safe,
-  because the voters that remain after expiry are then voters that the sender has had too.
-
-The rules of asking, where a *step* is one run of the timer in ``renewal.py``, and a node is *collecting* while it has
-unconfirmed generations:
-
-* A node asks four members in each step, until all of its generations are confirmed.
-* While tallies come from nodes that are collecting too, the node is *sharing*, and asks only one or two members in each
-  round: the larger the cluster, the more questions a tally replaces. The next round comes a short pause after an
-  answer, or else after the time of a step. So late answers slow the node down.
-* In a large cluster, sharing saves many steps. The node spends half of the saved time waiting before its first round,
-  so that its questions do not compete with the gossip about the change. Its rounds are further apart too. Neither
-  applies if the members change quickly, or if an eighth of them have gone: the old voters would soon cost the quorum.
-* Sharing ends after four answers in a row from nodes that are not collecting. It ends immediately if a voter of the
-  oldest generation sends no tally at all, which means that it is not blind, or of version 0.6 or earlier. The next
-  round is then twice as large, to make up for the lost time.
+* While it gets tallies from other collecting nodes, it is *sharing*, and asks only one or two members in each round.
+  The next round comes a short pause after an answer, or else after the time of a step. So late answers slow it down.
+* If the cluster is small, or the other nodes are not collecting, it asks four members in each step.
 """
 
 from __future__ import annotations
@@ -50,10 +36,12 @@ from .voters import Voters
 
 MOST_QUESTIONS = 4
 """How many members a node asks in one step, unless it is sharing."""
-# From these numbers of voters on, so few questions with tallies reach a majority as soon as four without them do.
+# With tallies, two questions per round reach a majority of 17 or more voters as soon as four questions without tallies
+# do. From 48 voters on, one question per round is enough for that.
 _TWO_QUESTIONS_FROM = 17
 _ONE_QUESTION_FROM = 48
-_LEAST_PAUSE = 0.25  # Seconds after an answer, in which the other nodes collect more.
+# Seconds from an answer to the next round of sharing, in which the other nodes collect more answers.
+_LEAST_PAUSE = 0.25
 _PAUSE_PER_VOTER = 0.005
 _LARGE = 150  # A cluster with more voters is large.
 _EXTRA_PAUSE_PER_VOTER = 0.01
@@ -72,7 +60,8 @@ class Confirmations:
         self._answers: dict[tuple[str, int], float] = {}
         """The latest time at which each process is known to have been on this side, by (node id, boot id)."""
         self.wanted: tuple[bytes, ...] = ()
-        """The digests of the newest generations that await a quorum of answers, the oldest first."""
+        """The generations that the latest pending changes have begun, the oldest first, as digests of their voters.
+        Questions list them, and a node that has one of these generations too answers with its tally."""
         self._patience = _PATIENCE
         """How many more answers may come from nodes that are not collecting, before sharing ends."""
         self._n_saved = 0
@@ -84,7 +73,7 @@ class Confirmations:
         """The last result of :meth:`until`."""
 
     def until(self) -> float:
-        """Return the start of the newest generation whose predecessors are all confirmed."""
+        """Return the time up to which all changes are confirmed."""
         voters = self._voters
         self._until = voters.generations.confirmed_until(self._strategy, self._answers, voters.nodes, self._until)
         return self._until
@@ -93,7 +82,8 @@ class Confirmations:
 
     @property
     def _is_sharing(self) -> bool:
-        # A tally has room for ``MAX_TALLIED`` voters, and only helps if they can be a quorum.
+        # A tally has room for ``MAX_TALLIED`` voters, and only helps if they can be a quorum: a majority of the voters,
+        # or, with ``KeepOldest``, voters that are certain to include the oldest.
         max_voters = MAX_TALLIED if isinstance(self._strategy, KeepOldest) else 2 * MAX_TALLIED - 1
         return self._patience > 0 and _TWO_QUESTIONS_FROM <= len(self._voters.boots) <= max_voters
 
@@ -109,7 +99,7 @@ class Confirmations:
         """
         voters = self._voters
         live = voters.generations.live
-        # Answers from before the second generation began confirm nothing. This node's own answer is always fresh.
+        # Answers from before the first change confirm nothing. This node's own answer is always fresh.
         self._answers = {process: at for process, at in self._answers.items() if at >= live[1].since}
         self._answers[voters.local_id, voters.nodes[voters.local_id].boot_id] = now
         until = self.until()
@@ -177,8 +167,9 @@ class Confirmations:
         """Process the answer of another node, and the tally in it."""
         node = self._voters.nodes.get(standing.sender)
         if node is not None and standing.asked_at <= now:
-            # A member confirms nothing that began after it was last *sure*, that is writable and trusting its voters.
-            # A new node has never been sure, but it has no other voters either, so its answer counts in full.
+            # ``standing.age`` says when the sender was last *sure*, that is, writable and trusting its own voters. It
+            # confirms no change after that. The age is infinite for a new node, which has never been sure. Such a node
+            # has no other voters either, so its answer counts in full.
             sure_at = now if math.isinf(standing.age) else now - standing.age
             self._credit((node.id, node.boot_id), min(standing.asked_at, sure_at))
             if standing.tally is not None:
@@ -194,7 +185,8 @@ class Confirmations:
             # The sender has finished collecting, has not begun yet, or is a new node.
             self._patience = max(self._patience - 1, 0)
         else:
-            self._patience = 0  # An old voter without any tally does not collect at all.
+            # An old voter without any tally will never collect: it is not blind, or of version 0.6 or earlier.
+            self._patience = 0
         if was_sharing or self._is_sharing:
             self._round_at = min(self._round_at, now + self._pause)
 

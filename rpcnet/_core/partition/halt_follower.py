@@ -5,43 +5,26 @@ In a partition, only the side with a quorum of the *voters* may continue and is 
 from ``d e``, and that a new node f joins d and e. f has never heard of a, b and c, so by its own count nobody is
 missing. But d and e publish that they are halted, and f *follows* them: it halts too.
 
-Every halted node publishes whether it is halted *by its own count*, or only follows. A voter is *lost* while it is
-failed, or has been suspect for too long. A *stable point* is a moment at which the members have not changed for some
-seconds. :class:`HaltFollower` is an immutable value, whose methods return the next state.
+So a node is either halted *by its own count*, like d and e, or only follows, like f. It publishes which of the two.
 
-How far a node trusts itself:
+Following cannot be the rule for every node: one node that returns halted would then stop a cluster that may continue.
+So a node that has been writable for a while is *sure*, and trusts its own count whatever others report. Until then it
+is *new*, like f. It stops being sure when it loses its quorum or is cut off, because the others may have given it up
+since. :class:`Trust` has these states, and ``renewal.py`` has their timing.
 
-* A node that has never been writable among others for a while is *new*: it knows nothing of the cluster but its present
-  members.
-* After that while, the node is *sure* (``renewal.py``). It then trusts its own count regardless of what others report,
-  so that one node that returns halted does not stop a cluster that may continue.
-* A node is no longer sure once it loses its quorum or is cut off, because the others may have given it up since.
-* While many nodes join at once, nobody is suspected, so a cut would go unnoticed. A node that has only been writable
-  during such a *mass join* is *untried*: it may have joined beyond a cut.
-* A node that keeps stalling is *blind*: its failure detector accuses nobody, so it may have missed a cut.
+The rules of this file:
 
-When a node follows:
+* A node that is not sure follows while a member is halted by its own count.
+* The newer voters decide, and the later a node was sure, the newer its voters are. So a node does not follow a member
+  that was sure less recently than itself; ``Voters.halt_counts`` leaves such members out.
+* A node whose event loop keeps stalling is *blind*: its failure detector accuses nobody, so it may have missed a cut. A
+  blind node follows even if it is sure.
+* Any halt ends when the node *adopts* the voters of a node that is sure.
 
-* A node that is not sure follows when it learns that a present member is halted by its own count. A new node also
-  follows members that only follow, so that the memory of a side survives a restart of its members one by one.
-* A node does not follow a member whose voters are older than its own (``standings.py``). An untried node makes no such
-  exception. If a node meets a member whose voters are much newer, its own voters are *outdated*: they give it no quorum
-  any more, even after that member has gone.
-* A blind node follows even if it is sure. It follows the members that were still sure after it had become blind, and
-  after its oldest generation of voters had begun.
-
-When a node stops following:
-
-* When none of the members that it follows is halted by its own count any more. If the node has lost no voters, it stops
-  immediately, otherwise at a stable point.
-* A new node only stops in that way if it has voters besides itself, and has lost none of them. If the voters have no
-  generations, it stops at a stable point at which more other nodes may continue than are halted by their own count.
-* Any halt ends when the node adopts the voters of a node that is sure.
-
-Why nodes do not follow each other for ever: the node that was sure last follows nobody, unless it was blind. That node
-continues when enough of its voters are back, and the others adopt its voters. If only new nodes are left, the halt does
-not end, because the memory of the lost nodes is gone. They wait until they meet a node that may continue, or until all
-of them are stopped and started again.
+Nodes do not follow each other for ever, because the node that was sure last follows nobody, unless it was blind. That
+node continues when enough of its voters are back, and the others adopt its voters. But if only new nodes are left, the
+memory of the lost nodes is gone. They then wait until they meet a node that may continue, or until all of them are
+stopped and started again.
 """
 
 from __future__ import annotations
@@ -56,9 +39,10 @@ class Trust(enum.Enum):
     """How far a node trusts its own count of the voters."""
 
     NEW = enum.auto()
-    """It has never been writable among others for long enough to be sure."""
+    """The node has never been writable among others for long enough to be sure. It only knows the present members."""
     UNTRIED = enum.auto()
-    """It has been writable for that long, but only during a mass join."""
+    """It has been writable for that long, but only during a *mass join*: while so many nodes joined that nobody was
+    suspected. It may have joined beyond a cut, so it follows even the members whose voters seem older than its own."""
     SURE = enum.auto()
     """It trusts its count, whatever others report."""
     UNSURE = enum.auto()
@@ -78,12 +62,12 @@ _TRANSITIONS = {
     _Step.LOST_QUORUM: {Trust.SURE: Trust.UNSURE},
     _Step.ADOPTED_VOTERS: dict.fromkeys(Trust, Trust.UNSURE),
 }
-"""The state after each step, by the state before it. A state that is not listed stays."""
+"""The state after each event, by the state before it. A state that is not listed stays."""
 
 
 @attrs.frozen
 class HaltCounts:
-    """The halts published by the other nodes that are neither failed nor lost."""
+    """The halted members that this node may have to follow: it reaches them, and their voters are not older."""
 
     n_halted: int
     """How many nodes are halted by their own count."""
@@ -93,13 +77,14 @@ class HaltCounts:
 
 @attrs.frozen
 class HaltFollower:
-    """Whether this node must follow others, and why."""
+    """Whether this node must follow others, and why. It is immutable: its methods return the next state."""
 
     trust: Trust = Trust.NEW
     follows: bool = False
     """Whether the node may not continue because others may not."""
     is_outdated: bool = False
-    """Whether others are known to have continued without this node."""
+    """Whether it has met a member whose voters are much newer. Its own voters then give it no quorum any more, even
+    after that member has gone."""
     sure_at: float = -math.inf
     """When it was last sure and writable, or adopted voters, in Trio time."""
     blind_since: float = math.inf
@@ -126,8 +111,8 @@ class HaltFollower:
 
         Args:
             halt_counts: the halted members that this node might follow.
-            has_lost: whether this node has lost voters.
-            has_voters: whether this node has generations of voters, with any voter but itself.
+            has_lost: whether any of this node's voters is failed, or has been suspect for too long.
+            has_voters: whether this node has any voter but itself, and keeps its voters up to date (``renewal.py``).
         """
         if self.is_reliable:
             return self
@@ -138,7 +123,11 @@ class HaltFollower:
         return attrs.evolve(self, follows=self.follows and (is_ignorant or has_lost))
 
     def after_stable_point(self, halt_counts: HaltCounts, n_not_halted: int) -> HaltFollower:
-        """Return the state after a stable point at which ``n_not_halted`` other members are not halted."""
+        """Return the state after a *stable point*: a moment at which the members have not changed for some seconds.
+
+        A node stops following if no member is halted by its own count. A new node instead stops if those members are
+        fewer than the other members that are not halted, of which there are ``n_not_halted``.
+        """
         is_new = self.trust is Trust.NEW
         may_continue = n_not_halted > halt_counts.n_halted if is_new else halt_counts.n_halted == 0
         return attrs.evolve(self, follows=self.follows and not may_continue)

@@ -39,10 +39,12 @@ from .prover import Proof, Prover
 from .witnesses import NEVER, LeaseWitnesses
 
 # Shares of a proof's duration. The comments give the defaults.
-_STALE = 0.6  # 12 s: a pause of ``pause_tolerance`` ends earlier, and a request of ``timeout`` still fits
-_OWNER_OVERDUE = 0.3  # 6 s: the owner is asked every 4 s
-_OFTEN = 0.025  # 0.5 s
-_SELDOM = 0.2  # 4 s
+_STALE = 0.6
+"""12 s: the age of a proof at which the node wants the lease. A pause of ``pause_tolerance`` ends before that, and a
+request that takes its whole ``timeout`` still ends before the proof expires."""
+_OWNER_OVERDUE = 0.3  # 6 s without an answer of the owner, which is asked every 4 s; then other nodes are asked too
+_OFTEN = 0.025  # 0.5 s between questions while the owner's answer is missing, and at least between knocks
+_SELDOM = 0.2  # 4 s between questions about lost witnesses
 _LONGEST_KNOCK_PAUSE = 3.0  # a minute
 
 
@@ -75,7 +77,9 @@ class LeaseProver(Prover):
         self._lease_duration = strategy.renew_interval + strategy.timeout
         self._forget_after = gossip.dead_reap_after
         self._requested: _Claim | None = None
+        """The request for which the application's ``acquire`` is running."""
         self._granted: _Claim | None = None
+        """The latest request, if it has succeeded and not expired."""
         self._owners: dict[str, float] = {}
         """The time of the latest answer of the current owner, and of the owners in the two claims above, by id."""
         self._asked_around_at = NEVER
@@ -129,7 +133,8 @@ class LeaseProver(Prover):
         self._follow_owners(now)
         self._knock(now)
         if self._witnesses.lost and not self._sources(now):
-            self._ask_around(_SELDOM, now)  # Another node may know that they are dead.
+            # This node has no other node from which it adopts proofs, but another node may know that they are dead.
+            self._ask_around(_SELDOM, now)
 
     def _ask_around(self, interval: float, now: float) -> None:
         """Ask the member that was asked longest ago, once per ``interval``, which is a share of a proof's duration."""

@@ -7,7 +7,8 @@ partition, and the flag ``writable``, which says that this node's side may conti
 * The *voters* are the nodes whose majority, or whatever the strategy requires, is a *quorum*.
 * A voter is *lost* while it is failed, or suspect for longer than a refutation takes (``voters.py``).
 * A *stable point* comes when the members have not changed for ``stable_after`` seconds. Conclusions wait for it,
-  because the failures of one partition are noticed one by one.
+  because the failures of one partition are noticed one by one. Joins, failures, recoveries and departures postpone it,
+  by a minute at most.
 * A node is *new* at first, and *sure* of its own count once it has been writable for a while. A node that is not sure
   *follows* halted members: it halts too, because they may remember voters that it does not (``halt_follower.py``).
 
@@ -19,14 +20,6 @@ Who votes:
   not cut. So only nodes with silent hosts can cost a quorum, and only while these hosts are silent.
 * When membership forgets (reaps) a voter, a side that may continue drops it. A halted side keeps counting it, unless a
   member that may continue is present. Otherwise the side would become writable by waiting.
-
-What postpones a stable point, by a minute at most:
-
-* On every node: a join, a failure, a recovery or a departure.
-* On a node that is halted or not sure, also: another node is no longer halted by its own count, or different nodes
-  count towards a static quorum.
-* On a new node, also: another node becomes halted.
-* A node that was paused itself (its timer fires late) has seen nothing in the meantime, and starts to wait again.
 
 What is reported:
 
@@ -104,15 +97,17 @@ from .sides import Side, decide
 from .standings import AskStanding, Standing
 from .voters import Voters
 
-_LAN_PAUSE = 5.0  # The ``pause_tolerance`` for which the times below hold; they scale with it.
+_LAN_PAUSE = 5.0  # ``_detection_time`` holds for this ``pause_tolerance``, and scales with it.
 _LEAST_STABLE = 5.0
 _LATE = 1.0  # A stable point whose timer fires later than this shows that the node was paused.
 _MINUTE = 60.0
 _UNREACHED = 1e-4  # Gossip counts as spread when it has reached all but this share of the voters.
-_ROUNDING = 1e-9
+_ROUNDING = 1e-9  # Keeps rounding errors from deciding a comparison of floats.
 _MOST_NAMES = 20
 _LAST_RESORT = "If the network is whole and no node becomes writable, stop all nodes, and only then start them again"
-_SUSPICIONS_OF_ISOLATED = 5.0  # the detector of an isolated node gives up the others after four
+_SUSPICIONS_OF_ISOLATED = 5.0
+"""An isolated node stays halted for at least this many durations of a suspicion. Its detector declares the other nodes
+failed after four."""
 
 
 def stable_time(config: PartitionConfig, pause_tolerance: float, n_members: int) -> float:
@@ -121,6 +116,7 @@ def stable_time(config: PartitionConfig, pause_tolerance: float, n_members: int)
 
 
 def _detection_time(pause_tolerance: float, n_members: int) -> float:
+    """Return the default of ``stable_after``: the seconds within which a cut is expected to be noticed."""
     return max(_LEAST_STABLE, 10.0 * math.log10(max(n_members, 1))) * pause_tolerance / _LAN_PAUSE
 
 
@@ -450,13 +446,14 @@ class PartitionMachine:
     def _waits_for(self, node: NodeInfo) -> bool:
         """Return whether a change that ``node`` reports about itself postpones this node's next stable point.
 
-        It never does while this node is sure and not held back. Otherwise it does, with one exception: the report that
-        one more node is halted. This node waits anyway until the last halted node continues, no matter when it heard of
-        that node. And such reports may arrive late, because many of the nodes that would relay them are lost. A new
-        node makes no exception, because it compares the number of halted nodes with the number of the others.
+        Such a change is that the node has halted or continued, or that its tags make it count towards a static quorum
+        or no longer do. That only matters while this node is not sure, or is held back.
         """
         if self._voters.follower.trust is Trust.SURE and not self._is_held_back:
             return False
+        # The report that one more node is halted postpones nothing. This node waits anyway until the last halted node
+        # continues, and such reports may arrive late, because many of the nodes that would relay them are lost. A new
+        # node makes no such exception, because it compares the number of halted nodes with the number of the others.
         before = self._voters.nodes.get(node.id)
         is_one_more = node.is_halted and not node.is_following and before is not None and before.tags == node.tags
         return self._voters.follower.trust is Trust.NEW or not is_one_more
@@ -550,7 +547,10 @@ class PartitionMachine:
     # --- conclusions
 
     def _conclude(self, now: float, cause: int) -> list[ClusterEvent]:
-        """Draw the conclusions that do not wait for a stable point; runs after every input."""
+        """Draw the conclusions that do not wait for a stable point; runs after every input.
+
+        ``cause`` is copied from the event that is being processed into the resulting events; 0 if there is none.
+        """
         events: list[ClusterEvent] = []
         voters = self._voters
         voters.count_lost(now - self._spreading_time() + _ROUNDING)

@@ -14,18 +14,18 @@ The rules that make it safe:
   side without a quorum, no node has a proof from after the cut, so no node can pass one on.
 * While a rollout changes the strategy, nodes with different strategies answer each other, but share no proofs.
 * A node needs no proof, and *presumes* a quorum, in two cases: while the node alone is a quorum, and while a witness is
-  of version 0.7 or earlier, which cannot answer. Afterwards, the node has the duration of a proof to get its first
-  proof. A presumption is never passed on.
+  of version 0.7 or earlier, which cannot answer. When that ends, the node has 20 s to get its first proof. It never
+  passes on a presumption as a proof.
 
 The rules that make it cheap, although every node may need the answers of all others:
 
-* The witness with the lowest id asks all others. The other nodes ask only that witness, a little less often, and adopt
-  its proof. A witness that is asked for its proof is called a *source*.
-* If that does not renew its proof, a node asks three sources: the witnesses with the lowest ids that are not silent.
-  Only a node with fewer than three such witnesses below its own id asks all witnesses. So a dead source is replaced
-  without waiting for the failure detector.
-* In a cluster with few witnesses, a node skips the three sources, and asks all witnesses.
-* If too few witnesses are members to make a quorum, a node only keeps in touch with its first source.
+* A witness that is asked for its proof, instead of only for an answer, is called a *source*. Normally there is one: the
+  witness with the lowest id asks all others every 4 s, and the other nodes ask only that witness, and adopt its proof.
+* If that fails, a node asks three sources: the witnesses with the lowest ids that are not silent. So a dead source is
+  replaced without waiting for the failure detector.
+* Only a node that has no three such witnesses below its own id asks all witnesses. With few witnesses, any node does.
+
+All times in this file are for the default duration of a proof, 20 s, and scale with it.
 """
 
 from __future__ import annotations
@@ -52,11 +52,13 @@ _SILENT = 0.05  # 1 s without an answer, after which a source is replaced
 _COLLECT = 0.2  # 4 s: the age at which the first source renews its proof, and at which an answer is renewed
 _ADOPT = 0.3  # 6 s: the age at which the other nodes ask for a newer proof
 
-_SOURCES = 3  # One broken link keeps two nodes from collecting all answers.
+_SOURCES = 3  # Two are not enough: one broken link keeps the nodes at both of its ends from collecting all answers.
 _BACKOFF = 0.3  # The pause between two questions to a source is this share of the time without success.
 _FEW_WITNESSES = 16
+# A node asks a quarter of the witnesses at a time, but at least 64. A thousand simultaneous answers could overflow the
+# socket's buffer.
 _LEAST_BATCH = 64
-_BATCHES = 4  # A thousand simultaneous answers could overflow the socket's buffer.
+_BATCHES = 4
 _PAUSE_PER_MEMBER = 0.001  # seconds between two steps, each of which visits all members
 
 
@@ -247,6 +249,7 @@ class Prover:
         has_valid_proof = now < self._proven_at + self._duration
         is_first_attempt = has_valid_proof and now < self._due_since + _RETRY * self._duration
         if not witnesses.could_answer:
+            # Too few witnesses are members to make a quorum, so the node only keeps in touch with its first source.
             self._renew_answers(sources[:1], now)
         elif sources and is_first_attempt:
             self._ask(sources[:1], now)
@@ -255,6 +258,7 @@ class Prover:
             pause = min((now - self._due_since) * _BACKOFF, _COLLECT * self._duration)
             self._ask([node_id for node_id in sources if witnesses.answered_at(node_id) + pause <= now], now)
         else:
+            # This node collects the answers of all witnesses itself.
             longest_unasked = sorted(witnesses.present, key=lambda node_id: witnesses.present[node_id].asked_at)
             self._renew_answers(longest_unasked, now)
 

@@ -1,47 +1,32 @@
 """Decides when a node begins, expires and adopts generations of voters (``generations.py``).
 
-The *voters* are the nodes whose majority, a *quorum*, decides which side of a partition is *writable*; the other sides
-are *halted*. When the members change, a writable node begins a new *generation* of voters. For a time called the
-*overlap*, it needs a quorum of the old generation too; then the old generation *expires*. This is safe as long as a
-node notices a cut within one overlap. Most of this file is about the cases in which a node might not.
+When the network is cut, only the side with a majority of the *voters*, a *quorum*, is *writable*. The other sides are
+*halted*. Members come and go, so the voters must change too, and each set of voters is a *generation*. Nodes learn of a
+change at different moments. So for a time called the *overlap*, a node needs a quorum of the old generation as well as
+of the new one. Then the old generation *expires*. With an overlap of 7 s, node a sees::
 
-``partition.py`` calls :meth:`Renewal.step` on a timer, and soon after every change. Two more words:
+     0 s  a has joined b and c. It is *new*. Its only generation is (a b c).
+     7 s  a has been writable for one overlap. Now it is *sure*: it trusts its own count, and lets generations expire.
+    20 s  d and e join. a begins the generation (a b c d e), and needs a quorum of both generations.
+    27 s  (a b c) expires.
 
-* A node is *sure* when it trusts its own count of the voters (``halt_follower.py``). Until it has first been sure, it
-  is *new*. Only a sure node lets generations expire.
-* A voter is *away* if it may have continued without this node. If such a voter restarts, it has forgotten the newer
-  voters, and cannot warn this node. So it goes on counting as missing.
+Expiry by time is safe because a node notices a cut within one overlap. In three situations, it might not:
 
-On a writable node:
+* The process was *paused* for seconds. The node stops being sure, and must be writable for another overlap.
+* Its event loop keeps stalling, which makes the node *blind*. An old generation then only expires once it is
+  *confirmed*: the node has asked, and a quorum of that generation has answered (``confirmations.py``).
+* Many nodes join at once. During such a *mass join*, the failure detector suspects nobody. So until one overlap after
+  it, no node becomes sure, and only confirmed generations expire.
 
-* The overlap is ``stable_after``, or at least its default. After a large loss, the old generation is kept for a minute,
-  unless nodes are joining or leaving. In that case the next loss may come soon, and the old generation would no longer
-  have a quorum.
-* A node becomes sure after it has been writable for one overlap. A node that was paused is no longer sure.
-* A new node has only one generation until it misses a voter: it does not know in which order the others have joined.
+A halted node begins and expires nothing, while the writable side may go on to newer voters. So the halted node:
 
-On a node that might miss a cut:
+* Marks the voters that it has lost as *away*. A voter that is away still counts as missing after it has restarted: it
+  has then forgotten the newer voters, and could otherwise complete a second quorum among the old ones.
+* Asks other members when they were last sure, which tells how new their voters are (``standings.py``). A sure member
+  *vouches* for the asker if the asker is in all of its generations. The asker then *adopts* that member's voters,
+  which ends its halt.
 
-* A node is *blind* once its short stalls add up to ``pause_tolerance`` or slow its probes. It stays blind until it has
-  caught up and is sure. A blind node asks its voters to *confirm* each generation by answering (``confirmations.py``),
-  and only confirmed generations expire. That replaces the minute after a large loss.
-* A new node is also blind if other members stall: what they have told it may be stale, and they report a halt late.
-* While many nodes join at once, a *mass join*, the failure detector suspects nobody. Until one overlap after it, no
-  node becomes sure, and only confirmed generations expire. Unlike on a blind node, unconfirmed voters are not away,
-  because a scale-in with one vanished host would then halt the cluster. A node that is not sure can use no answers in
-  that time, so it only asks in the second half of that overlap.
-
-On a halted node:
-
-* The lost voters are away. If the node was paused or is cut off, all voters are away: it cannot tell which are lost.
-* In a cluster of three, no voter is away, so that one restarted host restores the quorum. A cluster that has only just
-  shrunk to three does not count: the other side may not have heard of that.
-* After it has been halted for one overlap, the node *adopts* the voters of a sure node that *vouches* for it, by
-  answering that the node is in all of its generations (``standings.py``).
-
-Nodes up to version 0.3 have no generations. While such a node is a member or a lost voter, the voters only change at
-the stable points of a whole cluster, as they do on that node. Adoption then only replaces voters that are known to be
-outdated.
+``partition.py`` calls :meth:`Renewal.step` on a timer, and soon after every change of the members.
 """
 
 from __future__ import annotations
@@ -67,11 +52,11 @@ _FEW = 3  # In a cluster with at most this many voters, no voter is ever away.
 
 
 class Renewal:
-    """Changes ``voters.generations`` and ``voters.follower`` as time passes.
+    """Changes a node's generations (``voters.generations``) and whether it is sure (``voters.follower``) over time.
 
     Args:
         overlap: returns the overlap in seconds, for a number of voters.
-        renews: returns whether the node with an id has generations.
+        renews: returns whether the node with an id supports generations. Nodes up to version 0.3 do not.
         pause_tolerance: seconds between two steps of an idle node; a step that is later by as much reveals a pause.
     """
 
@@ -93,7 +78,8 @@ class Renewal:
         self.at = now
         """When the next step is due."""
         self.is_active = True
-        """Whether all nodes have generations."""
+        """Whether all members and lost voters support generations. If not, none begins or expires here, and
+        ``partition.py`` replaces the voters as the old nodes do: when the cluster is whole and has stopped changing."""
         self.resized_at = -math.inf
         """When a node last joined, returned or left."""
         self.outbox: list[tuple[str, AskStanding | Standing]] = []
@@ -124,13 +110,17 @@ class Renewal:
 
     @property
     def _has_many(self) -> bool:
-        """Whether the cluster has more than a few voters, or had until shortly before this node halted."""
+        """Whether the cluster has more than ``_FEW`` voters.
+
+        A cluster that has shrunk shortly before this node was last writable still counts as larger, because the other
+        side of a cut may not have heard of that.
+        """
         lately = self._writable_at - _OVERLAPS_TO_OUTDATE * self._overlap
         return len(self._voters.boots) > _FEW or self._many_at > lately
 
     @property
     def _needs_confirmation(self) -> bool:
-        """Whether generations must be confirmed because this node is blind; a cluster of three is exempt."""
+        """Whether generations must be confirmed because this node is blind; a cluster of ``_FEW`` voters is exempt."""
         voters = self._voters
         if not (self.is_active and voters.follower.is_blind):
             return False
@@ -147,13 +137,11 @@ class Renewal:
             self._doubt(self._voters.nodes, now)
 
     def notice_slow_probes(self, now: float, *, by_mass_join: bool) -> None:
-        """Note that the failure detector has slowed down, because of a mass join or because this node is overloaded.
-
-        Overload makes the node blind for long enough that the detector can report its next slow period.
-        """
+        """Note that the failure detector has slowed down, because of a mass join or because this node is overloaded."""
         if by_mass_join:
             self._mass_join_at = now
         else:
+            # This much lag makes the node blind, and keeps it so until the detector can report its next slow period.
             self._lag = max(self._lag, self._pause_tolerance + self._overlap)
 
     def _notice_stalls(self, now: float) -> None:
@@ -188,7 +176,8 @@ class Renewal:
             now: Trio time.
             is_writable: whether the voters allow this node to continue.
             is_isolated: whether the failure detector reports that this node is cut off.
-            hold: the least number of seconds for which generations overlap, unless the cluster is being resized.
+            hold: seconds for which an old generation is kept even if the overlap is shorter: a minute after a large
+                loss, which may be a partition, and otherwise 0.
         """
         voters = self._voters
         overlap = self._overlap
@@ -206,9 +195,12 @@ class Renewal:
             voters.follower = voters.follower.writable_at(now)
             self._has_news = False
         else:
+            # A node that is cut off accuses nobody, so it cannot tell which voters are lost. All of them are away.
             self._doubt(voters.nodes if is_isolated else voters.lost, now)
             self._ask(now)
         if self._needs_confirmation:
+            # A blind node may be behind a cut without knowing, so its voters are away until they are confirmed.
+            # A mass join does not have this effect: a scale-in with one vanished host would then halt the cluster.
             voters.generations = voters.generations.with_unconfirmed_away(self._confirmed_until)
         self.ask_to_confirm(now, is_writable=is_writable)
 
@@ -224,9 +216,9 @@ class Renewal:
             self._halted_at = now  # Time that a node has spent alone does not count towards being sure.
         if self._has_news:
             boots = voters.admit(now)
-            is_first = voters.follower.trust is Trust.NEW and not (voters.lost or voters.suspected)
-            if is_first:
-                # A new node does not know in which order the members have joined, so it keeps no history.
+            is_new_and_misses_nobody = voters.follower.trust is Trust.NEW and not (voters.lost or voters.suspected)
+            if is_new_and_misses_nobody:
+                # A new node does not know in which order the members have joined, so it keeps only one generation.
                 voters.generations = Generations.of(boots, now)
             else:
                 voters.generations = voters.generations.followed_by(boots, now)
@@ -246,6 +238,7 @@ class Renewal:
         # A generation may expire if its successor began at ``before`` or earlier.
         before = now - overlap
         if self._needs_confirmation:
+            # A blind node only clears marks and expires generations as far as they are confirmed. It needs no ``hold``.
             self._confirmed_until = max(self.confirmations.until(), self._confirmed_until)
             generations = voters.generations.reunited(voters.nodes, self._confirmed_until)
             before = min(before, self._confirmed_until)
@@ -266,12 +259,13 @@ class Renewal:
         voters = self._voters
         return voters.has_quorum(self._strategy, voters.lost | voters.suspected)
 
-    # --- standings
+    # --- questions and answers
 
     def _ask(self, now: float) -> None:
         """On a halted node: ask some halted members how new their voters are, and one writable member to vouch."""
         voters = self._voters
         others = [node for node in voters.alive() if node.id != voters.local_id and self._renews(node.id)]
+        # The members that are halted by their own count, and have not answered yet.
         halted = [node for node in others if node.is_halted and not node.is_following and node.id not in voters.sure_at]
         self._turn += 1
         self._ask_some(halted, MOST_QUESTIONS, now)
@@ -284,6 +278,8 @@ class Renewal:
         confirmations = self.confirmations
         is_sure = voters.follower.trust is Trust.SURE
         needs_answers = self._needs_confirmation or (is_sure and self._is_after_mass_join(now))
+        # After a mass join, a node that is not sure can use no answers for one overlap. So it only asks in the second
+        # half of that overlap.
         is_too_early = not is_sure and now < self._mass_join_at + self._overlap / 2
         if is_too_early or not (is_writable and len(live) > 1 and needs_answers):
             confirmations.stop()
@@ -294,7 +290,7 @@ class Renewal:
             self._ask_some(confirmations.candidates(), n_questions, now, confirmations.wanted)
 
     def _ask_some(self, nodes: list[NodeInfo], most: int, now: float, generations: tuple[bytes, ...] = ()) -> None:
-        """Queue questions to at most ``most`` of these nodes; each turn takes the next ones."""
+        """Queue questions to at most ``most`` of these nodes. The next turn continues with the nodes after them."""
         for offset in range(min(most, len(nodes))):
             node = nodes[(self._turn * most + offset) % len(nodes)]
             self.outbox.append((node.id, AskStanding(self._voters.local_id, now, generations)))
@@ -304,8 +300,8 @@ class Renewal:
         voters = self._voters
         asker = question.sender
         is_voter = all(asker in generation.boots for generation in voters.generations.live)
-        # A blind node may have missed a cut, so it only vouches once it has heard that the asker is halted. If it is
-        # still writable then, it has found that it need not follow the asker.
+        # A blind node may be the one that is behind a cut. So it only vouches once it has heard that the asker is
+        # halted. If the asker's voters were the newer ones, that news would have halted this node too.
         is_informed = not voters.follower.is_blind or (asker in voters.halted and asker not in voters.lost)
         is_sure = voters.follower.trust is Trust.SURE
         vouches = is_voter and is_writable and is_sure and is_informed and self._is_unchallenged()
@@ -328,7 +324,8 @@ class Renewal:
             voters.generations = Generations.of(voters.admit(now), now)
             voters.follower = voters.follower.adopted(now)
             return True
-        is_halted_by_own_count = voters.halted.get(standing.sender) is False  # True would mean that it only follows.
+        # ``voters.halted`` has False for a node that counts too few voters, and True for one that only follows others.
+        is_halted_by_own_count = voters.halted.get(standing.sender) is False
         if self.is_active and is_halted_by_own_count:
             # Remember how new the sender's voters are. That decides whether this node must halt along with it.
             voters.sure_at[standing.sender] = sure_at

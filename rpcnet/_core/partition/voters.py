@@ -46,13 +46,13 @@ class Voters:
     generations: Generations
     """The sets of voters that must each have a quorum with ``KeepMajority`` and ``KeepOldest``."""
     follower: HaltFollower = attrs.field(factory=HaltFollower)
-    """Whether this node trusts its voters."""
+    """Whether this node trusts its own count of the voters, or halts because others have (``halt_follower.py``)."""
     lost: dict[str, float] = attrs.field(factory=dict)
     """The lost voters, each with the time since when it is suspect or failed."""
     suspected: dict[str, float] = attrs.field(factory=dict)
     """The suspect voters that may still refute, each with the time of the suspicion, the oldest first."""
     forgotten: dict[str, None] = attrs.field(factory=dict)
-    """The lost voters that membership has forgotten."""
+    """The lost voters that membership has forgotten (reaped), but that keep their votes because this node is halted."""
     _matching: dict[str, None] = attrs.field(factory=dict, init=False)
     """The nodes that match the selector."""
     halted: dict[str, bool] = attrs.field(factory=dict, init=False)
@@ -62,7 +62,7 @@ class Voters:
     _present: dict[str, int] = attrs.field(factory=dict, init=False)
     """The boot ids of the nodes that were not declared failed."""
     _unsettled: dict[str, None] = attrs.field(factory=dict, init=False)
-    """All nodes except the ones that are alive and known to support generations. Only these are checked again."""
+    """The nodes that :meth:`all_renew` must check: all except those that are alive and known to support generations."""
     _ended: tuple[Mapping[str, int], list[str]] | None = attrs.field(default=None, init=False)
     """A cache: the value of ``generations.away``, and the ids in it whose processes have ended."""
 
@@ -94,8 +94,8 @@ class Voters:
         missing = list(lost)
         if not any(map(generations.has_vote, missing)):
             return True
-        # While any voter is missing, so are the voters that may have continued without this node and have since left,
-        # died or restarted: they can no longer tell what they knew.
+        # A voter is *away* if it may have continued without this node. If it has since left, died or restarted, it can
+        # no longer tell of newer voters. So while any other voter is missing, it counts as missing too.
         if self._ended is None or self._ended[0] is not generations.away:
             away = generations.away
             self._ended = away, [node_id for node_id, boot in away.items() if has_ended(node_id, boot, self.nodes)]
@@ -127,8 +127,10 @@ class Voters:
 
     def halt_counts(self) -> HaltCounts:
         """Count the halted members that this node may have to follow: they are reachable, and have no older voters."""
-        # The later a node was sure of its count, the newer its voters are. A stalling (blind) node cannot claim the
-        # time since it became blind, but even that node has reached a quorum since its oldest generation began.
+        # The later a node was sure of its count, the newer its voters are. So this node only counts the members that
+        # were sure at ``sure_at`` or later, or have not said when. A node whose event loop stalls (a blind node) may
+        # have missed a cut since ``blind_since``, so it cannot claim any later time. But even that node has reached a
+        # quorum since its oldest generation began.
         confirmed_at = self.generations.live[0].since
         follower = self.follower
         sure_at = min(follower.sure_at, max(follower.blind_since, confirmed_at))

@@ -49,4 +49,5 @@ def chosen_node(serving: Iterable[NodeInfo], method: str) -> NodeInfo | None:
     """Return the node that runs a method, given the usable nodes with its service; None if none has the method."""
     able = tuple([node for node in serving if not node.is_halted and method in _listed(node, PERIODIC_TAG)])
     service, _, _ = method.partition(".")
+    # A boot id is the time at which the node started.
     return min(ready_first(able, service), key=lambda node: (node.boot_id, node.name), default=None)

@@ -156,7 +156,8 @@ class RegistrySnapshot:
     def ready_workers(self, service: str | None, where: Selector, *, degraded: bool = False) -> tuple[NodeInfo, ...]:
         """Return the nodes that a balanced call may go to: like :meth:`workers`, but preferring nodes that are ready.
 
-        With ``degraded``, degraded nodes count like the others.
+        A node is *ready* unless it says that it should get no calls (``readiness.py``). With ``degraded``, degraded
+        nodes count like the others.
         """
         if self._ready is None:
             self._ready = BoundedDict(_MAX_REMEMBERED)

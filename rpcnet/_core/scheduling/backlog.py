@@ -190,12 +190,13 @@ class RemoteSlots:
             backlog = min(self.backlogs, key=Backlog.first_order)
             node = self.backlogs[backlog]
             job = backlog.oldest()
-            # The last ``early`` offers are for busy slots. Without a known cost, nobody can tell when these are free.
+            # The last ``early`` offers are for busy slots. Without a known cost, nobody can tell when these are free,
+            # and another worker may be idle meanwhile.
             is_risky = left <= early and not self.cost and backlog.has_unused_slots(besides=self)
             if backlog.workers.is_at_limit(node):
-                backlog.on_worker(node)
+                backlog.on_worker(node)  # This withdraws the backlog's demand from a worker at the client's limit.
             elif job.deadline != math.inf and (is_risky or not backlog.workers.admits(job, node)):
-                backlog.drop(node.id)
+                backlog.drop(node.id)  # The backlog's next review may ask this worker again.
             else:
                 self.request_bytes = len(job.body)
                 left -= 1
@@ -261,7 +262,8 @@ class Backlog:
         self._nodes: tuple[NodeInfo, ...] = ()
         """All usable workers."""
         self._considered: dict[str, tuple[NodeInfo, RemoteSlots | Reach]] = {}
-        """The workers that this backlog has looked at so far, by id, and how each can be reached."""
+        """The workers that this backlog has *considered* so far, by id, and how each can be reached. A considered
+        worker is in ``_asked``, in ``_direct``, or in neither if it cannot take a call now."""
         self._asked: dict[RemoteSlots, None] = {}
         """The slots of the considered workers that have this backlog's demand."""
         self._direct: dict[str, tuple[NodeInfo, Reach]] = {}
@@ -271,6 +273,7 @@ class Backlog:
         self._quick_width = 0
         """Up to this number, more workers are considered as soon as one is full, without waiting for a review."""
         self._repeated_at = math.inf
+        """When the demand was last repeated, or else the time of the first review."""
         self._best_pace = _BestPace()
         self.wanted: int = 0
         """The offers to ask for: the number of calls, rounded up to a power of two so that it seldom changes."""
@@ -301,7 +304,7 @@ class Backlog:
         heapq.heappush(self._heap, call.order)
         if call.deadline != math.inf:
             self._with_deadline += 1
-            self._best_pace.period = GRACE * (call.deadline - now)
+            self._best_pace.period = GRACE * (call.deadline - now)  # "Recent" is relative to the time that calls have.
         if not self.wanted:
             # This is the first call.
             self._nodes = self.workers.usable()

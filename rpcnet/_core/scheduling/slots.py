@@ -10,35 +10,31 @@ sends an *offer*, and keeps the slot for that caller. For example, a node has on
     call 1 ends                        B is the next waiting caller      offer to B
     B sends call 2 again               it uses up the offer              START
 
-The kinds of calls:
+A slot would be idle while an offer and its call travel. So there are three kinds of offers:
 
-* A *loose* call could go to another node. If it has no offer, it is returned to its caller when there is no room, or
-  when other callers wait.
-* A *bound* call has no choice, for example because it has a key. If ``concurrency`` does not let it start, it is *held*
-  here. A bound call that only lacks a thread is not held here, because threads have a queue of their own.
-* A *tentative* call was sent ahead for a busy slot, and is not idempotent. If it simply waited here and the node died,
-  its caller could not tell whether it had run. So when it gets a slot, the node asks the caller to *confirm* it. Until
-  then, the caller knows that the call has never run. A caller of version 0.5 or earlier cannot confirm, so only its
-  idempotent jobs are sent ahead.
+1. An offer that *promises* a free slot, as above.
+2. An offer to *prefetch* a short call, which then waits here for a moment. A node prefetches as many calls as its slots
+   finish in two round trips. Its slots and its prefetched calls together are its *room*.
+3. An *early* offer for a slot that is still busy, so that large arguments can travel meanwhile (``transfers.py``).
+
+A call that waits at the node is *held*. Whether a call is held depends on its kind:
+
+* A *loose* call could go to another node. Without an offer, it is returned if there is no room, or if other callers
+  wait. If it was promised no slot and does not start soon, it is returned after all.
+* A *bound* call must run here, for example because it has a key. It is held until ``concurrency`` lets it start. It is
+  not held if it only lacks a thread, because threads have a queue of their own.
+* A *tentative* call has used an early offer, and is not idempotent. If it simply waited here and the node died, its
+  caller could not tell whether it had run. So when it gets a slot, the node asks the caller to *confirm* it. Until
+  then, the caller knows that the call has never run. An *old* caller, of version 0.5 or earlier, cannot confirm, so it
+  only gets early offers for idempotent methods.
 
 The rules of this file:
 
 * The scheduler does not count running calls. It gets their :class:`Capacity` with each input, so no slot can leak.
-* Waiting callers get offers in turn. A caller whose offer expires gets no other offer until it is heard again.
+* Waiting callers get offers in turn. A caller may *decline* an offer that it cannot use. A caller that lets an offer
+  expire gets no other offer until it is heard again.
 * A bound call that has to wait *overtakes* the waiting callers, and a stream of such calls would starve them. So when
   the next call ends, one waiting caller gets an offer, even if no slot is free.
-* A slot would be idle while an offer and its call travel. So a node also *prefetches* as many short calls as its slots
-  finish in two round trips. Slots and prefetched calls together are its *room*. A prefetched call that does not start
-  soon is returned after all, and the duration of its method is measured anew.
-* A call with large arguments gets an *early* offer, for a slot that is still busy. Large results delay offers while
-  they fill the link. See ``transfers.py``.
-* A tentative call does not take a free slot that is offered to its own caller. The call that is on its way to that slot
-  would have to wait here, and would be lost with the node. The tentative call does take a slot that is offered to
-  another caller, whose upload may need a minute.
-* Calls and declines do not say which offer they belong to. So after a decline or an expiry, a call may find its slot
-  taken, and is held until the next slot is free.
-* Several methods may share slots, and one of them may have a lower limit of its own. Its calls beyond that limit do not
-  keep the other methods waiting.
 """
 
 from __future__ import annotations
@@ -63,13 +59,15 @@ UPLOAD_TIMEOUT = 60.0
 """Further seconds for which an offer holds a slot, while a large request of its caller keeps arriving."""
 _FORGET_AFTER = 3 * REFRESH_INTERVAL
 """A caller that has not repeated its demand for this many seconds is forgotten."""
+# The limits of the *horizon*: the seconds for which the node prefetches ahead, which are two round trips.
 _MIN_HORIZON = 0.03
 _MAX_HORIZON = 1.0
 _CONFIRM_TIMEOUT = OFFER_TIMEOUT + 2 * _MAX_HORIZON
+"""Seconds for which a tentative call keeps its slot while its caller is asked to confirm it."""
 _DISTANT = 0.05
 """A caller is distant if its round trip is longer than this. A shorter one may only show that a process was busy."""
 _SHORT = 5
-"""Calls are short, and may be prefetched, if they take less than this many horizons; see ``_horizon``."""
+"""Calls are short, and may be prefetched, if they take less than this many horizons."""
 
 
 class Caller(Protocol):
@@ -109,14 +107,18 @@ class Capacity(NamedTuple):
     slots: int
     """How many calls can run concurrently."""
     free: int
-    """How many calls could start now, by all limits; negative if some already wait for a thread."""
+    """How many calls could start now, given both ``concurrency`` and the threads; negative if some await a thread."""
     allowed: float = math.inf
     """How many calls could start by ``concurrency`` alone. This is what counts for bound calls."""
     of_method: Callable[[int], Capacity] | None = None
     """Returns the capacity of one method, if the methods that share these slots also have limits of their own."""
 
     def spare(self, method: int, *claims: Counter[int], is_bound: bool = False) -> float:
-        """Return how many more calls of a method could start after the ``claims``, which count calls by method."""
+        """Return how many more calls of a method could start after the ``claims``, which count calls by method.
+
+        For example, the methods f and g share 4 free slots, f may only use 1, and 3 calls of f are held. These take
+        just one shared slot, so that they do not keep g waiting. The result is 3 for g, and -2 for f.
+        """
         shared_limit = self.allowed if is_bound else self.free
         if self.of_method is None:
             return shared_limit - sum(map(Counter.total, claims))
@@ -194,6 +196,7 @@ class _Waiter(Generic[P]):
     method: int
     demand: Demand
     since: float
+    """When the first demand arrived."""
     heard_at: float
     """When the latest demand arrived."""
     is_idempotent: bool
@@ -213,7 +216,8 @@ class _Waiter(Generic[P]):
     def pop_offer(self, *, is_tentative: bool = False) -> _Reservation | None:
         """Remove and return the oldest offer that fits a call; None if there is none.
 
-        If the method is not idempotent, a tentative call only uses an early offer, and other calls use those last.
+        If the method is idempotent, any offer fits. Otherwise a tentative call only uses an early offer. Any other call
+        prefers an offer that is not early, and falls back on an early one.
         """
         for index, offer in enumerate(self.offers):
             if self.is_idempotent or offer.is_early == is_tentative:
@@ -256,7 +260,7 @@ class SlotScheduler(Generic[C, P]):
         """The waiters that can use another offer, in the order in which they get one."""
         self._unanswered: dict[_Waiter[P], int] = {}
         """The waiters with a new demand, each with 0 offers so far. They get an answer even if the node is full."""
-        # The slots that are spoken for, but not yet taken by a running call. All three count by method.
+        # The claims on slots: calls that do not run yet, but for which room is kept. All three count by method.
         self._offered = Counter[int]()
         self._held = Counter[int]()
         self._starting = Counter[int]()
@@ -293,6 +297,7 @@ class SlotScheduler(Generic[C, P]):
                 return Verdict.RETURN  # The call must not overtake the callers that wait.
             if capacity.spare(method, *self._promised) + self._prefetch(caller, method, capacity, now) <= 0:
                 return Verdict.RETURN  # There is no room.
+        # The call may wait for twice the time of the longest short call.
         return self._on_prefetched(call, method, capacity, now + 2 * _SHORT * _horizon(caller))
 
     def on_large_call(self, call: C, caller: P, method: int, capacity: Capacity, now: float) -> Verdict | None:
@@ -331,7 +336,10 @@ class SlotScheduler(Generic[C, P]):
         return OFFER_TIMEOUT + (self.durations[method].mean or 0.0) + 2 * upload
 
     def _on_promised(self, call: C, method: int, capacity: Capacity) -> Verdict:
-        """Start a call that was promised a slot. If the slot is taken after all, hold the call; it is not returned."""
+        """Start a call that was promised a slot. If the slot is taken after all, hold the call until the next is free.
+
+        That can happen after a decline or an expiry, because calls and declines do not say which offer they belong to.
+        """
         if capacity.spare(method, self._starting, is_bound=True) > 0:
             return Verdict.START
         return self._hold(call, _Held(method))
@@ -376,8 +384,10 @@ class SlotScheduler(Generic[C, P]):
     def on_overtaken(self, method: int, capacity: Capacity | None = None) -> None:
         """Record that a bound call of a method has to wait at this node, and so overtakes the waiting callers.
 
-        Without ``capacity``, the call waits for these very slots. With ``capacity``, it waits for something that these
-        slots may need too, such as a thread. That only overtakes a caller if ``concurrency`` would allow another offer.
+        Args:
+            method: the method of the bound call.
+            capacity: None if the call is held here. If it waits for something that these slots may need too, such as a
+                thread, their capacity. It then only overtakes a caller if ``concurrency`` would allow another offer.
         """
         if self._turns and (capacity is None or capacity.allowed > sum(map(Counter.total, self._promised))):
             self._overtaken_by = method
@@ -448,6 +458,7 @@ class SlotScheduler(Generic[C, P]):
             if now >= waiter.heard_at + _FORGET_AFTER:
                 self._forget(waiter)
             elif overdue >= 0:
+                # The caller may be paused, so it also loses its turn until it is heard again.
                 self._take_back(waiter, MAX_OFFERS)
                 self._turns.pop(waiter, None)
 
@@ -481,7 +492,7 @@ class SlotScheduler(Generic[C, P]):
         for waiter, count in counts.items():
             slots = capacity.slots_of(waiter.method)
             room = slots + self._prefetch(waiter.caller, waiter.method, capacity, now)
-            # An old caller is not told which offers are early.
+            # The message says how many of the new offers are early, except to an old caller.
             n_marked = 0 if waiter.demand.upload is None else count
             early = sum([reservation.is_early for reservation in islice(reversed(waiter.offers), n_marked)])
             offer = Offer(count, slots, room, self.durations[waiter.method].usual or 0.0, early)
@@ -503,7 +514,12 @@ class SlotScheduler(Generic[C, P]):
         return None
 
     def _has_unoffered_slot(self, held: _Held, capacity: Capacity) -> bool:
-        """Return whether a tentative call can have a slot other than the ones that are promised to its own caller."""
+        """Return whether a tentative call can have a slot other than the ones that are promised to its own caller.
+
+        If it took such a slot, the call that is on its way to that slot would have to wait here, and would be lost with
+        the node. The tentative call does take a slot that is promised to another caller, whose upload may need a
+        minute.
+        """
         waiters = [waiter for waiter in self._waiters.values() if waiter.caller is held.caller]
         offered = Counter([waiter.method for waiter in waiters for offer in waiter.offers if offer.binds])
         return capacity.spare(held.method, self._starting, offered) > 0
@@ -516,7 +532,8 @@ class SlotScheduler(Generic[C, P]):
             method = waiter.method
             if (caller.results or caller.arrivals) and self._is_link_busy(waiter, capacity, now):
                 continue
-            # There are three kinds of offers: a promised slot, else room for prefetching, else an early offer.
+            # Promise a slot if possible; else offer to prefetch; else make an early offer. ``spare`` is negative by the
+            # number of calls that were already taken in advance.
             spare = capacity.spare(method, *self._promised)
             binds = spare > 0 or (has_ended and self._was_overtaken(method, capacity))
             is_early = not binds and spare + self._prefetch(caller, method, capacity, now) <= 0
@@ -528,7 +545,7 @@ class SlotScheduler(Generic[C, P]):
         return None
 
     def _is_link_busy(self, waiter: _Waiter[P], capacity: Capacity, now: float) -> bool:
-        """Return whether the arguments or the result of another job would only queue on a caller's connection."""
+        """Return whether the arguments or the result of another call would only queue on a caller's connection."""
         caller = waiter.caller
         method = waiter.method
         n_offers = len(waiter.offers)
@@ -575,9 +592,12 @@ class SlotScheduler(Generic[C, P]):
             self._turns[waiter] = None
 
     def _prefetch(self, caller: P, method: int, capacity: Capacity, now: float) -> int:
-        """Return how many calls may wait here beyond the slots, so that no slot is idle while an offer travels."""
+        """Return how many calls may wait here beyond the slots, so that no slot is idle while an offer travels.
+
+        For example, with a horizon of 0.1 s, 4 slots whose calls take 0.05 s finish 8 calls, so 8 are prefetched.
+        """
         horizon = _horizon(caller)
-        cost = self.durations[method].usual
+        cost = self.durations[method].usual  # The seconds that a call takes.
         if cost is None or max(cost, now - self._ended_at) >= _SHORT * horizon:
             return 0  # Calls are not known to be short, or none has ended for a long time.
         if cost >= 2 * _SHORT * max(caller.distance.seconds, _DISTANT):
@@ -585,7 +605,7 @@ class SlotScheduler(Generic[C, P]):
         # The seconds of work that the slots finish within the horizon.
         work = capacity.slots_of(method) * horizon
         if cost / 2 < work < cost and caller.round_trip > _DISTANT:
-            return 1  # Rounding down to no call would leave the slot idle for a fifth of the time.
+            return 1  # Rounding down to no call would leave the slot idle for more than a fifth of the time.
         if work > cost * MAX_OFFERS:
             return MAX_OFFERS
         return int(work / cost) if work else 0

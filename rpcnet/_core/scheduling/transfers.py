@@ -40,7 +40,7 @@ SMALL_BYTES = 16 << 10
 LARGE_RESULT_BYTES = 64 << 10
 _FIRST_BYTES = 250_000
 """The bytes that a caller may upload on a link of unknown speed, in addition to one request."""
-_INSTANT = 0.001
+_INSTANT = 0.001  # No transfer is taken to be quicker, so that a rate is finite.
 _MOMENT = 0.25
 _THIN_RATE = _FIRST_BYTES / _MOMENT
 _TIME_TO_SPARE = 3.0
@@ -48,11 +48,11 @@ _TIME_TO_SPARE = 3.0
 slow, and to ask a node again."""
 _NEGLIGIBLE = 0.03
 """An upload that takes no more than this share of a job's duration is not worth binding the job early."""
-_CALM_AFTER = 1.0
+_CALM_AFTER = 1.0  # Seconds without large messages after which a link no longer counts as busy or slow.
 _MAX_IDLE_LINKS = 32
 _TRIPS_TO_FILL = 5
 """The round trips after which an upload has filled a thin link."""
-_JITTER = 0.02
+_JITTER = 0.02  # Seconds of delay that an event loop can explain.
 _RECOVERY = 3.0
 """Seconds for which a full link may have no queue, because its senders have slowed down after losses."""
 _ROUTE_LIFETIME = 30.0
@@ -110,6 +110,7 @@ class Throughput:
         self._unsent = unsent
         if self.is_busy and unsent and not arrived and elapsed <= _MOMENT:
             return  # This says nothing yet: the next acknowledgement may be a round trip away.
+        # "The last second" is an exponential window. Of a gap longer than a second, only one second's share counts.
         fade = math.exp(-elapsed)
         self.recent_bytes = self.recent_bytes * fade + arrived / max(elapsed, 1)
         self.recent_seconds *= fade
@@ -120,9 +121,9 @@ class Throughput:
 
     def _record(self, arrived: int, elapsed: float, now: float) -> None:
         """Update the rate with the bytes that have arrived in ``elapsed`` seconds, during which the link was busy."""
-        earlier = 0.0 if self.rate == math.inf else self.rate * self.recent_seconds
+        earlier_bytes = 0.0 if self.rate == math.inf else self.rate * self.recent_seconds
         self.recent_seconds += elapsed
-        self.rate = max(earlier + arrived, 1) / max(self.recent_seconds, _INSTANT)
+        self.rate = max(earlier_bytes + arrived, 1) / max(self.recent_seconds, _INSTANT)
         self.busy_at = now
         if now > self.busy_since + _MOMENT:
             self.slow_at = now
@@ -148,9 +149,10 @@ class Throughput:
         return 1 + int(bytes_soon / size)
 
     def seconds_for(self, last: Sent, more: int, now: float) -> float:
-        """Return the seconds, beyond a moment, that the rest of the ``last`` result and ``more`` like it will take.
+        """Return for how long results will keep the link busy, in seconds beyond a moment.
 
-        The result is 0 unless the link has been congested in the last second.
+        These are the rest of the ``last`` result, and ``more`` results of the same size. The time is 0 unless the link
+        has been congested in the last second.
         """
         queued = max(min(last.end - self._acknowledged, self.queued), 0)
         if queued > _MOMENT * self.rate:
@@ -175,7 +177,7 @@ class Arrivals:
         self.seconds = (3 * self.seconds + seconds) / 4 if seconds < self.seconds else seconds
 
     def fade(self) -> None:
-        """Record a small request."""
+        """Record a small request, which lowers the estimate."""
         self.seconds *= 3 / 4
 
     def has_room(self, offers: int, round_trip: float) -> bool:
@@ -199,7 +201,8 @@ def is_worth_hiding(upload: float, cost: float, since_end: float) -> bool:
 def early_offers(upload: float, slots: int, cost: float, since_end: float) -> int:
     """Return how many busy slots should be offered now. The other arguments are as for :func:`is_worth_hiding`."""
     lead = 2 * upload
-    # Busy slots become free at the rate ``slots / cost``. Offer the ones that are expected within the lead time.
+    # Busy slots become free at the rate ``slots / cost``. Offer the ones that are expected within the lead time: no
+    # more than become free in any time of that length, and no more than are due by its end, counting from the last job.
     freed_in_any_lead = math.ceil(slots * lead / cost)
     due_since_last_end = int(slots * (since_end + lead) / cost)
     return min(slots, freed_in_any_lead, due_since_last_end)
@@ -272,7 +275,10 @@ class Path:
                 self._queued_at = now
 
     def passes(self, since: float) -> bool:
-        """Return whether this route has proved not to be delayed by the uploads that have been running ``since``."""
+        """Return whether this route has proved not to be delayed by the uploads that have been running ``since``.
+
+        That takes a quick answer to a demand that was sent after these uploads had had the time to fill a link.
+        """
         return self._clear_at >= since + _TRIPS_TO_FILL * self.usual.seconds + _JITTER
 
 
