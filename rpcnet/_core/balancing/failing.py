@@ -81,8 +81,10 @@ class FailingMethods:
     def succeeded(self, method: int) -> bool:
         """Count a success of a watched method; return whether ``announced`` has changed."""
         failures = self.watched[method]
-        # Add the failures of the run that ends here, and then this success, to the moving average.
-        failures.share = (1 - (1 - failures.share) * _KEPT ** failures.run.total()) * _KEPT
+        # Add the failures of the run that ends here, and then this success, to the moving average. Each failure
+        # multiplies the share of successes by ``_KEPT``, and a success does the same to the share of failures.
+        share_of_successes = (1 - failures.share) * _KEPT ** failures.run.total()
+        failures.share = (1 - share_of_successes) * _KEPT
         failures.run.clear()
         if failures.share < _LEAST_SHARE / 10:
             del self.watched[method]

@@ -147,7 +147,9 @@ class Outliers:
         # An ejection for a call with a key must also divert the calls with keys; see ``Tie``.
         tie = Tie.NONE if key is None else Tie.STRICT_KEY
         if ejection is not None and ejection.breaks >= tie:
-            if begun < ejection.since or ejection.restored_at == math.inf:
+            # The node is already ejected for calls like this one.
+            has_trial_begun = ejection.restored_at != math.inf
+            if begun < ejection.since or not has_trial_begun:
                 return  # The attempt is no trial: it began before the ejection, or had no other node to go to.
             # A failed trial ejects the node again, without any further evidence.
             suspect.pause = ejection.pause

@@ -90,9 +90,9 @@ class FailureRun:
     """When the latest failed job ended. Retries that seem to be bad inputs do not count."""
     length: int = 0
     """The number of failures."""
-    allowed: int = 1
+    tolerated_length: int = 1
     """Up to this length, the run costs no pause."""
-    doubted: int = 0
+    length_at_extra_trials: int = 0
     """The length at which this run has last caused extra trials of other places."""
     hangs: bool = False
     """Whether the latest failure was a timeout."""
@@ -124,15 +124,15 @@ class PlaceRecord:
     state: State = State.HEALTHY
     succeeded: float = -inf
     """The start of the latest job that has succeeded here."""
-    lasting: float = -inf
-    """The start of the latest running job that has outlasted the failures, even allowing for jitter."""
-    hopeful: float = -inf
-    """Like ``lasting``, but without waiting out the allowance for jitter, during which hundreds of jobs can fail."""
+    outlasting: float = -inf
+    """The start of the latest running job that has outlasted the failures, by more than jitter could explain."""
+    barely_outlasting: float = -inf
+    """Like ``outlasting``, but without waiting out that margin for jitter, during which hundreds of jobs can fail."""
     ended_at: float = -inf
     """When the latest job has ended here."""
     run: FailureRun = attrs.Factory(lambda: FailureRun(-inf))
     """The current run of failures, or the last one if the place is healthy."""
-    blamed_at: float = -inf
+    proven_at: float = -inf
     """When a job that had failed here has last succeeded elsewhere."""
     bad_inputs: int = 0
     """How many jobs that have failed here have failed elsewhere too."""
@@ -153,7 +153,7 @@ class PlaceRecord:
     @property
     def worked(self) -> float:
         """The start of its latest job that counts as a success."""
-        return max(self.succeeded, self.lasting)
+        return max(self.succeeded, self.outlasting)
 
     @property
     def has_worked(self) -> bool:
@@ -165,14 +165,14 @@ class PlaceRecord:
         return self.run.hangs and not self.is_healthy
 
     @property
-    def standing(self) -> float:
-        """How recently the place may have worked: the start of its latest job that has not failed; inf if healthy."""
-        return inf if self.is_healthy else max(self.hopeful, self.worked)
+    def may_have_worked_at(self) -> float:
+        """Like ``worked``, but a job that has barely outlasted the failures counts too; inf if the place is healthy."""
+        return inf if self.is_healthy else max(self.barely_outlasting, self.worked)
 
     @property
     def is_proven_broken(self) -> bool:
         """Whether a job that failed here has succeeded elsewhere since the current failures began."""
-        return self.blamed_at > self.run.since
+        return self.proven_at > self.run.since
 
     @property
     def may_be_innocent(self) -> bool:
@@ -192,4 +192,4 @@ class PlaceRecord:
 
     def is_trusted(self, now: float) -> bool:
         """Return whether the place is healthy, and the jobs that it has failed lately were bad inputs."""
-        return self.is_healthy and self.bad_inputs >= BAD_INPUTS_FOR_TRUST and now >= self.blamed_at + _PROOF_LIFETIME
+        return self.is_healthy and self.bad_inputs >= BAD_INPUTS_FOR_TRUST and now >= self.proven_at + _PROOF_LIFETIME

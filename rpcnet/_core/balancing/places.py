@@ -44,9 +44,11 @@ _FORGET_AFTER = 3 * MAX_PAUSE
 """Seconds without a job after which a pause is forgotten. That may cost a job, but an idle client needs no timer."""
 _STEADY_WEIGHT = 10
 """One job moves the average length by at most a tenth of the difference, so that pauses and waits are steady."""
-_FAR_MORE = 6
-"""A run that is this many times longer than another is clearly worse. Also, the best place fails this many jobs for
-each extra trial elsewhere: fewer would find a working place sooner, but feed more jobs to broken places."""
+_FAR_LONGER = 6
+"""A run that is this many times longer than another is clearly worse."""
+_FAILURES_PER_EXTRA_TRIAL = 6
+"""While the best place fails too, paused places get an extra trial after this many of its failures. Fewer would find a
+working place sooner, but feed more jobs to broken places."""
 _MAX_PLACES = 4096
 
 
@@ -101,10 +103,10 @@ class Places(Generic[K]):
         self._durations.record(now - begun, now)
         for failure in earlier:
             if failure.place != key:
-                blamed = self._place(failure.place)
-                blamed.blamed_at = now
-                if failure.begun >= blamed.run.since:
-                    blamed.run.lacks_proof = False
+                broken = self._place(failure.place)
+                broken.proven_at = now
+                if failure.begun >= broken.run.since:  # The failure belongs to the current run of that place.
+                    broken.run.lacks_proof = False
 
     def failed(
         self, key: K, begun: float, now: float, earlier: Collection[Failure[K]] = (), *, hangs: bool = False
@@ -112,9 +114,9 @@ class Places(Generic[K]):
         """Count a job that has failed, or timed out if ``hangs``; return the length of the run in its place."""
         place = self._place(key)
         place.ended_at = now
-        if begun in (place.lasting, place.hopeful):
-            # This job has counted as a success while it ran.
-            place.lasting = place.hopeful = -inf
+        if begun in (place.outlasting, place.barely_outlasting):
+            # This job had outlasted the failures, and has wrongly counted as a success while it ran.
+            place.outlasting = place.barely_outlasting = -inf
             place.check_health()
 
         # If the job has failed elsewhere too, it seems to be a bad input, which speaks for those other places. They
@@ -142,7 +144,7 @@ class Places(Generic[K]):
 
         # Prepare the pause, with exponential backoff. It only takes effect if ``review`` finds the place to blame.
         # Only a job that began after the last pause doubles the pause, so jobs that were sent together count once.
-        if run.length > run.allowed and (begun >= run.resumes_at or run.pause < _JITTER):
+        if run.length > run.tolerated_length and (begun >= run.resumes_at or run.pause < _JITTER):
             first = max(took, _PAUSE_PER_JOB * min(self.job_seconds or 1.0, 1.0))
             run.pause = min(2 * run.pause if run.pause else first, MAX_PAUSE)
             run.resumes_at = now + run.pause
@@ -190,10 +192,10 @@ class Places(Generic[K]):
         for key, place in list(self.failing.items()):
             run = place.run
             if place.is_healthy and run.length > 1:
-                # The place has recovered. Shortening its run keeps the next review from excusing the others again.
-                self._excuse(run.length, now)
+                # The place has recovered. Shortening its run keeps the next review from ending the pauses again.
+                self._end_pauses_after_recovery(run.length, now)
                 run.length = 1
-                run.doubted = 0
+                run.length_at_extra_trials = 0
             forget_at = inf if key in with_job else place.ended_at + _FORGET_AFTER
             if place.succeeded >= run.since or now >= forget_at:
                 del self.failing[key]
@@ -211,9 +213,9 @@ class Places(Generic[K]):
             if place.state in (State.PAUSED, State.ON_TRIAL):
                 needs_trial = place.state is State.ON_TRIAL and key not in with_job
                 self.paused[key] = 1 if needs_trial else 0
-        return min(due, self._presume_outage(keys, now))
+        return min(due, self._presume_broken(keys, now))
 
-    def _presume_outage(self, keys: Collection[K], now: float) -> float:
+    def _presume_broken(self, keys: Collection[K], now: float) -> float:
         """Treat nodes with many quick failures as proven broken, if a long job may be delaying the real proof.
 
         The retries of the failed jobs may be waiting behind that long job. A retry only returns to a node where it has
@@ -236,9 +238,9 @@ class Places(Generic[K]):
             rested_at = place.rested_at(usual or 0.0)
             if now < rested_at:
                 due = min(due, rested_at)
-            elif any(-inf < self._place(key).lasting <= run.tried_at for key in keys):
+            elif any(-inf < self._place(key).outlasting <= run.tried_at for key in keys):
                 # Some place is still busy with a job that it had begun before the latest of these failures.
-                place.blamed_at = now
+                place.proven_at = now
         return due
 
     def _note_running_jobs(
@@ -257,26 +259,26 @@ class Places(Generic[K]):
         due = inf
         changed = {key: self._place(key) for key in keys}
         for place in changed.values():
-            place.lasting = place.hopeful = -inf
+            place.outlasting = place.barely_outlasting = -inf
         for key, begun in running:
             place = changed[key] = self._place(key)
             # A job is measured against the failures of its own place, or else against the latest failure anywhere.
             fails_after = place.run.fails_after if key in self.failing else self._fails_after
-            lasts_at = begun + 2 * fails_after
-            if now >= lasts_at:
-                place.hopeful = max(place.hopeful, begun)
-            if now >= lasts_at + _JITTER:
-                place.lasting = max(place.lasting, begun)
+            outlasts_at = begun + 2 * fails_after
+            if now >= outlasts_at:
+                place.barely_outlasting = max(place.barely_outlasting, begun)
+            if now >= outlasts_at + _JITTER:
+                place.outlasting = max(place.outlasting, begun)
             else:
-                due = min(due, lasts_at + _JITTER)
+                due = min(due, outlasts_at + _JITTER)
             if begun >= place.run.since:
                 with_job.add(key)
         for place in changed.values():
             place.check_health()
         return with_job, due
 
-    def _excuse(self, length: int, now: float) -> None:
-        """End the pauses of all places that do not hang, because one place has recovered from ``length`` failures.
+    def _end_pauses_after_recovery(self, length: int, now: float) -> None:
+        """Give the paused places a trial now, because one place has recovered by itself from ``length`` failures.
 
         Those failures had some other cause, which may explain the failures of the other places too. Places whose jobs
         time out are left as they are.
@@ -284,20 +286,21 @@ class Places(Generic[K]):
         for run in [place.run for place in self.failing.values() if not place.run.hangs]:
             run.resumes_at = min(run.resumes_at, now)
             if self._share_one_machine and run.length <= length:
-                run.allowed = length
+                # The processes of a pool are alike, so each of them may fail that many jobs too before it pauses.
+                run.tolerated_length = length
                 run.pause = 0.0
 
-    def _doubt(self, run: FailureRun, now: float) -> None:
-        """Give other places extra trials, because the place that does best keeps failing: ``run`` is its run.
+    def _grant_extra_trials(self, best_run: FailureRun, now: float) -> None:
+        """Now and then, give paused places an extra trial, because the place that does best keeps failing too.
 
         That place may have broken as well. The trials go to the places that have failed fewer jobs than are in its
         ``best_run``, and whose failures may have been bad inputs.
         """
-        if run.length < run.doubted + _FAR_MORE:
+        if best_run.length < best_run.length_at_extra_trials + _FAILURES_PER_EXTRA_TRIAL:
             return
-        run.doubted = run.length
+        best_run.length_at_extra_trials = best_run.length
         for key, place in self.failing.items():
-            may_work = place.run.length < run.length and place.may_be_innocent
+            may_work = place.run.length < best_run.length and place.may_be_innocent
             if may_work and key in self.paused and place.run.resumes_at > now:
                 place.run.pause /= 2  # If the extra trial fails, the pause doubles back to its present length.
                 place.run.resumes_at = now
@@ -305,25 +308,27 @@ class Places(Generic[K]):
     def _to_blame(self, keys: Collection[K], now: float) -> set[K]:
         """Return the places that are to blame, and so pause. A place that is no worse than the rest loses its pause."""
         places = [self._place(key) for key in keys]
-        best_standing = max([place.standing for place in places], default=-inf)
+        last_worked_at = max([place.may_have_worked_at for place in places], default=-inf)  # inf if any is healthy
         all_hang = all(place.hangs for place in places)
         shortest_run = min([place.run.length for place in places if not (place.run.pause or place.hangs)], default=inf)
         blamed = []
         for key, place in self.failing.items():
             run = place.run
-            # Whether another place has worked since these failures began, or has failed far fewer jobs.
-            is_outdone = best_standing >= run.since or run.length > _FAR_MORE * shortest_run
+            # A place whose jobs time out is worse than any place whose jobs do not. Otherwise a place is worse if
+            # another place has worked since its failures began, or has failed far fewer jobs.
+            is_outdone = last_worked_at >= run.since or run.length > _FAR_LONGER * shortest_run
             is_worse = not all_hang if place.hangs else is_outdone
-            if key in keys and not (is_worse and len(places) > 1):
+            is_among_best = key in keys and not (is_worse and len(places) > 1)
+            if is_among_best:
                 run.cancel_pause()
-                self._doubt(run, now)
+                self._grant_extra_trials(run, now)
             elif run.pause >= _JITTER and not place.is_healthy and (place.hangs or not run.lacks_proof):
                 # The pause is long enough to matter, and no proof is awaited. A place that hangs needs no proof.
                 blamed.append(key)
 
         if keys and set(blamed).issuperset(keys):
             # If all places paused, all would get jobs again. So the place whose trial is going well is spared.
-            blamed = [key for key in blamed if self.failing[key].hopeful < best_standing]
+            blamed = [key for key in blamed if self.failing[key].barely_outlasting < last_worked_at]
         if not self._share_one_machine:
             return set(blamed)
 
@@ -381,7 +386,7 @@ class Places(Generic[K]):
         quick = (self.job_seconds or 0.0) / 2
         if any(place.is_healthy or place.run.length < 2 or place.run.fails_after >= quick for place in places):
             return None
-        has_earlier_job = any(place.lasting > -inf for place in places)
+        has_earlier_job = any(place.outlasting > -inf for place in places)
         return max([place.run.since for place in places]) if has_earlier_job else None
 
     def works(self, key: K) -> bool:
@@ -396,7 +401,7 @@ class Places(Generic[K]):
 
     def was_broken(self, key: K) -> bool:
         """Return whether a job that had failed in a place has ever succeeded elsewhere."""
-        return self._place(key).blamed_at > -inf
+        return self._place(key).proven_at > -inf
 
     def delay_after(self, earlier: Sequence[Failure[K]]) -> float:
         """Return the seconds for which a job waits before its third attempt, given its ``earlier`` attempts.

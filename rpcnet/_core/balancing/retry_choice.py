@@ -91,7 +91,7 @@ class RetryChoice:
             merit = 2 if has_worked_since else 1
         else:
             merit = 0
-        return not place.hangs, place.standing, merit
+        return not place.hangs, place.may_have_worked_at, merit
 
     def _seems_stuck(self, place: PlaceRecord) -> bool:
         """Return whether the job has waited for too long for a place on which nothing is known to run or end."""
@@ -113,8 +113,8 @@ class RetryChoice:
         if failures_are_slow:
             # One place alone would need a long time for all such retries. So also use the places that have worked,
             # and only began to fail after the best place had started its last good job.
-            best_standing = max([place.standing for place in awaited])
-            choices += [place for place in awaited if place.has_worked and place.run.since > best_standing]
+            last_worked_at = max([place.may_have_worked_at for place in awaited])
+            choices += [place for place in awaited if place.has_worked and place.run.since > last_worked_at]
         return choices
 
     def _seems_unlucky(self, place: PlaceRecord) -> bool:
@@ -124,7 +124,7 @@ class RetryChoice:
 
     def _probes(self, places: list[PlaceRecord], awaited: Collection[PlaceRecord]) -> list[PlaceRecord]:
         """Return the places that are worth a spare attempt, because they have been repaired, or may have been."""
-        blamed = {place for place in places if place.is_proven_broken or place.blamed_at > self.waits_since}
+        blamed = {place for place in places if place.is_proven_broken or place.proven_at > self.waits_since}
         idle = [place for place in places if not self.is_busy(place)]
 
         # Places that were broken and work again, and idle places whose failures may have been bad inputs.

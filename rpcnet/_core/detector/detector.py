@@ -438,7 +438,9 @@ class DetectorMachine:
         elif suspicion is None and phi < self._config.suspicion_phi and not cycle.is_refused:
             # The evidence is too weak. Another cycle only helps if the reason is packet loss, and not doubt about this
             # node's own probes.
-            may_be_loss = silence > 10.0**-self._config.suspicion_phi / 2
+            # ``silence`` is the probability of loss, and it counts as the reason if it is over half of the threshold.
+            threshold = 10.0**-self._config.suspicion_phi
+            may_be_loss = silence > threshold / 2
             if may_be_loss and cycle.repeats < _MAX_REPEATS:
                 self._prober.begin(node.id, cycle.started_at + self._period, after=cycle, silence=silence)
             return []

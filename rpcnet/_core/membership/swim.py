@@ -295,7 +295,8 @@ class SwimMachine:
                 effects.append(Emit(AddressRefused(at=now)))
             origin = self._origins(now, update.age)
             heard = self._intake.receive(update.record, origin, update.accusations, encoded=update.encoded)
-            if heard and not has_sample and update.record.id not in (speaker, self.local.id):
+            was_news = bool(heard)
+            if was_news and not has_sample and update.record.id not in (speaker, self.local.id):
                 has_sample = True
                 effects.append(Emit(NewsAgeMeasured(update.age, at=now, cause=origin.cause)))
             effects += heard

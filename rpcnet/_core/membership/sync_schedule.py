@@ -57,10 +57,15 @@ class SyncSchedule:
         self._rng = rng
         self._turnover = 0
         self._joined_through = ""
-        self._new_until = self._changed_at = now
+        self._new_until = now
+        self._changed_at = now
+        """When this node joined, or turnover last brought an exchange forward."""
         self._compared: tuple[str, bool] | None = None
         """The address of the node whose hash came last, and whether that hash was equal; None if there is no hash."""
-        self._equal_at = self._healing_until = now
+        self._equal_at = now
+        """When a hash was last equal, or hashes had last differed for long enough to cause an exchange."""
+        self._healing_until = now
+        """Until when a single different hash causes an exchange, because a failed node has returned."""
         self.at = now + rng.random() * self._interval
         """When the next exchange is due."""
 

@@ -26,6 +26,7 @@ pending changes is *collecting*, in one of two modes:
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 
 from rpcnet.events import NodeInfo
 from rpcnet.quorum import KeepOldest, QuorumStrategy
@@ -43,12 +44,13 @@ _ONE_QUESTION_FROM = 48
 # Seconds from an answer to the next round of sharing, in which the other nodes collect more answers.
 _LEAST_PAUSE = 0.25
 _PAUSE_PER_VOTER = 0.005
-_LARGE = 150  # A cluster with more voters is large.
-_EXTRA_PAUSE_PER_VOTER = 0.01
-_MOST_WAITING_STEPS = 14
-_MANY_GONE = 1 / 8
-_PATIENCE = 4
+_EXTRA_PAUSE_PER_VOTER = 0.01  # For each voter beyond ``_LARGE``.
+_LARGE = 150  # A cluster with more voters is large, and waits before its first round.
+_MOST_WAITING_STEPS = 14  # That wait lasts at most this many steps.
+_MANY_GONE = 1 / 8  # There is no wait if more than this share of the old voters has gone.
+_PATIENCE = 4  # Sharing ends after this many answers in a row from nodes that are not collecting.
 _LEAST_UNIT = 0.001  # The finest unit for the ages in a tally, in seconds.
+_SEARCHED = 2 * MAX_DIGESTS  # A digest from another node is only looked up among this many newest generations.
 
 
 class Confirmations:
@@ -64,8 +66,8 @@ class Confirmations:
         Questions list them, and a node that has one of these generations too answers with its tally."""
         self._patience = _PATIENCE
         """How many more answers may come from nodes that are not collecting, before sharing ends."""
-        self._n_saved = 0
-        """The questions that sharing has saved in the last round, which are made up for when sharing ends."""
+        self._n_extra = 0
+        """Extra questions for the first round after sharing has ended, which make up for the lost time."""
         self._pause = _LEAST_PAUSE
         """Seconds from an answer to the next round of sharing."""
         self._round_at = -math.inf
@@ -103,44 +105,52 @@ class Confirmations:
         self._answers = {process: at for process, at in self._answers.items() if at >= live[1].since}
         self._answers[voters.local_id, voters.nodes[voters.local_id].boot_id] = now
         until = self.until()
-        unconfirmed = [generation for generation in live[1:] if generation.since > until]
-        self.wanted = tuple(generation.roll.digest for generation in unconfirmed[-MAX_DIGESTS:])
+        # Each pending change is represented by the generation that it has begun.
+        pending = [generation for generation in live[1:] if generation.since > until]
+        self.wanted = tuple(generation.roll.digest for generation in pending[-MAX_DIGESTS:])
         if not self.wanted:
             return 0
 
-        wait, self._pause = self._timing(unconfirmed, now, interval)
+        wait, self._pause = self._timing(pending, now, interval)
+        after_next_step = now + 2 * interval  # Late enough that the next step comes first, and decides again.
         if not self._is_sharing:
-            self._round_at = now + 2 * interval  # Late enough that the next step comes first, and asks again.
-            n_questions = MOST_QUESTIONS + self._n_saved
-            self._n_saved = 0
+            self._round_at = after_next_step
+            n_questions = MOST_QUESTIONS + self._n_extra
+            self._n_extra = 0
             return n_questions
 
-        if now < unconfirmed[0].since + wait:
-            self._round_at = now + 2 * interval  # Too early for the first round; the next step decides again.
+        changed_at = pending[0].since
+        if now < changed_at + wait:
+            self._round_at = after_next_step  # It is too early for the first round.
         if now < self._round_at:
             return 0
-        self._round_at = now + max(interval, self._pause)
-        self._n_saved = MOST_QUESTIONS
-        is_fresh = now < unconfirmed[0].since + interval  # The other nodes have hardly any answers yet.
+        self._round_at = now + max(interval, self._pause)  # An answer brings this forward; see ``_pace``.
+        self._n_extra = MOST_QUESTIONS
+        is_fresh = now < changed_at + interval  # The other nodes have hardly any answers to share yet.
         return 1 if is_fresh or len(voters.boots) >= _ONE_QUESTION_FROM else 2
 
-    def _timing(self, unconfirmed: list[Generation], now: float, interval: float) -> tuple[float, float]:
-        """Return the seconds from a change to its first round of sharing, and from an answer to the next round."""
+    def _timing(self, pending: list[Generation], now: float, interval: float) -> tuple[float, float]:
+        """Return the seconds from a change to its first round of sharing, and from an answer to the next round.
+
+        In a large cluster, sharing saves many steps. The node spends half of the saved time waiting before its first
+        round, so that its questions do not compete with the gossip about the change. Its rounds are further apart too.
+        """
         n_voters = len(self._voters.boots)
         pause = max(_LEAST_PAUSE, _PAUSE_PER_VOTER * n_voters)
-        if n_voters <= _LARGE or self._is_urgent(unconfirmed, now, interval):
+        if n_voters <= _LARGE or self._is_urgent(pending, now, interval):
             return 0.0, min(pause, interval)
-        # Without sharing, a node would ask half of the additional voters itself, a few in each step.
-        saved_steps = (n_voters - _LARGE) / 2 / MOST_QUESTIONS
+        # A majority takes half of the voters beyond ``_LARGE`` too. Without sharing, this node would ask them itself.
+        saved_questions = (n_voters - _LARGE) / 2
+        saved_steps = saved_questions / MOST_QUESTIONS
         wait = min(saved_steps / 2, _MOST_WAITING_STEPS) * interval
         return wait, pause + _EXTRA_PAUSE_PER_VOTER * (n_voters - _LARGE)
 
-    def _is_urgent(self, unconfirmed: list[Generation], now: float, interval: float) -> bool:
+    def _is_urgent(self, pending: list[Generation], now: float, interval: float) -> bool:
         """Return whether the members change so quickly, or so many have gone, that waiting could cost the quorum."""
-        n_recent = sum(generation.since > now - _MOST_WAITING_STEPS * interval for generation in unconfirmed)
-        oldest = self._voters.generations.live[0].boots
-        n_gone = len(oldest.items() - unconfirmed[-1].boots.items())
-        return n_recent > MAX_DIGESTS / 2 or n_gone > _MANY_GONE * len(oldest)
+        n_recent_changes = sum(generation.since > now - _MOST_WAITING_STEPS * interval for generation in pending)
+        oldest_voters = self._voters.generations.live[0].boots
+        n_gone = len(oldest_voters.items() - pending[-1].boots.items())
+        return n_recent_changes > MAX_DIGESTS / 2 or n_gone > _MANY_GONE * len(oldest_voters)
 
     def candidates(self) -> list[NodeInfo]:
         """Return the members that are worth asking.
@@ -158,7 +168,7 @@ class Confirmations:
         """Stop asking, and forget all answers."""
         self._answers.clear()
         self.wanted = ()
-        self._n_saved = 0
+        self._n_extra = 0
         self._round_at = self._until = -math.inf
 
     # --- answers
@@ -196,21 +206,23 @@ class Confirmations:
             self._answers[process] = at
 
     def _merge(self, tally: Tally, asked_at: float) -> None:
-        """Count the answers in another node's tally as answers to this node."""
-        live = self._voters.generations.live[-2 * MAX_DIGESTS :]
-        # The tally lists its answers in the order of the voters of its first generation.
+        """Count the answers in another node's tally as answers to this node.
+
+        Two rules keep these second-hand answers from confirming too much:
+
+        * A tally gives the age of each answer, and this node counts the ages back from when it asked. So no delay can
+          make an answer seem newer than it is.
+        * An answer only confirms the changes that the tally's sender had already made when it got that answer.
+          Otherwise one node that changes sides would bring along a quorum for voters of which that quorum has never
+          heard.
+        """
+        live = self._voters.generations.live[-_SEARCHED:]
+        # The tally lists its answers in the order of the voters of its first generation. A roll has that order.
         first_digest, _ = tally.generations[0]
         roll = next((generation.roll for generation in live if generation.roll.digest == first_digest), None)
         if roll is None:
             return
-        # ``limits[age]`` is the latest time that an answer of that age may confirm. That is when, on this node, the
-        # newest generation ended that the sender had already begun when it got the answer.
-        limits = [-math.inf] * (NO_ANSWER + 1)
-        ages = dict(tally.generations)
-        ends = [*(math.nextafter(successor.since, -math.inf) for successor in live[1:]), math.inf]
-        for generation, end in zip(live, ends, strict=True):
-            age = ages.get(generation.roll.digest, 0)
-            limits[:age] = [end] * age
+        limits = _latest_times_by_age(live, tally)
         for process, age in zip(roll.processes(), tally.answers, strict=False):
             if age != NO_ANSWER:
                 # The sender has rounded the age down, so one unit more is safe.
@@ -223,9 +235,7 @@ class Confirmations:
         """
         if not question.generations:
             return None
-        by_digest = {
-            generation.roll.digest: generation for generation in self._voters.generations.live[-2 * MAX_DIGESTS :]
-        }
+        by_digest = {generation.roll.digest: generation for generation in self._voters.generations.live[-_SEARCHED:]}
         common = [by_digest[digest] for digest in question.generations if digest in by_digest]
         if not (common and self._answers):
             empty = Tally(is_collecting=False, unit=1.0, generations=((question.generations[0], 0),), answers=b"")
@@ -245,3 +255,24 @@ class Confirmations:
             generations=tuple((generation.roll.digest, int((now - generation.since) / unit)) for generation in common),
             answers=bytes([ages.get(process, NO_ANSWER) for process in common[0].roll.processes()][:MAX_TALLIED]),
         )
+
+
+def _latest_times_by_age(live: Sequence[Generation], tally: Tally) -> list[float]:
+    """Return, for each age that an answer in a tally can have, the latest time at which it may count on this node.
+
+    For example, this node has the generations G1, G2 and G3. The tally's sender began G2 ten units ago, and does not
+    have G3. An answer with an age below 10 then counts as given just before this node began G3, at the latest. So it
+    confirms the change to G2, but not the change to G3. An older answer confirms nothing.
+
+    Two generations of the same processes have the same digest, and count as one. That is safe, because the voters that
+    remain after expiry are then voters that the sender has had too.
+    """
+    limits = [-math.inf] * (NO_ANSWER + 1)
+    ages_at_sender = dict(tally.generations)
+    # On this node, each generation is the newest one until just before its successor begins.
+    ends = [*(math.nextafter(successor.since, -math.inf) for successor in live[1:]), math.inf]
+    for generation, end in zip(live, ends, strict=True):
+        # The answers that are younger than the generation reached the sender after it had begun that generation.
+        age = ages_at_sender.get(generation.roll.digest, 0)
+        limits[:age] = [end] * age
+    return limits

@@ -49,7 +49,7 @@ class Trust(enum.Enum):
     """It has lost its quorum since it was sure, or has adopted the voters of another node."""
 
 
-class _Step(enum.Enum):
+class _Event(enum.Enum):
     STAYED_WRITABLE = enum.auto()
     STAYED_WRITABLE_IN_MASS_JOIN = enum.auto()
     LOST_QUORUM = enum.auto()
@@ -57,10 +57,10 @@ class _Step(enum.Enum):
 
 
 _TRANSITIONS = {
-    _Step.STAYED_WRITABLE: dict.fromkeys(Trust, Trust.SURE),
-    _Step.STAYED_WRITABLE_IN_MASS_JOIN: {Trust.NEW: Trust.UNTRIED},
-    _Step.LOST_QUORUM: {Trust.SURE: Trust.UNSURE},
-    _Step.ADOPTED_VOTERS: dict.fromkeys(Trust, Trust.UNSURE),
+    _Event.STAYED_WRITABLE: dict.fromkeys(Trust, Trust.SURE),
+    _Event.STAYED_WRITABLE_IN_MASS_JOIN: {Trust.NEW: Trust.UNTRIED},
+    _Event.LOST_QUORUM: {Trust.SURE: Trust.UNSURE},
+    _Event.ADOPTED_VOTERS: dict.fromkeys(Trust, Trust.UNSURE),
 }
 """The state after each event, by the state before it. A state that is not listed stays."""
 
@@ -99,12 +99,12 @@ class HaltFollower:
         """Whether the node is sure and not blind."""
         return self.trust is Trust.SURE and not self.is_blind
 
-    def _after(self, step: _Step) -> Trust:
-        return _TRANSITIONS[step].get(self.trust, self.trust)
+    def _after(self, event: _Event) -> Trust:
+        return _TRANSITIONS[event].get(self.trust, self.trust)
 
     def without_quorum(self) -> HaltFollower:
         """Return the state after the node has lost its quorum or was cut off."""
-        return attrs.evolve(self, trust=self._after(_Step.LOST_QUORUM))
+        return attrs.evolve(self, trust=self._after(_Event.LOST_QUORUM))
 
     def after_change(self, halt_counts: HaltCounts, *, has_lost: bool, has_voters: bool) -> HaltFollower:
         """Return the state after the members or their halts have changed.
@@ -116,11 +116,14 @@ class HaltFollower:
         """
         if self.is_reliable:
             return self
-        # A new node has no count to rely on if it knows no other voter, or has already lost one.
-        is_ignorant = self.trust is Trust.NEW and (has_lost or not has_voters)
-        if halt_counts.n_halted or (is_ignorant and halt_counts.n_following):
+        # A new node has no count to rely on if it knows no other voter, or has already lost one. It then also follows
+        # members that only follow, so that the halt of a side survives a restart of its members one by one.
+        has_no_count = self.trust is Trust.NEW and (has_lost or not has_voters)
+        if halt_counts.n_halted or (has_no_count and halt_counts.n_following):
             return attrs.evolve(self, follows=True)
-        return attrs.evolve(self, follows=self.follows and (is_ignorant or has_lost))
+        if has_no_count or has_lost:
+            return self  # Nobody is left to follow, but only ``after_stable_point`` or ``adopted`` ends such a halt.
+        return attrs.evolve(self, follows=False)
 
     def after_stable_point(self, halt_counts: HaltCounts, n_not_halted: int) -> HaltFollower:
         """Return the state after a *stable point*: a moment at which the members have not changed for some seconds.
@@ -135,11 +138,11 @@ class HaltFollower:
     def sure(self, *, is_lagging: bool = False) -> HaltFollower:
         """Return the state of a node that has been writable for long enough; it stays blind while ``is_lagging``."""
         blind_since = self.blind_since if is_lagging else math.inf
-        return HaltFollower(self._after(_Step.STAYED_WRITABLE), sure_at=self.sure_at, blind_since=blind_since)
+        return HaltFollower(self._after(_Event.STAYED_WRITABLE), sure_at=self.sure_at, blind_since=blind_since)
 
     def established(self, now: float) -> HaltFollower:
-        """Return the state of a node that would be sure by now, if there were no mass join."""
-        trust = self._after(_Step.STAYED_WRITABLE_IN_MASS_JOIN)
+        """Return the state of a node that would be sure by now without a mass join: a new node becomes untried."""
+        trust = self._after(_Event.STAYED_WRITABLE_IN_MASS_JOIN)
         return self if trust is self.trust else attrs.evolve(self, trust=trust, sure_at=now)
 
     def blind(self, since: float) -> HaltFollower:
@@ -156,4 +159,4 @@ class HaltFollower:
 
     def adopted(self, now: float) -> HaltFollower:
         """Return the state after the node has adopted the voters of a node that is sure."""
-        return HaltFollower(self._after(_Step.ADOPTED_VOTERS), sure_at=now)
+        return HaltFollower(self._after(_Event.ADOPTED_VOTERS), sure_at=now)

@@ -48,7 +48,9 @@ from .voters import Voters
 _PROMPTLY = 0.25  # Seconds from a change to the next step. A step that is later than this also counts as a stall.
 _STEPS_PER_OVERLAP = 14
 _OVERLAPS_TO_OUTDATE = 3  # This node's voters are outdated if another node was still sure this many overlaps later.
-_FEW = 3  # In a cluster with at most this many voters, no voter is ever away.
+_MAX_LAG_IN_OVERLAPS = 3
+_FEW = 3
+"""In a cluster with at most this many voters, no voter is ever away, so that one restarted host restores the quorum."""
 
 
 class Renewal:
@@ -88,7 +90,7 @@ class Renewal:
         """Whether the members may have changed since the last step of a writable node."""
         self._writable_at = now
         """The time of the last step in which this node was writable."""
-        self._halted_at = now
+        self._doubted_at = now
         """When this node was last halted, paused, or new and alone. One overlap later, it becomes sure."""
         self._many_at = -math.inf
         """When there were last more than ``_FEW`` voters."""
@@ -145,19 +147,30 @@ class Renewal:
             self._lag = max(self._lag, self._pause_tolerance + self._overlap)
 
     def _notice_stalls(self, now: float) -> None:
-        """Update the lag from the lateness of this step, and make the node blind if the lag is large."""
+        """Update the lag from the lateness of this step, and make the node blind if the lag is large.
+
+        For example, with a ``pause_tolerance`` of 5 s, five steps in a row that are each 1 s late make the node blind.
+        It stays blind until it is sure and punctual steps have paid off all of the lag.
+        """
+        voters = self._voters
         late = now - self.at
-        change = late if late > _PROMPTLY else -self._overlap / _STEPS_PER_OVERLAP
-        if self._voters.follower.trust is Trust.NEW and any(node.stall for node in self._voters.nodes.values()):
-            change = math.inf  # A new node among stalling members starts with the greatest possible lag.
-        self._lag = min(max(self._lag + change, 0.0), _OVERLAPS_TO_OUTDATE * self._overlap)
+        max_lag = _MAX_LAG_IN_OVERLAPS * self._overlap
+        if voters.follower.trust is Trust.NEW and any(node.stall for node in voters.nodes.values()):
+            # Members announce that they stall. What they have told this new node may be stale, and they would report
+            # a halt late, so this node is as careful as if it stalled itself.
+            lag = max_lag
+        elif late > _PROMPTLY:
+            lag = self._lag + late
+        else:
+            lag = max(self._lag - self._overlap / _STEPS_PER_OVERLAP, 0.0)
+        self._lag = min(lag, max_lag)
         if self._lag >= self._pause_tolerance and self.is_active:
-            self._voters.follower = self._voters.follower.blind(now - self._lag)
+            voters.follower = voters.follower.blind(since=now - self._lag)
 
     def _doubt(self, away: Iterable[str], now: float) -> None:
         """Stop being sure, and assume that the nodes with the ids in ``away`` may be continuing without this node."""
         voters = self._voters
-        self._halted_at = now
+        self._doubted_at = now
         voters.follower = voters.follower.without_quorum()
         if self._has_many:
             voters.generations = voters.generations.with_away(voters.infos(away))
@@ -207,13 +220,14 @@ class Renewal:
         # A node with nothing to wait for only needs enough steps to notice that it was paused.
         is_settled = (voters.follower.trust is Trust.SURE and not self._lag) or len(voters.nodes) == 1
         is_idle = is_writable and is_settled and len(voters.generations.live) == 1 and not voters.suspected
-        self.at = now + min(self._pause_tolerance, math.inf if is_idle else overlap / _STEPS_PER_OVERLAP)
+        interval = self._pause_tolerance if is_idle else min(self._pause_tolerance, overlap / _STEPS_PER_OVERLAP)
+        self.at = now + interval
 
     def _begin(self, now: float) -> None:
         """Begin a generation if the members have changed."""
         voters = self._voters
         if voters.follower.trust is Trust.NEW and len(voters.generations.newest) == 1:
-            self._halted_at = now  # Time that a node has spent alone does not count towards being sure.
+            self._doubted_at = now  # Time that a node has spent alone does not count towards being sure.
         if self._has_news:
             boots = voters.admit(now)
             is_new_and_misses_nobody = voters.follower.trust is Trust.NEW and not (voters.lost or voters.suspected)
@@ -227,7 +241,7 @@ class Renewal:
         """If this node has been writable for one overlap, make it sure, and let old generations expire."""
         voters = self._voters
         overlap = self._overlap
-        if now < self._halted_at + overlap or not self._is_unchallenged():
+        if now < self._doubted_at + overlap or not self._has_quorum_without_suspects():
             return
         if self._is_after_mass_join(now) and voters.follower.trust is not Trust.SURE:
             # The detector would not have noticed a cut, so the node cannot be sure yet.
@@ -235,27 +249,35 @@ class Renewal:
             return
         voters.follower = voters.follower.sure(is_lagging=self._lag > 0)
 
-        # A generation may expire if its successor began at ``before`` or earlier.
-        before = now - overlap
+        # A generation may expire if its successor began at ``cutoff`` or earlier. Each further condition moves the
+        # cutoff back. Now that the node is sure, ``reunited`` also clears the marks of the voters that were away.
+        cutoff = now - overlap
         if self._needs_confirmation:
             # A blind node only clears marks and expires generations as far as they are confirmed. It needs no ``hold``.
             self._confirmed_until = max(self.confirmations.until(), self._confirmed_until)
-            generations = voters.generations.reunited(voters.nodes, self._confirmed_until)
-            before = min(before, self._confirmed_until)
+            voters.generations = voters.generations.reunited(voters.nodes, self._confirmed_until)
+            cutoff = min(cutoff, self._confirmed_until)
         else:
-            generations = voters.generations.reunited(voters.nodes)
-            voters.generations = generations  # ``confirmations.until`` reads them below.
-            if len(generations.live) > 1 and self.resized_at < generations.live[1].since - 2 * overlap:
-                # No node has joined or left around the change, so the longer overlap after a large loss applies.
-                before = min(before, now - hold)
+            voters.generations = voters.generations.reunited(voters.nodes)
+            if self._may_hold_oldest(overlap):
+                cutoff = min(cutoff, now - hold)
             if self._is_after_mass_join(now):
-                before = min(before, self.confirmations.until())
+                cutoff = min(cutoff, self.confirmations.until())
         # Only the voters that have stayed writable throughout the overlap count towards the expiry.
         missing = voters.lost | voters.suspected | self._seen_halted
-        voters.generations = generations.expired(self._strategy, missing, before)
+        voters.generations = voters.generations.expired(self._strategy, missing, cutoff)
 
-    def _is_unchallenged(self) -> bool:
-        """Return whether this side keeps its quorum even if no suspect refutes."""
+    def _may_hold_oldest(self, overlap: float) -> bool:
+        """Return whether the oldest generation may be kept for longer than the overlap, after a large loss.
+
+        It may not if any node has joined or left since shortly before its successor began. In a cluster that is being
+        resized, the next loss may come soon, and the old generation would then have no quorum any more.
+        """
+        live = self._voters.generations.live
+        return len(live) > 1 and self.resized_at < live[1].since - 2 * overlap
+
+    def _has_quorum_without_suspects(self) -> bool:
+        """Return whether this side keeps its quorum even if all suspected voters turn out to have failed."""
         voters = self._voters
         return voters.has_quorum(self._strategy, voters.lost | voters.suspected)
 
@@ -304,7 +326,7 @@ class Renewal:
         # halted. If the asker's voters were the newer ones, that news would have halted this node too.
         is_informed = not voters.follower.is_blind or (asker in voters.halted and asker not in voters.lost)
         is_sure = voters.follower.trust is Trust.SURE
-        vouches = is_voter and is_writable and is_sure and is_informed and self._is_unchallenged()
+        vouches = is_voter and is_writable and is_sure and is_informed and self._has_quorum_without_suspects()
         standing = Standing(voters.local_id, question.asked_at, age=max(0.0, now - voters.follower.sure_at))
         if vouches:
             standing = attrs.evolve(standing, voters=hash_of(voters.generations.newest))
@@ -318,7 +340,9 @@ class Renewal:
         sure_at = now - standing.age
         if not 0 <= now - standing.asked_at <= overlap / 2:
             return False  # The answer is late.
-        may_adopt = (self.is_active or voters.follower.is_outdated) and now >= self._writable_at + overlap
+        # While an old node is present, adoption only replaces voters that are known to be outdated.
+        has_been_halted_for_overlap = now >= self._writable_at + overlap
+        may_adopt = has_been_halted_for_overlap and (self.is_active or voters.follower.is_outdated)
         if may_adopt and standing.voters == hash_of(voters.present()):
             # The sender vouches for this node, and its voters are exactly the members that this node lists.
             voters.generations = Generations.of(voters.admit(now), now)

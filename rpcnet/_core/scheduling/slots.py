@@ -157,8 +157,8 @@ class _Reservation(NamedTuple):
 
     made_at: float
     expires_at: float
-    binds: bool
-    """Whether the call is promised a slot. False for a prefetched or early call, which can still be returned."""
+    promises_slot: bool
+    """False for an offer to prefetch and for an early offer. Their calls can still be returned."""
     is_early: bool
     """Whether the offer is for a busy slot, and only made so that a long upload can begin."""
 
@@ -289,8 +289,8 @@ class SlotScheduler(Generic[C, P]):
         """Decide about a small call that may be returned to its caller."""
         offer = self.settle(caller, method)
         if method in caller.arrivals:
-            caller.arrivals[method].fade()
-        if offer is not None and offer.binds:
+            caller.arrivals[method].fade()  # A small call lowers the estimate of this caller's upload time.
+        if offer is not None and offer.promises_slot:
             return self._on_promised(call, method, capacity)
         if offer is None:
             if self._turns:
@@ -311,7 +311,7 @@ class SlotScheduler(Generic[C, P]):
         if waiter.demand.upload is None:
             # An old caller does not measure its uploads, so this node does.
             caller.arrivals.setdefault(method, Arrivals()).record(offer.made_at, now)
-        if offer.binds:
+        if offer.promises_slot:
             return self._on_promised(call, method, capacity)
         return self._on_prefetched(call, method, capacity, now + self._patience(method, now - offer.made_at))
 
@@ -521,7 +521,7 @@ class SlotScheduler(Generic[C, P]):
         minute.
         """
         waiters = [waiter for waiter in self._waiters.values() if waiter.caller is held.caller]
-        offered = Counter([waiter.method for waiter in waiters for offer in waiter.offers if offer.binds])
+        offered = Counter([waiter.method for waiter in waiters for offer in waiter.offers if offer.promises_slot])
         return capacity.spare(held.method, self._starting, offered) > 0
 
     def _make_offer(self, capacity: Capacity, now: float, *, has_ended: bool) -> _Waiter[P] | None:
@@ -535,10 +535,11 @@ class SlotScheduler(Generic[C, P]):
             # Promise a slot if possible; else offer to prefetch; else make an early offer. ``spare`` is negative by the
             # number of calls that were already taken in advance.
             spare = capacity.spare(method, *self._promised)
-            binds = spare > 0 or (has_ended and self._was_overtaken(method, capacity))
-            is_early = not binds and spare + self._prefetch(caller, method, capacity, now) <= 0
-            if not is_early or spare + self._early_slots(waiter, capacity, now) > 0:
-                self._reserve(waiter, _Reservation(now, now + OFFER_TIMEOUT + 2 * _horizon(caller), binds, is_early))
+            promises_slot = spare > 0 or (has_ended and self._was_overtaken(method, capacity))
+            has_room = promises_slot or spare + self._prefetch(caller, method, capacity, now) > 0
+            if has_room or spare + self._early_slots(waiter, capacity, now) > 0:
+                expires_at = now + OFFER_TIMEOUT + 2 * _horizon(caller)
+                self._reserve(waiter, _Reservation(now, expires_at, promises_slot, is_early=not has_room))
                 return waiter
             if capacity.of_method is None:
                 break  # All waiters have the same limit, and this waiter keeps its turn.
@@ -553,9 +554,11 @@ class SlotScheduler(Generic[C, P]):
             return True
         if method not in caller.results:
             return False
-        # The results of the jobs that this caller already has here must be sent by the time that another job ends.
-        n_jobs = n_offers + min(caller.calls_in_flight, capacity.slots - capacity.free + len(self.held))
-        seconds = caller.throughput.seconds_for(caller.results[method], n_jobs, now)
+        # The results of the calls that this caller already has here must be sent by the time that another call ends.
+        # ``calls_in_flight`` counts all methods, so it is capped by the calls that run in or wait for these slots.
+        n_running_or_held = capacity.slots - capacity.free + len(self.held)
+        n_results = n_offers + min(caller.calls_in_flight, n_running_or_held)
+        seconds = caller.throughput.seconds_for(caller.results[method], n_results, now)
         is_busy = seconds > (self.durations[method].mean or 0.0) + 2 * caller.round_trip
         self.awaits_transfers |= is_busy
         return is_busy
@@ -585,7 +588,7 @@ class SlotScheduler(Generic[C, P]):
         """Record an offer, and move its waiter to the end of the queue."""
         waiter.offers.append(offer)
         self._offered[waiter.method] += 1
-        if offer.binds:
+        if offer.promises_slot:
             self._overtaken_by = None
         del self._turns[waiter]
         if len(waiter.offers) < waiter.demand.wanted:

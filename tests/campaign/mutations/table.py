@@ -406,7 +406,7 @@ MUTATIONS: tuple[Mutation, ...] = (
     Mutation(
         name="retry on a failing place",
         file="rpcnet/_core/balancing/retry_choice.py",
-        text="not place.hangs, place.standing, merit",
+        text="not place.hangs, place.may_have_worked_at, merit",
         replacement="not place.hangs, 0.0, 0",
         why="broken machines use up the attempts of good jobs",
         workload="places",
