@@ -21,28 +21,25 @@ from __future__ import annotations
 
 import collections.abc
 import contextlib
-import dataclasses
-import datetime as dt
 import decimal
 import enum
-import functools
 import types
 import typing
 import uuid
 import weakref
-import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any
 
 import attrs
 
 from rpcnet.errors import ConfigError
 
-from .aliases import MAX_NESTING, QUALIFIERS, filled, is_alias, nesting, unspecified, without_alias
-from .arrays import TypedArray, data_advice, read_array_type
+from .aliases import filled, without_alias
+from .annotation_cache import CACHE_CLEARERS, cached_by_identity, forget_annotations
+from .arrays import TypedArray, read_array_type
 from .constraints import Constraint, with_constraints
-from .custom_types import CUSTOM_TYPES, is_library_scalar, is_library_type, is_message_type, protobuf_advice, sent_as
+from .custom_types import CUSTOM_TYPES, is_library_scalar, is_library_type, is_message_type
 from .delegation import (
     OPAQUE,
     delegated,
@@ -53,10 +50,28 @@ from .delegation import (
     serializes_types,
     without_opaque,
 )
-from .fields import Field, Unsupported, read_fields, type_hints
+from .field_hints import constrained_fields, written_hints
+from .fields import Field, Unsupported, read_fields
 from .forms import Form
-from .models import is_model, is_typed_dict, model_of, read_model, without_pydantic
-from .pydantic_kinds import has_validator, is_pydantic_dataclass, is_pydantic_model, is_root_model
+from .levels import (
+    COLLECTIONS,
+    LEAF_TYPES,
+    PLAIN_TYPES,
+    STREAM_IS_NO_VALUE,
+    Annotation,
+    collection_maker,
+    describe_single_type,
+    has_fields,
+    is_plain_stream,
+    is_stream,
+    long_tag,
+    replacement_advice,
+    sent_literal,
+    show,
+    strip,
+)
+from .models import is_typed_dict, model_of, read_model
+from .pydantic_kinds import is_pydantic_dataclass, is_pydantic_model, is_root_model
 from .text_types import text_type
 
 __all__ = [
@@ -90,101 +105,7 @@ __all__ = [
     "written_hints",
 ]
 
-T = TypeVar("T")
-_MAX_CACHED = 16_384
-CACHE_CLEARERS: list[Callable[[], None]] = []
-"""Each empties a cache whose entries depend on which classes are registered."""
-
-
-def _cached(function: Callable[[Any], T]) -> Callable[[Any], T]:
-    """Cache results by the identity of the argument: unions are slow to hash, and equal whatever their order."""
-    cache: dict[int, tuple[Any, T]] = {}
-    CACHE_CLEARERS.append(cache.clear)
-
-    @functools.wraps(function)
-    def cached(argument: Any) -> T:
-        found = cache.get(id(argument))
-        if found is None:
-            if len(cache) >= _MAX_CACHED:
-                cache.clear()
-            found = cache[id(argument)] = argument, function(argument)  # so that its id is not reused
-        return found[1]
-
-    return cached
-
-
-def forget_annotations() -> None:
-    """Empty the caches of what annotations mean."""
-    for clear in CACHE_CLEARERS:
-        clear()
-
-
-@attrs.frozen(cache_hash=True)
-class Annotation:
-    """One level of an annotation."""
-
-    form: Form
-    """The kind of annotation."""
-    type: Any
-    """The runtime type of its values; for LITERAL and UNION the annotation itself."""
-    arguments: tuple[Any, ...] = ()
-    """Elements, key and value, members, the values of a Literal, the ``ArrayType`` of an array, or the types that
-    replace the type variables of a generic class."""
-    _order: tuple[Any, ...] = attrs.field(init=False, repr=False)
-    """Tells ``list[A | B]`` from ``list[B | A]``, which are equal in Python, but may select different members."""
-
-    @_order.default
-    def _members_in_order(self) -> tuple[Any, ...]:
-        return () if self.form is Form.CLASS else tuple(_inner_members(self.arguments))
-
-    @property
-    def class_name(self) -> str:
-        """The name of a class, with its type arguments."""
-        name: str = self.type.__name__
-        return f"{name}[{', '.join(map(show, self.arguments))}]" if self.arguments else name
-
-
-def _inner_members(annotations: Iterable[Any]) -> Iterator[Any]:
-    for annotation in annotations:
-        arguments = typing.get_args(annotation)
-        if typing.get_origin(annotation) in (typing.Union, types.UnionType):
-            yield from arguments
-        yield from _inner_members(arguments)
-
-
-PLAIN_TYPES: tuple[type, ...] = (type(None), bool, int, float, str, bytes)
-LEAF_TYPES: tuple[type, ...] = (dt.datetime, dt.date, dt.time, dt.timedelta, decimal.Decimal, uuid.UUID)
-
-_CONTAINERS: dict[Any, tuple[Form, type, int]] = {
-    list: (Form.LIST, list, 1),
-    collections.abc.Sequence: (Form.LIST, collections.abc.Sequence, 1),
-    collections.abc.Iterable: (Form.LIST, collections.abc.Sequence, 1),
-    collections.abc.MutableSequence: (Form.LIST, list, 1),
-    set: (Form.SET, set, 1),
-    frozenset: (Form.SET, frozenset, 1),
-    dict: (Form.DICT, dict, 2),
-    collections.abc.Mapping: (Form.DICT, collections.abc.Mapping, 2),
-    collections.abc.MutableMapping: (Form.DICT, dict, 2),
-    collections.deque: (Form.LIST, collections.deque, 1),
-    collections.OrderedDict: (Form.DICT, collections.OrderedDict, 2),
-    collections.defaultdict: (Form.DICT, collections.defaultdict, 2),
-    collections.Counter: (Form.DICT, collections.Counter, 1),
-}
-COLLECTIONS = (collections.deque, collections.OrderedDict, collections.defaultdict, collections.Counter)
-"""The classes that are sent as a list or dict, and created from that."""
-_FACTORIES = (bool, int, float, str, bytes, list, set, dict, collections.deque, collections.Counter)
-"""The types of values for which the factory of a ``defaultdict`` is evident."""
-
 _LITERAL_TYPES = (*PLAIN_TYPES, enum.Enum)
-
-_INSTEAD = {
-    "re.Pattern": "write str, and compile it in the handler if you trust the caller: a pattern can take endless time",
-    "torch.Tensor": "import it from rpcnet.ext.torch",
-}
-"""What to write for classes that FastAPI accepts."""
-
-_NO_VALUE = "a stream must be a whole parameter or the whole result"
-_MAX_TAG = 60
 _KEY_FORMS = (Form.ANY, Form.PLAIN, Form.LEAF, Form.ENUM, Form.LITERAL)
 
 
@@ -192,50 +113,8 @@ class Forwarded:
     """The annotation of an argument for a worker process: as ``Any``, but its arrays do not need numpy."""
 
 
-@_cached
-def strip(annotation: Any) -> Any:
-    """Return what is inside NewType, Annotated, ReadOnly and the like, and an alias unless it is invalid."""
-    while True:
-        if annotation is None:
-            return type(None)
-        if annotation is object:
-            return Any
-        if isinstance(annotation, typing.NewType):
-            annotation = annotation.__supertype__
-        elif typing.get_origin(annotation) is typing.Annotated:
-            annotation = annotation.__origin__
-        elif getattr(typing.get_origin(annotation), "_name", None) in QUALIFIERS:
-            (annotation,) = typing.get_args(annotation)
-        elif is_alias(annotation):
-            try:
-                annotation = without_alias(annotation)
-            except Unsupported:
-                return annotation  # describe() reports the reason
-        else:
-            return without_pydantic(annotation)
-
-
-_ASYNC_STREAMS = (collections.abc.AsyncIterator, collections.abc.AsyncIterable, collections.abc.AsyncGenerator)
-_PLAIN_STREAMS = (collections.abc.Iterator, collections.abc.Iterable, collections.abc.Generator)
-
-
-def is_stream(annotation: Any) -> bool:
-    """Return whether an annotation is a stream, with or without an item type."""
-    return _base(annotation) in _ASYNC_STREAMS or is_plain_stream(annotation)
-
-
-def is_plain_stream(annotation: Any) -> bool:
-    """Return whether an annotation is a stream for functions that run in threads, such as ``Iterator[int]``."""
-    return _base(annotation) in _PLAIN_STREAMS
-
-
-def _base(annotation: Any) -> Any:
-    annotation = strip(annotation)
-    return typing.get_origin(annotation) or annotation
-
-
-@_cached
-def describe(annotation: Any) -> Annotation:  # noqa: PLR0912 - a table
+@cached_by_identity
+def describe(annotation: Any) -> Annotation:
     """Describe one level of an annotation.
 
     Raises:
@@ -244,137 +123,12 @@ def describe(annotation: Any) -> Annotation:  # noqa: PLR0912 - a table
     annotation = without_alias(strip(annotation))
     if annotation is Any or annotation is Forwarded:
         return Annotation(Form.ANY, annotation)
-    origin = typing.get_origin(annotation)
-    if origin in (typing.Union, types.UnionType):
+    if typing.get_origin(annotation) in (typing.Union, types.UnionType):
         return _describe_union(annotation)
-    if origin is typing.Literal:
-        return _describe_literal(annotation)
-    if origin is tuple or annotation is tuple:
-        return _describe_tuple(annotation)
-    if isinstance(origin or annotation, type) and (origin or annotation) in _CONTAINERS:
-        return _describe_container(origin or annotation, typing.get_args(annotation))
-    if (sent := sent_as(annotation)) is not None:
-        return Annotation(Form.CUSTOM, origin or annotation, (sent,))
-    array = read_array_type(annotation)
-    if array is not None:
-        return Annotation(Form.ARRAY, array[0], array[1:])
-    if is_stream(annotation):
-        raise Unsupported(_NO_VALUE)
-    if isinstance(origin, type) and _is_class(origin):
-        return _describe_generic(origin, typing.get_args(annotation))
-    if origin is not None:
-        containers = "list, set, frozenset, tuple, dict, Sequence, Mapping and those of collections"
-        raise Unsupported(f"generic types other than {containers} cannot be sent{_instead(origin)}")
-    if isinstance(annotation, type):
-        return _describe_class(annotation)
-    if isinstance(annotation, typing.TypeVar):
-        raise Unsupported("a type variable is not a type; use a type, also for inherited fields")
-    if isinstance(annotation, (str, typing.ForwardRef)):
-        raise Unsupported("an alias that contains itself must be declared with `type` or TypeAliasType")
-    raise Unsupported(f"its values cannot be sent{protobuf_advice(annotation)}")
+    return describe_single_type(annotation)
 
 
-def _describe_class(cls: type) -> Annotation:
-    if cls in PLAIN_TYPES:
-        return Annotation(Form.PLAIN, cls)
-    if cls in LEAF_TYPES or text_type(cls) is not None:
-        return Annotation(Form.LEAF, cls)
-    if cls in (bytearray, memoryview):
-        return Annotation(Form.BUFFER, cls)
-    if issubclass(cls, enum.Enum):
-        return _describe_enum(cls)
-    if _is_class(cls):
-        parameters = getattr(cls, "__parameters__", ())
-        if parameters:
-            is_checked = has_validator(cls)
-            return _describe_generic(cls, tuple(map(unspecified if is_checked else _unspecified, parameters)))
-        return Annotation(Form.CLASS, cls)
-    raise Unsupported(
-        "the only classes that can be sent are attrs classes, dataclasses, enums, named tuples, typed dicts, "
-        "msgspec structs, pydantic models, protobuf messages, paths, IP addresses, URLs, arrays, frames and those of "
-        f"register_type{_instead(cls)}{data_advice(cls)}{protobuf_advice(cls)}"
-    )
-
-
-@functools.cache  # constraints are compared by identity
-def _unspecified(parameter: Any) -> Any:
-    """Return what a type variable stands for if no type is given, with its constraints ready for use."""
-    found = unspecified(parameter)
-    return with_constraints(found, str(parameter), converts=False, default=attrs.NOTHING) or found
-
-
-def _instead(cls: Any) -> str:
-    advice = _INSTEAD.get(f"{cls.__module__}.{getattr(cls, '__name__', '')}")
-    return "" if advice is None else f"; {advice}"
-
-
-def _describe_container(cls: Any, arguments: tuple[Any, ...]) -> Annotation:
-    form, runtime, count = _CONTAINERS[cls]
-    arguments = arguments or (Any,) * count
-    if cls is collections.defaultdict and _base(arguments[-1]) not in _FACTORIES:
-        raise Unsupported("its factory is not sent, and only follows from values such as int or list; write dict")
-    return Annotation(form, runtime, (*arguments, int) if cls is collections.Counter else arguments)
-
-
-def collection_maker(described: Annotation) -> Callable[[Any], Any]:
-    """Return the function that creates one of the ``COLLECTIONS`` from a list or dict."""
-    factory = (_base(described.arguments[-1]),) if described.type is collections.defaultdict else ()
-    return functools.partial(described.type, *factory)
-
-
-def _is_class(cls: type) -> bool:
-    return attrs.has(cls) or dataclasses.is_dataclass(cls) or is_model(cls)
-
-
-def _describe_generic(cls: Any, arguments: tuple[Any, ...]) -> Annotation:
-    if hasattr(cls, "__struct_fields__"):
-        raise Unsupported("generic msgspec structs cannot be sent; use a dataclass")
-    if not all(isinstance(parameter, typing.TypeVar) for parameter in cls.__parameters__):
-        raise Unsupported("the parameters of a generic class must be single types")
-    for base in getattr(cls, "__orig_bases__", ()):
-        origin = typing.get_origin(base)
-        if origin not in (None, typing.Generic) and typing.get_args(base) != getattr(origin, "__parameters__", ()):
-            raise Unsupported(f"it derives from {show(base)}; a generic class must keep the type variables of its base")
-    if nesting(arguments) > MAX_NESTING:
-        raise Unsupported("its type arguments nest too deep; a class must contain itself with the same arguments")
-    return Annotation(Form.CLASS, cls, arguments)
-
-
-def _describe_enum(cls: type[enum.Enum]) -> Annotation:
-    members = list(cls.__members__.values())
-    if not members:
-        raise Unsupported("an enum needs members")
-    for member in members:
-        if type(member.value) not in (str, int):
-            raise Unsupported(f"the value of {cls.__name__}.{member.name} must be a str or an int")
-    return Annotation(Form.ENUM, cls)
-
-
-def _describe_literal(annotation: Any) -> Annotation:
-    values = typing.get_args(annotation)
-    for value in values:
-        if isinstance(value, enum.Enum):
-            _describe_enum(type(value))
-        elif type(value) not in PLAIN_TYPES:
-            raise Unsupported(f"a Literal holds None, bool, int, str, bytes or members of enums, not {value!r}")
-    if len({(type(sent), sent) for sent in map(sent_literal, values)}) < len(values):
-        raise Unsupported("two of its values are sent alike, because a member of an enum is sent as its value")
-    return Annotation(Form.LITERAL, annotation, values)
-
-
-def sent_literal(value: Any) -> Any:
-    """Return a value of a Literal as it is sent."""
-    return value.value if isinstance(value, enum.Enum) else value
-
-
-def _describe_tuple(annotation: Any) -> Annotation:
-    arguments = (Any, ...) if annotation in (tuple, typing.Tuple) else typing.get_args(annotation)  # noqa: UP006
-    if len(arguments) == 2 and arguments[1] is Ellipsis:
-        return Annotation(Form.RUN, tuple, arguments[:1])
-    return Annotation(Form.TUPLE, tuple, arguments)
-
-
-@_cached
+@cached_by_identity
 def union_members(union: Any) -> list[Any]:
     """Return the members of a union, including those of the unions among them.
 
@@ -472,28 +226,10 @@ def union_tags(members: Sequence[Any]) -> dict[Any, str]:
     named = [member for member in members if member is not type(None)]
     tags = {member: getattr(describe(member).type, "__name__", "Literal") for member in named}
     counts = collections.Counter(tags.values())
-    return {member: tag if counts[tag] == 1 else _long_tag(member) for member, tag in tags.items()}
+    return {member: tag if counts[tag] == 1 else long_tag(member) for member, tag in tags.items()}
 
 
-def _long_tag(annotation: Any) -> str:
-    """Return a name for a member that shares its short one. It depends neither on order nor on Python's version."""
-    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
-    if origin is typing.Annotated:
-        return _long_tag(arguments[0])
-    if origin in (typing.Union, types.UnionType, typing.Literal):
-        return " | ".join(sorted(map(repr if origin is typing.Literal else _long_tag, arguments)))
-    if is_message_type(annotation):
-        return str(annotation.DESCRIPTOR.full_name)
-    cls = origin or annotation
-    name = "..." if cls is Ellipsis else getattr(cls, "__name__", "NoneType")
-    if origin is None and isinstance(cls, type) and _is_class(cls):
-        return f"{cls.__module__.rpartition('.')[2]}.{name}"
-    inner = ", ".join(one.__name__ if isinstance(one, type) else _long_tag(one) for one in arguments)
-    inner = inner if len(inner) <= _MAX_TAG else f"{zlib.crc32(inner.encode()):08x}"
-    return f"{name}[{inner}]" if inner else name
-
-
-@_cached
+@cached_by_identity
 def wire_types(annotation: Any) -> tuple[type, ...]:
     """Return the types that values of an annotation have while they are packed."""
     described = describe(annotation)
@@ -537,7 +273,7 @@ def root_of(described: Annotation) -> Any:
     return root if described in _adapting.get() else fields_of(described)["root"].annotation
 
 
-@_cached
+@cached_by_identity
 def runtime_types(annotation: Any) -> tuple[type, ...]:
     """Return the exact Python types of a union member's values."""
     described = describe(annotation)
@@ -557,14 +293,14 @@ def runtime_types(annotation: Any) -> tuple[type, ...]:
 _FIELDS: weakref.WeakKeyDictionary[type, dict[str, Field]] = weakref.WeakKeyDictionary()
 
 
-@_cached
+@cached_by_identity
 def fields_of(described: Annotation) -> Mapping[str, Field]:
     """Return the fields of a class that are sent, with the type arguments of a generic class in their annotations.
 
     Raises:
         Unsupported: as :func:`class_fields`.
     """
-    fields = _constrained(described.type, class_fields(described.type))
+    fields = constrained_fields(described.type, class_fields(described.type))
     if described.arguments:
         fields = {
             name: attrs.evolve(one, annotation=_filled(one.annotation, described)) for name, one in fields.items()
@@ -751,12 +487,12 @@ def _is_opaque(annotation: Any) -> bool:
 def _is_unknown(annotation: Any) -> bool:
     """Return whether rpcnet cannot send a class without fields; raises like :func:`_is_opaque`."""
     cls = typing.get_origin(annotation) or annotation
-    if not isinstance(cls, type) or _is_class(cls):
+    if not isinstance(cls, type) or has_fields(cls):
         return False
     try:
         describe(annotation)
     except Unsupported:
-        if _instead(cls):
+        if replacement_advice(cls):
             raise
         return True
     return False
@@ -772,7 +508,7 @@ def _has_converter(annotation: Any) -> bool:
     return not any(field.is_partial for part in classes for field in fields_of(part).values())
 
 
-@_cached
+@cached_by_identity
 def extra_of(described: Annotation) -> Any:
     """Return the annotation of the extra fields of a class; None if it allows none."""
     model = read_model(described.type)
@@ -787,47 +523,6 @@ def extra_of(described: Annotation) -> Any:
             return written
     is_delegated = model.is_validated and not has_costly_extra(described.type)
     return Any if is_delegated else type(None)  # the class still works without extra fields
-
-
-_WRITTEN: weakref.WeakKeyDictionary[type, dict[str, Any]] = weakref.WeakKeyDictionary()
-
-
-def written_hints(cls: type) -> Mapping[str, Any]:
-    """Return the annotations of a class with their metadata, as they were when it was first used; none for a model."""
-    if cls not in _WRITTEN:
-        try:
-            _WRITTEN[cls] = {} if has_validator(cls) else type_hints(cls, include_extras=True)
-        except Unsupported:  # it got the name of another module after its fields were read
-            _WRITTEN[cls] = {}
-    return _WRITTEN[cls]
-
-
-_CONSTRAINED: weakref.WeakKeyDictionary[type, dict[str, Any]] = weakref.WeakKeyDictionary()
-
-
-def _constrained(cls: type, fields: Mapping[str, Field]) -> Mapping[str, Field]:
-    """Add the constraints to the fields of a class, unless it belongs to a library that checks them."""
-    if cls not in _CONSTRAINED:
-        is_checked = has_validator(cls) or hasattr(cls, "__struct_fields__")
-        hints = written_hints(cls)
-        _CONSTRAINED[cls] = {
-            name: _constraint_changes(hint, f"{cls.__name__}.{name}", fields[name].default)
-            for name, hint in hints.items()
-            if name in fields and not is_checked
-        }
-    found = _CONSTRAINED[cls]
-    return {name: attrs.evolve(one, **found[name]) if found.get(name) else one for name, one in fields.items()}
-
-
-def _constraint_changes(hint: Any, where: str, default: Any) -> dict[str, Any]:
-    """Return the attributes of a field that its constraints change."""
-    rewrite = functools.partial(with_constraints, hint, where, converts=False, default=default)
-    changes: dict[str, Any]
-    try:
-        changes = {"annotation": rewrite(beside_any=True)}
-    except Unsupported:  # inside a model, the class keeps its released encoding
-        changes = {"annotation": rewrite(), "is_partial": True}
-    return {name: value for name, value in changes.items() if value}
 
 
 def class_fields(cls: type) -> Mapping[str, Field]:
@@ -895,18 +590,6 @@ def is_basic(annotation: Any) -> bool:
     return True
 
 
-def show(annotation: Any) -> str:
-    """Return an annotation as a person would write it."""
-    if annotation is type(None):
-        return "None"
-    origin = typing.get_origin(annotation)
-    if isinstance(annotation, type) and origin is None:
-        return annotation.__name__
-    if isinstance(origin, type) and _is_class(origin):
-        return Annotation(Form.CLASS, origin, typing.get_args(annotation)).class_name
-    return str(annotation).replace("typing.", "").replace("collections.abc.", "")
-
-
 def parts(annotation: Any) -> Iterator[Annotation]:
     """Return the descriptions of an annotation and of everything inside it, each once.
 
@@ -916,7 +599,7 @@ def parts(annotation: Any) -> Iterator[Annotation]:
     return iter(_parts(annotation))
 
 
-@_cached
+@cached_by_identity
 def _parts(annotation: Any) -> tuple[Annotation, ...]:
     return tuple(dict.fromkeys(described for _, _, described in _walk("", annotation, {})))
 
@@ -933,7 +616,7 @@ def check_annotation(annotation: Any, where: str) -> None:
     """
     for place, written, _ in _walk(where, annotation, {}, lambda _: False):
         if is_stream(written):
-            raise ConfigError(f"{place}: {show(written)} is not supported: {_NO_VALUE}")
+            raise ConfigError(f"{place}: {show(written)} is not supported: {STREAM_IS_NO_VALUE}")
     try:
         _parts(annotation)
     except ConfigError as error:

@@ -1,0 +1,59 @@
+"""Adds constraints, such as ``Annotated[int, Field(ge=1)]``, to the fields of classes.
+
+The fields of a class are first read without their metadata. pydantic and msgspec check the constraints of their own
+classes. For all other classes, ``fields_of`` in ``annotations.py`` uses this file to put the constraints back into the
+annotations, in the form that ``constraints.py`` describes.
+"""
+
+from __future__ import annotations
+
+import functools
+import weakref
+from collections.abc import Mapping
+from typing import Any
+
+import attrs
+
+from .constraints import with_constraints
+from .fields import Field, Unsupported, type_hints
+from .pydantic_kinds import has_validator
+
+_WRITTEN: weakref.WeakKeyDictionary[type, dict[str, Any]] = weakref.WeakKeyDictionary()
+
+
+def written_hints(cls: type) -> Mapping[str, Any]:
+    """Return the annotations of a class with their metadata, as they were when it was first used; none for a model."""
+    if cls not in _WRITTEN:
+        try:
+            _WRITTEN[cls] = {} if has_validator(cls) else type_hints(cls, include_extras=True)
+        except Unsupported:  # it got the name of another module after its fields were read
+            _WRITTEN[cls] = {}
+    return _WRITTEN[cls]
+
+
+_CONSTRAINED: weakref.WeakKeyDictionary[type, dict[str, Any]] = weakref.WeakKeyDictionary()
+
+
+def constrained_fields(cls: type, fields: Mapping[str, Field]) -> Mapping[str, Field]:
+    """Add the constraints to the fields of a class, unless it belongs to a library that checks them."""
+    if cls not in _CONSTRAINED:
+        is_checked = has_validator(cls) or hasattr(cls, "__struct_fields__")
+        hints = written_hints(cls)
+        _CONSTRAINED[cls] = {
+            name: _constraint_changes(hint, f"{cls.__name__}.{name}", fields[name].default)
+            for name, hint in hints.items()
+            if name in fields and not is_checked
+        }
+    found = _CONSTRAINED[cls]
+    return {name: attrs.evolve(one, **found[name]) if found.get(name) else one for name, one in fields.items()}
+
+
+def _constraint_changes(hint: Any, where: str, default: Any) -> dict[str, Any]:
+    """Return the attributes of a field that its constraints change."""
+    rewrite = functools.partial(with_constraints, hint, where, converts=False, default=default)
+    changes: dict[str, Any]
+    try:
+        changes = {"annotation": rewrite(beside_any=True)}
+    except Unsupported:  # inside a model, the class keeps its released encoding
+        changes = {"annotation": rewrite(), "is_partial": True}
+    return {name: value for name, value in changes.items() if value}
