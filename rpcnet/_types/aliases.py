@@ -1,10 +1,10 @@
-"""Type aliases: those of the ``type`` statement, and ``TypeAliasType`` from ``typing_extensions``.
+"""Resolves type aliases, which come from the ``type`` statement or from ``typing_extensions.TypeAliasType``.
 
 The rules of this file:
 
-* An alias stands for its value, with its arguments in place of its parameters. A parameter without an argument stands
-  for its default, or for ``Any``.
-* Only the outermost level is replaced, so an alias may contain itself.
+* An alias stands for its value, with its arguments in place of its parameters. After ``type Pair[T] = tuple[T, T]``,
+  ``Pair[int]`` stands for ``tuple[int, int]``. A parameter without an argument stands for its default, or for ``Any``.
+* Only the outermost level is replaced. So an alias may contain itself, as in ``type Tree = list[Tree]``.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from typing import Any
 from .fields import Unsupported, evaluate_hints
 
 MAX_NESTING = 16
-"""How deep type arguments may nest. A type that contains itself with ever longer arguments has no end."""
+"""How deep type arguments may nest. A type that contains itself with ever longer arguments would have no end."""
 QUALIFIERS = ("Required", "NotRequired", "ReadOnly", "Final")
-"""The names of what may enclose the type of a field without changing it."""
+"""The names of the wrappers from ``typing`` that may enclose the type of a field without changing it."""
 
 
 def is_alias(annotation: Any) -> bool:
@@ -32,7 +32,7 @@ def without_alias(annotation: Any) -> Any:
     """Return what an alias stands for; other annotations are returned unchanged.
 
     Raises:
-        Unsupported: as :func:`alias_value`, or the alias only stands for itself.
+        Unsupported: :func:`alias_value` raises it, or the alias only stands for itself.
     """
     for _ in range(MAX_NESTING):
         if not is_alias(annotation):
@@ -60,7 +60,8 @@ def alias_value(annotation: Any, *, include_extras: bool = False) -> Any:
         raise Unsupported(f"{alias.__name__} takes {len(parameters)} type arguments, got {len(arguments)}")
     if nesting(arguments) > MAX_NESTING:
         raise Unsupported("its type arguments nest too deep; an alias must contain itself with the same arguments")
-    names = {each.__name__: each for each in (alias, *parameters)}
+    # The value may have forward references, which can name the alias, its parameters, or anything in its module.
+    names = {named.__name__: named for named in (alias, *parameters)}
     module = getattr(sys.modules.get(alias.__module__), "__dict__", {})
     try:
         holder = types.SimpleNamespace(__annotations__={"value": alias.__value__})
@@ -87,7 +88,7 @@ def unspecified(parameter: Any) -> Any:
 
 
 def filled(annotation: Any, types_of: Mapping[Any, Any]) -> Any:
-    """Replace the type variables in an annotation."""
+    """Replace the type variables in an annotation. ``types_of`` maps each variable to its type."""
     if isinstance(annotation, typing.TypeVar):
         return types_of.get(annotation, annotation)
     parameters = getattr(annotation, "__parameters__", ()) if typing.get_origin(annotation) else ()
@@ -96,4 +97,4 @@ def filled(annotation: Any, types_of: Mapping[Any, Any]) -> Any:
 
 def nesting(annotations: Sequence[Any]) -> int:
     """Return how deep the arguments of annotations nest."""
-    return max((1 + nesting(typing.get_args(each)) for each in annotations), default=0)
+    return max((1 + nesting(typing.get_args(annotation)) for annotation in annotations), default=0)

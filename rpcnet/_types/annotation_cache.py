@@ -13,22 +13,26 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 _MAX_CACHED = 16_384
 CACHE_CLEARERS: list[Callable[[], None]] = []
-"""Each empties a cache whose entries depend on which classes are registered."""
+"""The functions that empty the caches whose entries depend on which classes are registered."""
 
 
 def cached_by_identity(function: Callable[[Any], T]) -> Callable[[Any], T]:
-    """Cache results by the identity of the argument: unions are slow to hash, and equal whatever their order."""
+    """Cache the results of a function by the identity of its argument.
+
+    ``functools.cache`` would not do: unions are slow to hash, and ``A | B`` equals ``B | A`` although the order counts.
+    """
     cache: dict[int, tuple[Any, T]] = {}
     CACHE_CLEARERS.append(cache.clear)
 
     @functools.wraps(function)
     def cached(argument: Any) -> T:
-        found = cache.get(id(argument))
-        if found is None:
+        entry = cache.get(id(argument))
+        if entry is None:
             if len(cache) >= _MAX_CACHED:
                 cache.clear()
-            found = cache[id(argument)] = argument, function(argument)  # so that its id is not reused
-        return found[1]
+            # The entry keeps the argument alive, so that no other object gets its id.
+            entry = cache[id(argument)] = argument, function(argument)
+        return entry[1]
 
     return cached
 

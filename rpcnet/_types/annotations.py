@@ -1,20 +1,34 @@
-"""Which annotations a service may use, and what each of them consists of.
+"""Decides which annotations a service may use, and takes an annotation apart into the types that it consists of.
+
+rpcnet serializes a value according to its annotation. The codecs, the schemas and the JSON code therefore ask the same
+questions about an annotation, and they get the answers from this module. For ``list[Job | None]``::
+
+    describe(list[Job | None])    Annotation(Form.LIST, list, (Job | None,))         one level only
+    describe(Job | None)          Annotation(Form.UNION, ..., (Job, NoneType))
+    fields_of(describe(Job))      {"name": Field(...), ...}                          the fields that are sent
+    parts(list[Job | None])       the list, the union, Job, the types of its fields, and None
+
+The file has three sections: unions, the fields of classes, and the walk through all levels. They call each other
+recursively, which is why they share a file. ``levels.py`` describes the annotations that need no recursion.
 
 The rules of this file:
 
-* A value is sent as its annotation says, so an annotation that is too vague is rejected when the service is declared;
-  the error names the place.
+* An annotation that is too vague for serializing is rejected when the service is declared. The error names the place.
 * :func:`describe` looks at one level. :func:`check_annotation` and :func:`parts` go through all levels, including
   classes and aliases that contain themselves.
-* The type of a value selects the member of a union. Only dicts, lists and tuples may belong to several members, which
-  are then told apart by their content. Several lists become one list of a union, with a constraint that its items fit
-  one of them.
-* A container or generic class without the types of its content, such as ``dict``, contains ``Any``. As a key or in a
-  set, ``Any`` is one of the plain types. ``object`` means ``Any``.
-* A stream is not a value: it can only be one parameter or the result, and its items are values. In a field, an
-  ``Iterable`` is a ``Sequence``.
-* Models and typed dicts may have fields of other types; see ``delegation.py``.
-* Results are cached until a class is registered, which changes what annotations mean.
+* The Python type of a value selects the member of a union. Only dicts, lists and tuples may belong to several members,
+  which are then told apart by their content. ``list[A] | list[B]`` is treated as ``list[A | B]``, with the constraint
+  that all items are A, or all are B.
+* A container or generic class without type arguments, such as ``dict``, contains ``Any``. ``object`` means ``Any``.
+  As a key or in a set, ``Any`` means one of the ``PLAIN_TYPES``.
+* A stream is not a value: it can only be a whole parameter or the whole result, and its items are values. In a field,
+  an ``Iterable`` means a ``Sequence``.
+* pydantic classes and typed dicts may have fields that rpcnet cannot convert. An *opaque* member of a union, such as a
+  function, is left out. A *delegated* field is sent as the JSON data that pydantic writes. See ``delegation.py``.
+* Nodes of different rpcnet versions call each other. So a field keeps its *released encoding*, the form in which
+  released versions send it, even where this version could send more. A *recent* type is a type that 0.4.0 could not
+  send: a class of another library (a data frame, a numpy scalar, a protobuf message), or an array of text.
+* Results are cached until ``register_type`` is called, because a registration changes what annotations mean.
 """
 
 from __future__ import annotations
@@ -110,7 +124,10 @@ _KEY_FORMS = (Form.ANY, Form.PLAIN, Form.LEAF, Form.ENUM, Form.LITERAL)
 
 
 class Forwarded:
-    """The annotation of an argument for a worker process: as ``Any``, but its arrays do not need numpy."""
+    """Annotates an argument that a node only passes on to a worker process.
+
+    It means ``Any``, except that arrays in the argument can be passed on without numpy.
+    """
 
 
 @cached_by_identity
@@ -128,11 +145,15 @@ def describe(annotation: Any) -> Annotation:
     return describe_single_type(annotation)
 
 
+# --- unions
+
+
 @cached_by_identity
 def union_members(union: Any) -> list[Any]:
-    """Return the members of a union, including those of the unions among them.
+    """Return the members of a union, including the members of nested unions.
 
-    Literals that the type of a value cannot tell apart are joined, without the values that another member accepts.
+    The type of a value must select one member. So Literals with values of the same type are joined into one Literal,
+    and values that another member accepts anyway are dropped: ``Literal["a"] | str`` becomes ``str``.
     """
     members = _with_one_list(list(_flattened(union, ())))
     literals = [member for member in members if typing.get_origin(strip(member)) is typing.Literal]
@@ -145,9 +166,12 @@ def union_members(union: Any) -> list[Any]:
 
 
 def _with_one_list(members: list[Any]) -> list[Any]:
-    """Join the lists among the members of a union, as in ``str | list[str] | list[int]``."""
+    """Replace the lists among the members of a union by a single list.
+
+    ``str | list[str] | list[int]`` becomes ``list[str | int] | str``, with a constraint that rejects a mixed list.
+    """
     lists = list(dict.fromkeys(member for member in members if typing.get_origin(member) is list))
-    items = [(*typing.get_args(member), Any)[0] for member in lists]
+    items = [(*typing.get_args(member), Any)[0] for member in lists]  # The item type is Any if none is given.
     if len(items) < 2:
         return members
 
@@ -161,7 +185,10 @@ def _with_one_list(members: list[Any]) -> list[Any]:
 
 
 def _all_fit(annotation: Any, values: list[Any]) -> bool:
-    """Return whether converted values belong to an annotation, by their types, literal values and inner lists."""
+    """Return whether all values match an annotation, judging by their types, literal values and inner lists.
+
+    The values have been converted already, so the fields of objects need no check.
+    """
     described = describe(annotation)
     if described.form is Form.ANY:
         return True
@@ -187,6 +214,7 @@ def _all_fit(annotation: Any, values: list[Any]) -> bool:
 
 
 def _flattened(union: Any, above: tuple[Any, ...]) -> Iterator[Any]:
+    """Yield the members of a union and of its nested unions. ``above`` has the unions that enclose this union."""
     if union in above:
         raise Unsupported("an alias can contain itself only inside a list, tuple, dict or class")
     for member in typing.get_args(union):
@@ -210,7 +238,7 @@ def _describe_union(annotation: Any) -> Annotation:
 
 
 def shared_types(members: Iterable[Any]) -> dict[type, list[Any]]:
-    """Return the Python types that belong to several members of a union, each with these members."""
+    """Return the Python types that belong to several members of a union, each with the list of those members."""
     claimed: dict[type, list[Any]] = {}
     for member in members:
         for runtime in runtime_types(member):
@@ -219,7 +247,10 @@ def shared_types(members: Iterable[Any]) -> dict[type, list[Any]]:
 
 
 def union_tags(members: Sequence[Any]) -> dict[Any, str]:
-    """Return the name that is sent for each member of a union; empty if CBOR's own types distinguish them."""
+    """Return the tag of each member of a union: the name that is sent with a value to say which member it is.
+
+    The result is empty if CBOR's own types distinguish all members. None never needs a tag.
+    """
     kinds = [kind for member in members for kind in wire_types(member)]
     if len(kinds) == len(set(kinds)):
         return {}
@@ -231,7 +262,7 @@ def union_tags(members: Sequence[Any]) -> dict[Any, str]:
 
 @cached_by_identity
 def wire_types(annotation: Any) -> tuple[type, ...]:
-    """Return the types that values of an annotation have while they are packed."""
+    """Return the types that the values of an annotation have on the wire, such as ``str`` for a date."""
     described = describe(annotation)
     match described.form:
         case Form.PLAIN:
@@ -268,7 +299,8 @@ def root_of(described: Annotation) -> Any:
     """Return the annotation of the value that a pydantic ``RootModel`` or a registered class is sent as."""
     if described.form is Form.CUSTOM:
         return described.arguments[0]
-    # The root may be a union that contains the class, so `fields_of` cannot be used while that is described.
+    # The root may be a union that contains the class itself. If `fields_of` is reading that union right now, calling
+    # it again would never end.
     root = class_fields(described.type)["root"].annotation
     return root if described in _adapting.get() else fields_of(described)["root"].annotation
 
@@ -290,15 +322,21 @@ def runtime_types(annotation: Any) -> tuple[type, ...]:
     return (described.type,)
 
 
+# --- the fields of classes
+
 _FIELDS: weakref.WeakKeyDictionary[type, dict[str, Field]] = weakref.WeakKeyDictionary()
+"""The cache of :func:`class_fields`."""
 
 
 @cached_by_identity
 def fields_of(described: Annotation) -> Mapping[str, Field]:
-    """Return the fields of a class that are sent, with the type arguments of a generic class in their annotations.
+    """Return the fields of a class as they are sent.
+
+    In addition to :func:`class_fields`, this applies constraints and the type arguments of a generic class, leaves out
+    the members of unions that cannot be sent, and delegates fields to pydantic.
 
     Raises:
-        Unsupported: as :func:`class_fields`.
+        Unsupported: for the same reasons as :func:`class_fields`.
     """
     fields = constrained_fields(described.type, class_fields(described.type))
     if described.arguments:
@@ -322,9 +360,11 @@ def fields_of(described: Annotation) -> Mapping[str, Field]:
 
 
 _adapting: ContextVar[tuple[Annotation, ...]] = ContextVar("rpcnet classes that are being read", default=())
+"""The classes for which :func:`fields_of` is running, outermost first."""
 
 
 def _filled(annotation: Any, owner: Annotation) -> Any:
+    """Replace the type variables in the annotation of a field by the type arguments of its class, ``owner``."""
     return filled(annotation, dict(zip(getattr(owner.type, "__parameters__", ()), owner.arguments, strict=False)))
 
 
@@ -334,7 +374,10 @@ def _is_pydantic(described: Annotation) -> bool:
 
 
 def _adapted(owner: Annotation, field: Field) -> Field:
-    """Return a field of a typed dict or a pydantic class as it is sent; unchanged if it cannot be."""
+    """Return a field of a typed dict or of a pydantic class as it is sent.
+
+    A field that cannot be sent is returned unchanged, so that :func:`check_annotation` reports it.
+    """
     is_dict = is_typed_dict(owner.type)
     if not is_dict and _has_converter(field.annotation):
         return delegated(owner.type, field) if _has_own_conversion(owner, field) else _with_released_unions(field)
@@ -353,7 +396,7 @@ def _adapted(owner: Annotation, field: Field) -> Field:
 
 
 def _is_recent(part: Annotation) -> bool:
-    """Return whether a type was not supported up to 0.4.0, so that programs may have their own ways to send it."""
+    """Return whether 0.4.0 could not send a type. Programs may therefore have their own ways to send it."""
     return is_library_type(part.type) or (part.form is Form.ARRAY and part.arguments[0].has_text)
 
 
@@ -371,13 +414,20 @@ def _without_recent(annotation: Any) -> Any:
 
 
 def _partial_if_recent(field: Field) -> Field:
-    """Mark a field with a frame in a union, so that its class keeps its released encoding inside a model."""
+    """Mark a field as partial if it has a recent type in a union.
+
+    A pydantic class that contains the field's class then still delegates that class, which is the released encoding.
+    """
     rest = _without_recent(field.annotation)
     return field if rest is field.annotation or rest is OPAQUE else attrs.evolve(field, is_partial=True)
 
 
 def older_annotation(owner: Annotation, field: Field) -> Any:
-    """Return how 0.4.0 sends a field with frames, messages or arrays of text; None for others, and if it cannot."""
+    """Return the annotation with which 0.4.0 sends a field that has recent types.
+
+    The result is None if 0.4.0 sends the field as this version does, or cannot send the field at all. ``Any`` means
+    that 0.4.0 delegates the field to pydantic.
+    """
     rest = _without_recent(field.annotation)
     if rest is OPAQUE:
         if field.is_optional and is_typed_dict(owner.type):
@@ -398,9 +448,10 @@ def _outside_models(annotation: Any) -> list[Annotation]:
 
 
 def _has_own_conversion(owner: Annotation, field: Field) -> bool:
-    found = _outside_models(field.annotation)
-    recent = [part.type for part in found if _is_recent(part)]
-    hints = (hint for part in found if part.form is Form.CLASS for hint in written_hints(part.type).values())
+    """Return whether a field has recent types for which its pydantic class defines serializers of its own."""
+    field_parts = _outside_models(field.annotation)
+    recent = [part.type for part in field_parts if _is_recent(part)]
+    hints = (hint for part in field_parts if part.form is Form.CLASS for hint in written_hints(part.type).values())
     return bool(recent) and serializes_types(owner.type, field.name, recent, list(hints))
 
 
@@ -416,7 +467,7 @@ def _has_message_beside_other_type(annotation: Any) -> bool:
 
 
 def _with_released_unions(field: Field) -> Field:
-    """Return a field without the frames and messages in its unions, where released versions leave them out."""
+    """Return a field without those members of its unions that released versions leave out, such as data frames."""
 
     def tagged(annotation: Any) -> int:
         found = (part for _, _, part in _walk("", annotation, {}, lambda _: False) if part.form is Form.UNION)
@@ -438,7 +489,10 @@ def _with_released_unions(field: Field) -> Field:
 
 
 def _with_known_members(field: Field) -> Field:
-    """Return a field without the members of its unions that rpcnet cannot send, if more than None is left."""
+    """Return a field without those members of its unions that rpcnet cannot send.
+
+    The members stay if nothing but None would be left.
+    """
     try:
         rest = without_opaque(field.annotation, _or_unusable(field, _is_unknown))
     except Unsupported:
@@ -465,7 +519,11 @@ def _is_nominal(owner: Annotation, field: Field) -> bool:
 
 
 def _or_unusable(field: Field, is_left_out: Callable[[Any], bool]) -> Callable[[Any], bool]:
-    """Also leave out library scalars and protobuf messages, as 0.5.0 did, if a field cannot be sent with them."""
+    """Extend ``is_left_out``, which says which members of a field's unions are not sent.
+
+    If the field cannot be sent with its library scalars and protobuf messages, the returned function leaves these
+    types out too, as 0.5.0 did.
+    """
 
     def is_unusable(annotation: Any) -> bool:
         try:
@@ -479,13 +537,17 @@ def _or_unusable(field: Field, is_left_out: Callable[[Any], bool]) -> Callable[[
 
 
 def _is_opaque(annotation: Any) -> bool:
-    """Return whether nothing can send the values of a type; raises ``Unsupported`` if there is advice for it."""
+    """Return whether neither rpcnet nor pydantic can serialize a type. Raises the errors of :func:`_is_unknown`."""
     cls = typing.get_origin(annotation) or annotation
     return isinstance(cls, type) and is_opaque_class(cls) and _is_unknown(annotation)
 
 
 def _is_unknown(annotation: Any) -> bool:
-    """Return whether rpcnet cannot send a class without fields; raises like :func:`_is_opaque`."""
+    """Return whether an annotation is a class without fields that rpcnet cannot send.
+
+    Raises:
+        Unsupported: rpcnet has advice on what to write instead, which the user should see.
+    """
     cls = typing.get_origin(annotation) or annotation
     if not isinstance(cls, type) or has_fields(cls):
         return False
@@ -499,7 +561,7 @@ def _is_unknown(annotation: Any) -> bool:
 
 
 def _has_converter(annotation: Any) -> bool:
-    """Return whether rpcnet converts an annotation, apart from the pydantic classes in it."""
+    """Return whether rpcnet can convert all of an annotation by itself. pydantic classes in it are not examined."""
     try:
         found = _outside_models(annotation)
     except ConfigError:
@@ -510,7 +572,7 @@ def _has_converter(annotation: Any) -> bool:
 
 @cached_by_identity
 def extra_of(described: Annotation) -> Any:
-    """Return the annotation of the extra fields of a class; None if it allows none."""
+    """Return the annotation of the values that a class accepts besides its declared fields; None if it accepts none."""
     model = read_model(described.type)
     if model is None or model.extra is None:
         return None
@@ -522,15 +584,15 @@ def extra_of(described: Annotation) -> Any:
         if _has_converter(written):
             return written
     is_delegated = model.is_validated and not has_costly_extra(described.type)
-    return Any if is_delegated else type(None)  # the class still works without extra fields
+    return Any if is_delegated else type(None)  # With None, objects without extra fields can still be sent.
 
 
 def class_fields(cls: type) -> Mapping[str, Field]:
     """Return the fields of a class that are sent.
 
-    These are all fields that the constructor takes. Attrs classes and dataclasses may have others, which are sent if
-    they are compared and have a precise annotation. The fields are read once, when the class is first used: by then,
-    all names in its module are defined, and the fields stay known if the class gets the name of another module later.
+    These are all fields that the constructor takes. Attrs classes and dataclasses may have further fields, about which
+    :func:`_may_travel` decides. The fields are read once, when the class is first used. By then, all names in its
+    module are defined, and the fields stay known if the class gets the name of another module later.
 
     Raises:
         Unsupported: an annotation is missing or contains an undefined name, or an object cannot be created from its
@@ -554,10 +616,11 @@ def class_fields(cls: type) -> Mapping[str, Field]:
 
 
 def _may_travel(cls: type, field: Field) -> bool:
-    """Return whether a field that the constructor does not take is sent.
+    """Return whether a field is sent although the constructor does not take it.
 
-    Released versions ignore such a field, which works for everything except dicts whose keys are not text. An object
-    that refers back to its owner would never end.
+    Such a field is sent if it counts in comparisons and has a precise annotation, with two exceptions. Released
+    versions must be able to skip the field, which they cannot do for a dict whose keys are not ``str`` or ``bytes``.
+    And the field must not contain its own class, because an object that refers back to its owner would never end.
     """
     if not field.is_compared or field.annotation is None:
         return False
@@ -573,9 +636,9 @@ def _may_travel(cls: type, field: Field) -> bool:
 
 
 def is_basic(annotation: Any) -> bool:
-    """Return whether an annotation is supported without frames, adapted fields, ``Iterable`` and similar members.
+    """Return whether released versions support an annotation too.
 
-    Released versions support only these, so programs may have registered the others, or rely on their not being sent.
+    Programs may have registered the other types with ``register_type``, or may rely on their not being sent.
     """
     try:
         for _, written, part in _walk("", annotation, {}, with_extra=False):
@@ -588,6 +651,9 @@ def is_basic(annotation: Any) -> bool:
     except (ConfigError, Unsupported):
         return False
     return True
+
+
+# --- the walk through all levels
 
 
 def parts(annotation: Any) -> Iterator[Annotation]:
@@ -614,11 +680,12 @@ def check_annotation(annotation: Any, where: str) -> None:
     Raises:
         ConfigError: the annotation is not supported; the message names the place, the part and the rule.
     """
+    # Only the fields of classes may be an Iterable, so this first pass does not enter classes.
     for place, written, _ in _walk(where, annotation, {}, lambda _: False):
         if is_stream(written):
             raise ConfigError(f"{place}: {show(written)} is not supported: {STREAM_IS_NO_VALUE}")
     try:
-        _parts(annotation)
+        _parts(annotation)  # Its errors name the place inside the annotation.
     except ConfigError as error:
         raise ConfigError(f"{where}{error}") from None
 
@@ -631,7 +698,18 @@ def _walk(
     *,
     with_extra: bool = True,
 ) -> Iterator[tuple[str, Any, Annotation]]:
-    """Yield the place, the annotation and the description of each part; ``enters`` selects the classes to go into."""
+    """Yield each part of an annotation, depth first, as ``(place, annotation, description)``.
+
+    Args:
+        where: the place of the annotation, for error messages.
+        annotation: the annotation to take apart.
+        seen: the descriptions that the walk has entered already. They are yielded again, but not entered again.
+        enters: says for the description of a class whether the walk visits its fields.
+        with_extra: whether the walk also visits the annotation of the extra fields of a class.
+
+    Raises:
+        ConfigError: a part is not supported.
+    """
     try:
         described = describe(annotation)
         is_entered = described.form is Form.CLASS and described not in seen and enters(described)
@@ -642,10 +720,10 @@ def _walk(
     if described in seen:
         return
     seen[described] = None
-    inside = [(f"{where}, field {described.type.__name__}.{name}", one.annotation) for name, one in fields.items()]
+    inside = [(f"{where}, field {described.type.__name__}.{name}", field.annotation) for name, field in fields.items()]
     if is_entered and with_extra and (extra := extra_of(described)) is not None:
         inside.append((f"{where}, the extra fields of {described.type.__name__}", extra))
-    if described.form not in (Form.CLASS, Form.LITERAL, Form.ARRAY):
+    if described.form not in (Form.CLASS, Form.LITERAL, Form.ARRAY):  # The arguments of these forms are not parts.
         if described.form is Form.DICT:
             _check_key(where, described.arguments[0])
         if described.form is Form.SET:
@@ -661,10 +739,12 @@ def _is_hashable(cls: Any) -> bool:
 
 
 def _check_key(where: str, key: Any) -> None:
+    """Raise ``ConfigError`` unless an annotation is allowed for the keys of a dict."""
     try:
         described = describe(key)
     except Unsupported:
-        return  # the walk reaches it next and reports the reason
+        return  # The walk reaches the key next, and reports the reason.
+    # A registered class is allowed if it is hashable, and is sent as an allowed type.
     while described.form is Form.CUSTOM and _is_hashable(described.type) and strip(root_of(described)) is not Any:
         described = describe(root_of(described))
     if described.form not in _KEY_FORMS or described.type is type(None):
@@ -672,10 +752,14 @@ def _check_key(where: str, key: Any) -> None:
 
 
 def _check_hashable(where: str, element: Any, above: tuple[Annotation, ...]) -> None:
+    """Raise ``ConfigError`` unless an annotation is allowed for the elements of a set.
+
+    ``above`` has the tuples and unions between the set and ``element``. Inside of those, ``Any`` is not allowed.
+    """
     try:
         described = describe(element)
     except Unsupported:
-        return  # as above
+        return  # The walk reaches the element next, and reports the reason.
     if described.form in (Form.TUPLE, Form.RUN, Form.UNION):
         for argument in () if described in above else described.arguments:
             _check_hashable(where, argument, (*above, described))

@@ -1,12 +1,16 @@
-"""Arrays of numbers and text: ``numpy.ndarray``, and ``array.array`` from the standard library.
+"""Arrays of numbers and of text: ``numpy.ndarray``, and ``array.array`` from the standard library.
+
+The first part of this file reads annotations, such as ``NDArray[np.float32]``, into an :class:`ArrayType`. The second
+part *packs* an array into a :class:`TypedArray`, which is its raw memory with its element type and shape, and creates
+an array from that again. ``codec/typed_arrays.py`` writes a ``TypedArray`` as CBOR.
 
 The rules of this file:
 
-* numpy is optional, and nothing here imports it: an annotation can only name its classes if the program has
-  imported it, and no peer can cause an import.
-* A packed array refers to the memory of the original, unless that is not contiguous.
-* An array that arrives uses the memory in which it was received, if that can be modified.
-* Elements keep their type and byte order. Objects other than ``str`` are rejected.
+* numpy is optional, and nothing here imports it. An annotation can only name its classes if the program has imported
+  it, and a peer must not be able to cause an import.
+* A packed array refers to the memory of the original. It is only copied if that memory is not contiguous.
+* An array that arrives uses the memory in which it was received, if that memory is writable and aligned.
+* Elements keep their type and byte order. An array of objects is rejected, unless they are all ``str``.
 """
 
 from __future__ import annotations
@@ -38,12 +42,18 @@ ELEMENTS = {
     "datetime64": "i8",
     "timedelta64": "i8",
 }
-"""For each type of element: the kind and size of the numbers that are sent for it."""
+"""For each type of element: the numbers that are sent for it, as numpy's code of kind and size in bytes."""
 TEXT_ELEMENTS = {"str": "u4", "bytes": "u1", "object": "u1", "string": "u1"}
-"""The same for text. The first two have a width, as in ``str[5]``; the others are UTF-8, each followed by ``_END``."""
+"""For each type of text element: the numbers that are sent for it.
+
+``str`` and ``bytes`` have a fixed width, as in ``str[5]``. The elements of ``object`` and of ``string`` (numpy's
+``StringDType``) are sent as UTF-8, each followed by ``_END``.
+"""
 ALL_ELEMENTS = ELEMENTS | TEXT_ELEMENTS
 _NAMES = {f"{order}{code}": name for name, code in ELEMENTS.items() if name[0] in "uif" for order in "<>|"}
+"""The names of the integer and float types by ``dtype.str``, such as ``float32`` for ``<f4``."""
 _END = b"\xff"
+"""This byte never occurs in UTF-8."""
 _WITH_WIDTH = re.compile(r"(?:str|bytes)\[([1-9][0-9]{0,6})\]")
 
 _IS_LITTLE = sys.byteorder == "little"
@@ -94,14 +104,14 @@ class ArrayType:
 
     @property
     def has_text(self) -> bool:
-        """Whether it names one of the ``TEXT_ELEMENTS``."""
+        """Whether the annotation names one of the ``TEXT_ELEMENTS``."""
         return any(name in TEXT_ELEMENTS for name in self.elements)
 
     def check(self, element: str, shape: tuple[int, ...]) -> None:
-        """Check an array.
+        """Check the element type and the shape of an array.
 
         Raises:
-            ValueError: it does not match; the message says what was expected.
+            ValueError: the array does not match the annotation; the message says what was expected.
         """
         if self.elements and element.partition("[")[0] not in self.elements:
             advice = f"; pass value.astype('{self.elements[0]}')" if len(self.elements) == 1 else ""
@@ -109,7 +119,7 @@ class ArrayType:
         if self.shape is None:
             return
         pairs = zip(self.shape, shape, strict=False)
-        if len(shape) != len(self.shape) or any(size not in (None, other) for size, other in pairs):
+        if len(shape) != len(self.shape) or any(size not in (None, actual) for size, actual in pairs):
             raise ValueError(f"expected an array of shape {show_shape(self.shape)}, got one of {show_shape(shape)}")
 
 
@@ -134,12 +144,12 @@ def read_array_type(annotation: Any) -> tuple[type, ArrayType] | None:
     numpy = sys.modules.get("numpy")
     if numpy is None or origin is not numpy.ndarray:
         return None
-    shape, dtype = map(without_alias, (*arguments, Any, Any)[:2])
+    shape, dtype = map(without_alias, (*arguments, Any, Any)[:2])  # A missing argument means Any.
     return numpy.ndarray, ArrayType(_elements_of(numpy, dtype), _shape_of(shape))
 
 
 def _plain_elements(kind: Any = Any) -> tuple[str, ...]:
-    """Return the types of elements that an ``array.array`` can have."""
+    """Return the types of elements that ``array.array[kind]`` accepts."""
     if kind not in (Any, int, float):
         raise Unsupported("an array can only contain int or float")
     return tuple(
@@ -148,6 +158,7 @@ def _plain_elements(kind: Any = Any) -> tuple[str, ...]:
 
 
 def _shape_of(annotation: Any) -> tuple[int | None, ...] | None:
+    """Return ``ArrayType.shape`` for numpy's annotation of a shape, such as ``tuple[int, Literal[3]]``."""
     sizes = typing.get_args(annotation)
     if typing.get_origin(annotation) is not tuple or Ellipsis in sizes:
         return None
@@ -189,6 +200,7 @@ def _kinds_of(scalar: Any, depth: int = MAX_NESTING) -> list[Any]:
 
 
 def _names_of(numpy: Any, cls: type) -> Iterator[str]:
+    """Yield the types of elements that a scalar class of numpy covers, such as all floats for ``np.floating``."""
     for name in ALL_ELEMENTS:
         if name != "string" and issubclass(numpy.dtype(name).type, cls):
             yield name
@@ -206,21 +218,26 @@ def is_array(value: object) -> bool:
 
 
 def nested_lists(value: Any) -> Any:
-    """Return ``value.tolist()`` for JSON. An array without elements can have any number of rows."""
+    """Return ``value.tolist()`` for JSON.
+
+    An array without elements can claim any number of rows, and each becomes an empty list. So these lists are charged
+    to the size limit of the JSON before they are created.
+    """
     if not getattr(value, "size", 1):
         spend_on_json(values=sum(itertools.accumulate(value.shape, operator.mul)))
     return value.tolist()
 
 
 def python_number(value: Any) -> Any:
-    """Return the bool, int or float that equals one of numpy's; any other value as it is."""
+    """Convert a number of numpy to the equal bool, int or float. Any other value is returned as it is."""
     numpy = sys.modules.get("numpy")
     is_number = numpy is not None and isinstance(value, numpy.generic) and value.dtype.kind in "biuf"
+    # A long double would lose digits, and a subclass its own data.
     return value.item() if is_number and value.itemsize <= 8 and type(value) is value.dtype.type else value
 
 
 def data_advice(cls: type) -> str:
-    """Return what to do about a frame, a sparse matrix or a model in the wrong place; empty for other classes."""
+    """Return advice for an error message about a frame, a sparse matrix or a trained model; empty for other classes."""
     if hasattr(cls, "tocsr"):
         return "; annotate its class, such as csr_array, and convert with csr_array(value) or value.toarray()"
     if cls.__name__ == "LazyFrame":
@@ -262,10 +279,11 @@ def name_of(dtype: Any) -> str:
 
 
 def _element_name(dtype: Any) -> str:
+    """Return ``TypedArray.element`` for a dtype, or raise ``ValueError`` if its arrays cannot be sent."""
     name = name_of(dtype)
     if dtype.kind in "US":
         name = f"str[{dtype.itemsize // 4}]" if dtype.kind == "U" else f"bytes[{dtype.itemsize}]"
-    elif dtype.kind == "T" and dtype == type(dtype)():  # without a missing value
+    elif dtype.kind == "T" and dtype == type(dtype)():  # a StringDType with default settings, so without missing values
         name = "string"
     if name.partition("[")[0] not in ELEMENTS and name not in ("object", "string") and not _WITH_WIDTH.fullmatch(name):
         raise ValueError(f"an array of {name} cannot be sent{_ADVICE}")
@@ -279,10 +297,10 @@ def _joined_text(texts: list[Any]) -> bytes:
 
 
 def count_texts(element: str, numbers: TypedArray) -> int:
-    """Return how many strings some numbers stand for.
+    """Return how many strings a flat array of numbers holds, if it is read as text with this type of element.
 
     Raises:
-        ValueError: they are not text with this type of element.
+        ValueError: the numbers are not a whole number of such strings.
     """
     if (found := _WITH_WIDTH.fullmatch(element)) and not numbers.shape[0] % int(found[1]):
         return numbers.shape[0] // int(found[1])

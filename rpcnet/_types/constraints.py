@@ -1,14 +1,21 @@
-"""Constraints in annotations, such as ``PositiveInt``, ``Annotated[int, Field(ge=1)]`` or ``EmailStr``.
+"""Turns the constraints in annotations into functions that check values.
+
+A *constraint* is metadata that restricts the values of a type, as in ``PositiveInt``, ``Annotated[int, Field(ge=1)]``
+or ``EmailStr``. When a service is declared, :func:`with_constraints` rewrites each annotation::
+
+    list[Annotated[int, Field(ge=1), "a note"]]    becomes    list[Annotated[int, Constraint(...)]]
 
 The rules of this file:
 
-* When a service is declared, the constraints of a type become one :class:`Constraint` in ``Annotated``, and all other
-  metadata is removed. Conversions only look for these, so they leave the fields of models to their own library.
+* The constraints on one type become a single :class:`Constraint`, and all other metadata is removed. The codec only
+  looks for ``Constraint`` objects. So it leaves the fields of pydantic and msgspec classes, which are not rewritten, to
+  their own library.
 * pydantic or msgspec does the checking, at the receiver. Neither is imported unless an annotation has constraints.
 * A constraint on a union applies to each member except None.
 * An argument has not been validated before, so the handler gets what the validators return, as in FastAPI. Results and
   the fields of objects are only checked, and arrive as they were sent.
-* Metadata that describes how to parse JSON, such as ``Base64Bytes``, does not apply: values arrive in their own types.
+* Metadata that describes how to parse JSON, such as ``Base64Bytes``, is ignored, because values arrive in their own
+  types.
 """
 
 from __future__ import annotations
@@ -37,8 +44,9 @@ from .models import without_pydantic
 logger = logging.getLogger("rpcnet.rpc")
 
 _PARSERS = frozenset({"BeforeValidator", "PlainValidator"})
+"""The validators of pydantic that get the input before pydantic has converted it."""
 _NEEDS_TEXT = re.compile(r"(must be|expected) (a )?str|convert non-string|'str' object cannot be interpreted")
-"""How the standard library says that a function only takes text."""
+"""Matches the errors with which the standard library says that a function only takes text."""
 _CHECKS = _PARSERS | {
     *("BaseMetadata", "GroupedMetadata", "AllowInfNan", "UuidVersion", "PathType", "UrlConstraints"),
     *("AfterValidator", "WrapValidator"),
@@ -49,8 +57,9 @@ _CHECKED_AS: dict[Any, type] = {
     **dict.fromkeys((dict, collections.abc.Mapping, collections.abc.MutableMapping), dict),
     **{kind: kind for kind in (tuple, set, frozenset, bool, int, float, str, bytes)},
 }
+"""For each builtin or abstract class: the class that the checking library is told to expect."""
 _MODULES = ("datetime", "decimal", "uuid", "pathlib", "pydantic")
-"""The modules with the other classes that are checked as themselves."""
+"""The classes from these modules are checked as themselves. A class that is in neither table is checked as ``Any``."""
 
 
 @attrs.frozen(eq=False)
@@ -67,32 +76,37 @@ class Constraint:
 
 
 class _Skip(enum.Enum):
-    """Which constraints are left out, so that an alias that contains itself has none."""
+    """Which constraints a rewrite leaves out.
+
+    An alias that contains itself cannot have constraints. If a rewrite fails for that reason, it is repeated without
+    some constraints, in the hope that the alias then has none.
+    """
 
     NONE = enum.auto()
     WITH_MODE = enum.auto()
-    """Those on the members of a union with a ``union_mode``, with a warning. Released programs rely on that."""
+    """The constraints on the members of a union with a ``union_mode``, with a warning. Programs rely on this."""
     BESIDE_ANY = enum.auto()
-    """Those in a union with ``Any``, which accepts what the other members refuse."""
+    """The constraints in a union with ``Any``. Nothing is lost, because ``Any`` accepts what other members refuse."""
 
 
 def constraints_of(annotation: Any) -> list[Constraint]:
     """Return the constraints on the outermost level of an annotation."""
-    return [one for one in getattr(annotation, "__metadata__", ()) if isinstance(one, Constraint)]
+    return [item for item in getattr(annotation, "__metadata__", ()) if isinstance(item, Constraint)]
 
 
 def has_input_validator(annotation: Any) -> bool:
-    """Return whether the outermost level of an annotation has a validator that pydantic would give its input."""
-    checks = (check for one in constraints_of(annotation) for check in one.metadata)
+    """Return whether the outermost level of an annotation has a validator that expects the unconverted input."""
+    checks = (check for constraint in constraints_of(annotation) for check in constraint.metadata)
     return any(type(check).__name__ in (*_PARSERS, "WrapValidator") for check in checks)
 
 
 def for_pydantic(annotation: Any) -> Any:
-    """Return an annotation in which each :class:`Constraint` is metadata for pydantic again."""
+    """Undo :func:`with_constraints`: replace each :class:`Constraint` by metadata that pydantic understands."""
     origin = typing.get_origin(annotation)
     arguments = typing.get_args(annotation)
     if origin is Annotated:
-        checks = (_for_parsed_values(check) for one in constraints_of(annotation) for check in one.metadata)
+        checks = (_for_parsed_values(check) for held in constraints_of(annotation) for check in held.metadata)
+        # The None keeps `Annotated` valid if there are no checks.
         return Annotated[for_pydantic(arguments[0]), None, *checks]
     if origin in (typing.Union, types.UnionType):
         return _union(map(for_pydantic, arguments))
@@ -111,6 +125,7 @@ def is_dependency(value: object) -> bool:
 
 
 def _class_names(value: object, *libraries: str) -> frozenset[str]:
+    """Return the names of a value's class and of its bases, as far as they belong to one of these libraries."""
     return frozenset(cls.__name__ for cls in type(value).__mro__ if cls.__module__.partition(".")[0] in libraries)
 
 
@@ -123,17 +138,19 @@ def with_constraints(
         annotation: the annotation with all its metadata.
         where: the place, for the log.
         converts: whether a value is replaced by what its validators return.
-        default: the default, which need not satisfy the constraints; senders cannot always leave it out.
-        beside_any: whether constraints in a union with ``Any`` also count for the error.
+        default: the default of the parameter or field. It is accepted even if it breaks the constraints, because
+            senders cannot always leave it out.
+        beside_any: whether constraints in a union with ``Any`` also make an alias that contains itself invalid.
 
     Raises:
         Unsupported: an alias is invalid, or has constraints and contains itself.
     """
 
     def rewritten(skip: _Skip) -> Any | None:
-        found = _Rewriter(where, skip, converts=converts).rewrite(annotation, (), ())
-        return None if found is None else _union(_or_default(member, default) for member in _members(found))
+        result = _Rewriter(where, skip, converts=converts).rewrite(annotation, (), ())
+        return None if result is None else _union(_or_default(member, default) for member in _members(result))
 
+    # Leave out as few constraints as possible. Only the error of the last attempt is raised.
     for skip in (_Skip.NONE,) if beside_any else (_Skip.NONE, _Skip.BESIDE_ANY):
         with contextlib.suppress(Unsupported):
             return rewritten(skip)
@@ -186,15 +203,25 @@ def _is_meta(value: object) -> bool:
 
 
 class _Rewriter:
+    """Rewrites one annotation for :func:`with_constraints`. Its methods return None for a part without constraints."""
+
     def __init__(self, where: str, skip: _Skip, *, converts: bool) -> None:
         self._skip = skip
         self._level = logging.WARNING
+        """The level at which constraints that cannot be checked are logged."""
         self._where = where
         self._converts = converts
         self._recursive: list[Any] = []
+        """The aliases that were found inside themselves."""
 
     def rewrite(self, annotation: Any, checks: tuple[Any, ...], aliases: tuple[Any, ...]) -> Any | None:
-        """Rewrite one level, given the constraints from the ``Annotated`` around it and the aliases that it is in."""
+        """Rewrite a part of the annotation.
+
+        Args:
+            annotation: the part.
+            checks: the metadata from each ``Annotated`` directly around the part.
+            aliases: the aliases inside whose values the part is.
+        """
         origin = typing.get_origin(annotation)
         arguments = typing.get_args(annotation)
         if origin is Annotated:
@@ -207,7 +234,9 @@ class _Rewriter:
             return self._alias(annotation, checks, aliases)
         if origin in (typing.Union, types.UnionType):
             return self._each_member(arguments, checks, aliases)
-        inner = [self.rewrite(one, (), aliases) for one in arguments] if isinstance(origin, type) else []
+
+        # First rewrite the type arguments of a container, then add the constraints of this level.
+        inner = [self.rewrite(argument, (), aliases) for argument in arguments] if isinstance(origin, type) else []
         rebuilt = origin[tuple(map(_or_plain, inner, arguments))] if any(inner) else None
         if annotation in (None, type(None)) or (not checks and without_pydantic(annotation) is annotation):
             return rebuilt
@@ -225,6 +254,7 @@ class _Rewriter:
         return self.rewrite(value, checks, (*aliases, alias)) if checks else found
 
     def _each_member(self, members: Sequence[Any], checks: tuple[Any, ...], aliases: tuple[Any, ...]) -> Any | None:
+        """Rewrite a union, given its members. The checks on the union apply to each member."""
         if self._skip is _Skip.BESIDE_ANY and Any in members and not checks:
             return None
         level = self._level
@@ -234,6 +264,8 @@ class _Rewriter:
         self._level = level
         if not any(found):
             return None
+
+        # The codec selects a member by the type of the value, so members of the same type must be joined.
         by_type: dict[Any, list[Any]] = {}
         for member in _members(_union(map(_or_plain, found, members))):
             by_type.setdefault(_plain(member), []).append(member)
@@ -245,6 +277,7 @@ class _Rewriter:
         return _union(_either(*pair) for pair in by_type.items())
 
     def _constraint(self, kind: Any, checks: tuple[Any, ...]) -> Constraint | None:
+        """Compile the checks for the values of a class; None, with a log message, if they cannot be applied."""
         is_known = getattr(kind, "__module__", "").partition(".")[0] in _MODULES
         is_known = is_known and not getattr(kind, "__parameters__", ())  # pydantic cannot check a bare Secret
         checked_as = _CHECKED_AS.get(kind, kind if is_known else Any)
@@ -265,6 +298,7 @@ class _Rewriter:
 
 
 def _or_plain(rewritten: Any | None, annotation: Any) -> Any:
+    """Return the rewritten form of an annotation, or the annotation without metadata if it has no constraints."""
     if rewritten is not None:
         return rewritten
     return annotation if annotation is Ellipsis else _plain(annotation)
@@ -302,11 +336,16 @@ def _pydantic_check(kind: Any, checks: Sequence[Any]) -> Callable[[Any], Any]:
 
 
 def _for_parsed_values(check: Any) -> Any:
-    """Make a validator that only takes text, such as one that splits it, leave other values alone."""
+    """Wrap a validator that may only work on text, so that it leaves other values alone.
+
+    A FastAPI application may have a ``BeforeValidator`` that splits ``"a,b"`` into a list. Over RPC, the value is a
+    list already, and the validator would fail. Checks that are not such validators are returned unchanged.
+    """
     if type(check).__name__ not in _PARSERS:
         return check
 
     def parse(value: Any, otherwise: Callable[[Any], Any], *info: Any) -> Any:
+        """Run the validator. If it fails only because the value is not text, return ``otherwise(value)``."""
         try:
             return check.func(value, *info)
         except (TypeError, AttributeError) as error:
@@ -323,8 +362,8 @@ def _for_parsed_values(check: Any) -> Any:
     # A PlainValidator replaces the checks before it, so those must run if it is skipped.
     wrap = importlib.import_module("pydantic").WrapValidator
     if _takes_info(check.func):
-        return wrap(lambda value, handler, info: parse(value, handler, info))  # noqa: PLW0108 - as above
-    return wrap(lambda value, handler: parse(value, handler))  # noqa: PLW0108 - as above
+        return wrap(lambda value, handler, info: parse(value, handler, info))  # noqa: PLW0108 - for the signature
+    return wrap(lambda value, handler: parse(value, handler))  # noqa: PLW0108 - for the signature
 
 
 def _takes_info(function: Callable[..., Any]) -> bool:
@@ -338,7 +377,11 @@ def _takes_info(function: Callable[..., Any]) -> bool:
 
 
 def _needs_text(error: Exception, value: Any) -> bool:
-    """Return whether an error only says that the value is not text; a peer could provoke others to skip a validator."""
+    """Return whether an error of a validator only says that the value is not text.
+
+    The test is narrow, because a peer could otherwise provoke some other error in order to skip the validator. For a
+    value with parts, the error might be about one of the parts.
+    """
     if isinstance(error, AttributeError):
         return error.obj is value and error.name in dir(str)
     is_container = isinstance(value, Iterable) and not isinstance(value, bytes)

@@ -1,4 +1,28 @@
-"""Reads the core schemas from which pydantic builds its validators and serializers."""
+"""Reads pydantic's *core schemas*, from which pydantic builds its validators and serializers.
+
+rpcnet needs to know what pydantic will do with a class: whether it runs code of the application, under which keys it
+looks for fields, and whether its JSON hides something. The core schema is the only complete record of that. It is a
+tree of dicts, each of which has a ``type``. Each such dict is called a *part* here. Shortened, a model looks like
+this::
+
+    {
+        "type": "model",
+        "cls": Job,
+        "config": {...},
+        "schema": {
+            "type": "model-fields",
+            "fields": {
+                "size": {"type": "model-field", "validation_alias": "Size", "schema": {"type": "int"}},
+                "next": {"type": "model-field", "schema": {"type": "definition-ref", "schema_ref": "Job:1"}},
+            },
+        },
+    }
+
+A ``definition-ref`` stands for the part whose ``ref`` has the same value. That is how a class contains itself.
+
+Two more words are used here. A function is *foreign* if it is not pydantic's own, and so belongs to the application.
+A part is *customised* if a serializer or a setting of the application changes its JSON.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +33,7 @@ from typing import Any
 from .pydantic_kinds import has_validator
 
 Schema = Mapping[str, Any]
-"""Before pydantic 2.14, that of a named tuple's field has no ``type``."""
+"""A part of a core schema. Use ``get("type")``: before pydantic 2.14, the field of a named tuple has no ``type``."""
 
 
 def schema_parts(schema: Any) -> Iterator[Mapping[str, Any]]:
@@ -22,7 +46,7 @@ def schema_parts(schema: Any) -> Iterator[Mapping[str, Any]]:
             waiting += part
         elif isinstance(part, dict) and id(part) not in seen:
             seen.add(id(part))
-            if isinstance(part.get("type"), str):  # and no dict of fields, which may have any names
+            if isinstance(part.get("type"), str):  # Otherwise it is a dict of fields, whose keys may be any names.
                 yield part
                 waiting += [inner for key, inner in part.items() if key not in _NOT_VALIDATING]
             else:
@@ -30,10 +54,14 @@ def schema_parts(schema: Any) -> Iterator[Mapping[str, Any]]:
 
 
 _NOT_VALIDATING = ("type", "serialization", "metadata", "default", "computed_fields")
+"""The keys of a part whose values play no role in validation."""
 
 
 def input_paths(name: str, field: Mapping[str, Any]) -> list[list[Any]]:
-    """Return the paths at which pydantic looks for a field."""
+    """Return the paths at which pydantic may look for a field: first its aliases, then its name.
+
+    A path is a list of keys and indices. ``["size"]`` is a plain key, and ``["sizes", 0]`` comes from an ``AliasPath``.
+    """
     alias = field.get("validation_alias") or field.get("alias") or name
     paths = [[alias]] if isinstance(alias, str) else alias if isinstance(alias[0], list) else [alias]
     return paths if [name] in paths else [*paths, [name]]
@@ -46,7 +74,10 @@ def member_schemas(schema: Schema) -> list[Schema]:
 
 
 def wrapped_schema(schema: Schema, named: Mapping[str, Schema]) -> Schema | None:
-    """Return the only schema to which another one passes its input."""
+    """Return the inner schema of a part that only wraps one, such as a default or a validator; otherwise None.
+
+    ``named`` has the parts that a ``definition-ref`` can refer to.
+    """
     if schema.get("type") == "definition-ref":
         return named.get(schema["schema_ref"])
     if schema.get("type") == "call":
@@ -55,7 +86,7 @@ def wrapped_schema(schema: Schema, named: Mapping[str, Schema]) -> Schema | None
 
 
 def item_schemas(schema: Schema) -> list[Any]:
-    """Return the schemas for the items of a sequence; the last one also stands for further items."""
+    """Return the schemas for the items of a sequence. The last schema also applies to all further items."""
     if schema.get("type") in ("named-tuple", "arguments"):
         return list(field_schemas(schema).values())
     items = schema.get("items_schema", [])
@@ -64,10 +95,10 @@ def item_schemas(schema: Schema) -> list[Any]:
 
 def field_schemas(schema: Schema) -> dict[str, Schema]:
     """Return the schemas of the fields of a class, by name."""
-    if schema.get("type") in ("dataclass", "call"):  # the schema that they wrap has the fields
+    if schema.get("type") in ("dataclass", "call"):  # The schema that they wrap has the fields.
         return {}
-    found = schema.get("fields") or schema.get("arguments_schema", ())
-    return found if isinstance(found, dict) else {one["name"]: one for one in found}
+    fields = schema.get("fields") or schema.get("arguments_schema", ())
+    return fields if isinstance(fields, dict) else {field["name"]: field for field in fields}
 
 
 def parsed_text(value: Any) -> Any:
@@ -81,7 +112,7 @@ def parsed_text(value: Any) -> Any:
 
 
 def containers_in(data: Any, *, also_in_text: bool = False) -> Iterator[Any]:
-    """Yield the lists and dicts in plain data, and optionally those in its JSON texts."""
+    """Yield the lists and dicts in plain data. With ``also_in_text``, strings that hold JSON are searched too."""
     kinds = (list, dict, str, bytes) if also_in_text else (list, dict)
     waiting = [data]
     while waiting:
@@ -96,7 +127,8 @@ def containers_in(data: Any, *, also_in_text: bool = False) -> Iterator[Any]:
 
 
 def is_foreign_hook(function: Any) -> bool:
-    function = getattr(function, "func", function)
+    """Return whether a serializer function comes from the application, or reveals a secret."""
+    function = getattr(function, "func", function)  # It may be a `functools.partial`.
     module = getattr(function, "__module__", None) or ""
     return not module.startswith("pydantic.") or function.__name__ == "get_secret_value"
 
@@ -106,7 +138,7 @@ def is_foreign_validator(function: Any) -> bool:
     if not callable(function) or "_fields" in getattr(function, "__dict__", ()):  # before 2.14, it calls a named tuple
         return False
     module = getattr(getattr(function, "func", function), "__module__", None) or ""
-    return not module.startswith("pydantic.") or module.endswith("_v1")  # which wraps the old kind of validators
+    return not module.startswith("pydantic.") or module.endswith("_v1")  # That module wraps old-style validators.
 
 
 def gets_input(part: Schema) -> bool:
@@ -122,24 +154,28 @@ def replaced_schema(part: Schema) -> Schema | None:
 
 
 class CoreSchema:
-    """The schema from which pydantic builds its validator and its serializer."""
+    """Answers questions about a whole core schema, following its references."""
 
     def __init__(self, schema: Mapping[str, Any]) -> None:
         self.root = schema
         self.named = {part["ref"]: part for part in _all_parts(schema) if "ref" in part}
+        """The parts that a ``definition-ref`` can refer to."""
 
     def fields(self) -> tuple[Mapping[str, Mapping[str, Any]], list[Mapping[str, Any]], Mapping[str, Any]] | None:
-        """Return the fields of a class by name, its computed fields, and its settings; None if it is customised."""
+        """Return the schemas of a class's fields by name, the schemas of its computed fields, and its settings.
+
+        The result is None if the class as a whole has a serializer, or its schema has no fields.
+        """
         part = self.root
         config = dict[str, Any]()
-        while True:
+        while True:  # Unwrap validators and references until the fields appear.
             config = part.get("config", config)
             if self._has_serializer(part):
                 return None
             if part["type"] in ("model-fields", "typed-dict"):
                 return part["fields"], part.get("computed_fields", []), config
             if part["type"] == "dataclass-args":
-                return {one["name"]: one for one in part["fields"]}, part.get("computed_fields", []), config
+                return {field["name"]: field for field in part["fields"]}, part.get("computed_fields", []), config
             if part.get("root_model"):
                 return {"root": part}, [], config
             if part["type"] == "definition-ref":
@@ -154,14 +190,14 @@ class CoreSchema:
         return self.reachable([part for part in self.reachable(self.root) if gets_input(part)])
 
     def shows_input_of(self, name: str) -> bool:
-        """Return whether such code can see a field of the class, or a part of it."""
+        """Return whether code of the application can see the input for a field of the class, or some of that input."""
         part = self.root
         while not gets_input(part) and (inner := wrapped_schema(part, self.named)) is not None:
             part = inner
         return any(map(gets_input, self.reachable(field_schemas(part).get(name, part))))
 
     def reachable(self, schemas: Any) -> Iterator[Schema]:
-        """Yield some parts, and all to which they pass their input."""
+        """Yield the parts of a schema, or of a list of schemas, including the parts that they refer to."""
         waiting = [schemas]
         seen = set[int]()
         while waiting:
@@ -173,14 +209,22 @@ class CoreSchema:
                         waiting.append(inner)
 
     def is_customised(self, schema: Any, config: Mapping[str, Any], seen: set[str] | None = None) -> bool:
-        """Return whether a part is customised. pydantic's own classes are not entered: they answer for themselves."""
+        """Return whether a serializer or a setting changes the JSON of a part, or of something inside it.
+
+        The fields of inner pydantic classes do not count, because the caller asks about each class separately.
+
+        Args:
+            schema: a part, or a list or dict of parts.
+            config: the settings of the class that the part belongs to.
+            seen: the references that have been followed already.
+        """
         seen = set() if seen is None else seen
         if isinstance(schema, (list, tuple)):
             return any(self.is_customised(inner, config, seen) for inner in schema)
         if not isinstance(schema, dict):
             return False
         kind = schema.get("type")
-        if not isinstance(kind, str):  # fields or choices, by name
+        if not isinstance(kind, str):  # It is a dict of fields or of choices, by name.
             return self.is_customised(list(schema.values()), config, seen)
         if self._has_serializer(schema) and (kind != "model" or not _is_own_serializer(schema)):
             return True
@@ -194,7 +238,10 @@ class CoreSchema:
         return self.is_customised([one for key, one in schema.items() if key not in _NO_SCHEMAS], config, seen)
 
     def may_hide(self, schema: Mapping[str, Any]) -> bool:
-        """Return whether a part has a secret, an excluded field or a serializer of the application, at any depth."""
+        """Return whether the JSON of a part may leave out or mask some of its data.
+
+        That is the case if the part has a secret, an excluded field or a serializer of the application, at any depth.
+        """
         waiting = [schema]
         seen = set[str]()
         while waiting:
@@ -230,15 +277,17 @@ _TEMPORAL = {
 }
 """The settings of a model that change the JSON of each type."""
 _NO_SCHEMAS = ("metadata", "default", "config", "definitions", "expected", "members", "function")
+"""The keys of a part whose values ``is_customised`` does not search."""
 
 
 def _is_own_serializer(schema: Mapping[str, Any]) -> bool:
-    """Return whether the serializer of a model is its ``model_serializer``, rather than one of the place it is in."""
-    own = schema["cls"].__pydantic_decorators__.model_serializers.values()
-    return any(one.func is schema["serialization"].get("function") for one in own)
+    """Return whether the serializer of a model is its own ``@model_serializer``, and not one from an annotation."""
+    decorators = schema["cls"].__pydantic_decorators__.model_serializers.values()
+    return any(decorator.func is schema["serialization"].get("function") for decorator in decorators)
 
 
 def _all_parts(schema: Any) -> Iterator[Mapping[str, Any]]:
+    """Yield all parts of a schema. Unlike :func:`schema_parts`, this includes the parts that only serializing uses."""
     if isinstance(schema, dict):
         is_schema = isinstance(schema.get("type"), str)
         if is_schema:

@@ -1,8 +1,12 @@
-"""The classes that are converted to a supported type and back.
+"""The table of *custom types*: classes whose objects are converted to a supported type before they are sent, and back.
 
-``register_type`` in ``registration.py`` adds those of the application. Frames, tables, sparse matrices and the scalars
-of numpy and pandas have conversions in ``_dataframes``, each of which is imported when an annotation first names its
-class. So is the conversion of protobuf messages, in ``protobuf_messages.py``.
+``CUSTOM_TYPES`` gets its entries in two ways:
+
+* The application calls ``register_type``; see ``registration.py``.
+* An annotation names a *library type*, a class of another library for which rpcnet has its own conversion. That
+  conversion is only imported then, by :func:`sent_as`. Data frames, tables, sparse matrices and the scalars of numpy
+  and pandas are converted in ``_dataframes``, and protobuf messages in ``protobuf_messages.py``. pydantic's
+  ``Secret[T]`` is added in the same way.
 """
 
 from __future__ import annotations
@@ -35,17 +39,20 @@ _LIBRARIES = {
 }
 """For each library: its classes, each with its module in ``_dataframes``."""
 WITH_JSON_FORM = ("pandas.DataFrame", "pandas.Series", "polars.DataFrame", "polars.Series")
+"""The library types, apart from protobuf messages, that have a :class:`JsonForm`."""
 
 
 @attrs.frozen
 class JsonForm:
-    """How JSON shows the objects of a class whose encoding is not readable.
+    """How JSON shows the objects of a class whose encoding people could not read.
 
-    ``decode`` accepts this form too, except for protobuf messages.
+    ``CustomType.decode`` accepts this form too, except for protobuf messages.
     """
 
     annotation: Any
+    """The annotation of the values that ``write`` returns."""
     write: Callable[[Any], Any]
+    """Returns the value that JSON shows for an object."""
 
 
 @attrs.frozen
@@ -53,7 +60,7 @@ class CustomType:
     """How the objects of a class become values of a supported type, and back."""
 
     sent_as: Any
-    """The annotation of these values."""
+    """The annotation of the values that ``encode`` returns and ``decode`` takes."""
     encode: Callable[[Any], Any]
     decode: Callable[[Any], Any]
     is_secret: bool = False
@@ -64,7 +71,10 @@ class CustomType:
     count_objects: Callable[[Any], int] = lambda _: 0
     """Returns how many objects ``encode`` would visit, so that the event loop does not begin a long conversion."""
     least_bytes: Callable[[Any], int] = lambda _: 0
-    """Returns a lower bound of the encoded size. Rows can share one text, which ``encode`` would write out for each."""
+    """Returns a lower bound of the encoded size, so that an object that is too large is refused before ``encode``.
+
+    An object can be much smaller than its encoding: many rows may share one text, which is written out for each row.
+    """
     stands_for: tuple[type, ...] = ()
     """For an immutable scalar: the other classes that ``encode`` accepts."""
     has_public_errors: bool = False
@@ -76,7 +86,7 @@ class CustomType:
 
 
 CUSTOM_TYPES: dict[Any, CustomType] = {}
-"""By class. Codecs keep the entry with which they were compiled."""
+"""The conversion of each class. A codec that is compiled already keeps its entry, even if the table changes."""
 
 
 def library_type(name: str) -> CustomType:
@@ -95,6 +105,7 @@ def library_type(name: str) -> CustomType:
 
 
 def _library_name(cls: type) -> str:
+    """Return the full name of a class if it is listed in ``_LIBRARIES``; otherwise the empty string."""
     for library, names in _LIBRARIES.items():
         is_candidate = cls.__name__ in names and cls.__module__.startswith(library)  # numpy 1 warns about `np.bool`
         if is_candidate and getattr(sys.modules.get(library), cls.__name__, None) is cls:
@@ -145,13 +156,17 @@ def is_library_scalar(annotation: Any) -> bool:
 
 
 def sent_as(annotation: Any) -> Any | None:
-    """Return the annotation that a registered class, or pydantic's ``Secret[T]``, is sent as; None for others."""
+    """Return the annotation that a custom type is sent as; None if the annotation is not a custom type.
+
+    A library type, or pydantic's ``Secret[T]``, is added to ``CUSTOM_TYPES`` when it is first seen here.
+    """
     cls = typing.get_origin(annotation) or annotation
     if not isinstance(cls, type):
         return None
     if any((base.__module__, base.__name__) == ("pydantic.types", "Secret") for base in cls.__mro__):
         if cls not in CUSTOM_TYPES:
             CUSTOM_TYPES.setdefault(cls, _secret(cls))
+        # The T in `Secret[T]`, or else the type that a subclass has declared.
         return next(iter(typing.get_args(annotation)), CUSTOM_TYPES[cls].sent_as)
     if cls not in CUSTOM_TYPES and (name := _library_name(cls)):
         CUSTOM_TYPES.setdefault(cls, library_type(name))
@@ -178,7 +193,7 @@ def _message(cls: type) -> CustomType:
 
 def _secret(cls: type) -> CustomType:
     bases = getattr(cls, "__orig_bases__", ())  # as in `class Salary(Secret[PositiveFloat])`
-    content = next((one for base in bases for one in typing.get_args(base)), Any)
+    content = next((argument for base in bases for argument in typing.get_args(base)), Any)
     content = Any if isinstance(content, typing.TypeVar) else content
     checked = with_constraints(content, cls.__name__, converts=False, default=attrs.NOTHING)
     return CustomType(checked or content, lambda secret: secret.get_secret_value(), cls, is_secret=True)
@@ -187,7 +202,8 @@ def _secret(cls: type) -> CustomType:
 def custom_type_of(value: object) -> CustomType | None:
     """Return the conversion for an object of a registered class or of a subclass; None for other objects.
 
-    Scalars count as other objects, because they are also valid where the annotation names their builtin.
+    The result is None for the scalars of numpy and pandas too, because they are also valid where the annotation names
+    the builtin that they stand for.
     """
     found = next(filter(None, map(CUSTOM_TYPES.get, type(value).__mro__)), None) if CUSTOM_TYPES else None
     return None if found is None or found.stands_for else found

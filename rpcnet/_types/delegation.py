@@ -1,13 +1,18 @@
-"""Fields of models and typed dicts for which rpcnet has no converter.
+"""Handles the fields of pydantic classes and typed dicts for which rpcnet has no converter.
+
+Applications often use classes that they cannot change, such as the models of an SDK. One exotic field should not make
+the whole class unusable. ``fields_of`` in ``annotations.py`` uses this file to send such a field in another way.
 
 The rules of this file:
 
 * A type is *opaque* if its objects are not data, such as a function, a class or an open file. The classes of an SDK
-  often allow one beside data, so opaque members are removed from unions, and only such values are rejected.
-* Outside pydantic's classes, the members that only pydantic knows are removed too.
+  often allow an opaque type beside data, as in ``str | Callable``. So opaque members are removed from unions, and only
+  a value of such a type is rejected, when it is sent.
+* In a class that is not pydantic's, the members that only pydantic could convert are removed too.
 * Any other such field of a pydantic class is *delegated*: it is sent as the JSON data that pydantic writes for it, and
-  the validator of the class reads that. The sender checks that this gives an equal value.
-* What rpcnet refuses because a peer could make it take endless time is never delegated.
+  the validator of the class reads that data. The sender checks that this round trip gives an equal value.
+* A peer could make some of pydantic's conversions take endless time, for example those of ``re.Pattern``. A field with
+  such a type is never delegated.
 """
 
 from __future__ import annotations
@@ -34,6 +39,7 @@ from .pydantic_kinds import config_of, field_reader, has_validator, is_root_mode
 from .union_work import with_work_limit
 
 OPAQUE = object()
+"""What :func:`without_opaque` returns if nothing is left of an annotation."""
 MAX_HASHED = 1000
 """The length limit of containers from which pydantic may build sets or keys: colliding numbers take quadratic time."""
 _GUARDED = ("pattern_", "fraction", "validate_str_is_valid_iana_tz")
@@ -41,7 +47,7 @@ _GUARDED = ("pattern_", "fraction", "validate_str_is_valid_iana_tz")
 
 
 def is_opaque_class(cls: type) -> bool:
-    """Return whether pydantic has no JSON either for a class without fields that rpcnet cannot send."""
+    """Return whether pydantic cannot write JSON for a class. The caller has checked that rpcnet cannot send it."""
     if issubclass(cls, enum.Enum):
         return not cls.__members__
     if cls.__module__ in ("collections", "collections.abc"):
@@ -51,16 +57,26 @@ def is_opaque_class(cls: type) -> bool:
 
 
 def without_opaque(annotation: Any, is_opaque: Callable[[Any], bool], aliases: tuple[Any, ...] = ()) -> Any:
-    """Return an annotation without the opaque members of its unions; the same object if it has none; or ``OPAQUE``."""
+    """Return an annotation without the opaque members of its unions, at any depth.
+
+    If there are no such members, the result is the same object. If nothing is left, the result is ``OPAQUE``. For
+    example, ``list[str | Callable]`` becomes ``list[str]``, and ``list[Callable]`` becomes ``OPAQUE``.
+
+    Args:
+        annotation: the annotation.
+        is_opaque: says which types are removed. Some callers remove other types than the opaque ones.
+        aliases: the aliases inside whose values the annotation is.
+    """
     origin = typing.get_origin(annotation)
     arguments = typing.get_args(annotation)
     if origin is typing.Literal or annotation in aliases:
         return annotation
     if is_alias(annotation):
         value = without_alias(annotation)
-        found = without_opaque(value, is_opaque, (*aliases, annotation))
-        return annotation if found is value else found
+        rest = without_opaque(value, is_opaque, (*aliases, annotation))
+        return annotation if rest is value else rest
     if origin is Annotated:
+        # With a serializer, pydantic can write the type, whatever it is.
         arguments = () if has_serializer(arguments[1:]) else arguments[:1]
     elif origin is not types.UnionType and is_opaque(annotation):
         return OPAQUE
@@ -86,7 +102,8 @@ def without_opaque(annotation: Any, is_opaque: Callable[[Any], bool], aliases: t
 
 
 def _hook_modules(metadata: collections.abc.Iterable[Any]) -> list[str]:
-    hooks = (getattr(one, "__get_pydantic_core_schema__", None) for one in metadata)
+    """Return the module of each ``__get_pydantic_core_schema__`` that the metadata of an annotation has."""
+    hooks = (getattr(item, "__get_pydantic_core_schema__", None) for item in metadata)
     return [getattr(hook, "__module__", None) or "" for hook in hooks if hook is not None]
 
 
@@ -101,7 +118,9 @@ def has_serializer(metadata: collections.abc.Sequence[Any]) -> bool:
 
 def has_own_schema(annotation: Any) -> bool:
     """Return whether metadata of the application replaces the schema of a part of an annotation."""
-    is_own = any(not one.startswith("pydantic.") for one in _hook_modules(getattr(annotation, "__metadata__", ())))
+    is_own = any(
+        not module.startswith("pydantic.") for module in _hook_modules(getattr(annotation, "__metadata__", ()))
+    )
     return is_own or any(map(has_own_schema, typing.get_args(annotation)))
 
 
@@ -112,7 +131,14 @@ def serializes_field(cls: Any, name: str) -> bool:
 
 
 def serializes_types(cls: Any, name: str, kinds: list[type], hints: list[Any]) -> bool:
-    """Return whether a pydantic class writes some types in a field itself; ``hints`` are those of inner fields."""
+    """Return whether a pydantic class may have its own way to write some types that occur in a field.
+
+    Args:
+        cls: the class.
+        name: the name of the field.
+        kinds: the types.
+        hints: the annotations of the fields of the plain classes inside the field, which may have serializers too.
+    """
     hints = [cls.__pydantic_fields__[name].rebuild_annotation(), *hints]
     is_encoded = any(kind in (config_of(cls).get("json_encoders") or ()) for kind in kinds)
     return is_encoded or _has_field_serializer(cls, name) or any(map(_has_inner_serializer, hints))
@@ -121,7 +147,7 @@ def serializes_types(cls: Any, name: str, kinds: list[type], hints: list[Any]) -
 def _has_inner_serializer(annotation: Any, aliases: tuple[Any, ...] = ()) -> bool:
     if is_alias(annotation) and annotation not in aliases:
         return _has_inner_serializer(alias_value(annotation, include_extras=True), (*aliases, annotation))
-    inner = (_has_inner_serializer(one, aliases) for one in typing.get_args(annotation))
+    inner = (_has_inner_serializer(argument, aliases) for argument in typing.get_args(annotation))
     return has_serializer(getattr(annotation, "__metadata__", ())) or any(inner)
 
 
@@ -141,7 +167,10 @@ def delegated(cls: Any, field: Field) -> Field:
     found = list(schema_parts(adapter.core_schema))
     if not found or any(map(_is_guarded, found)):
         return field
-    by_alias = getattr(cls, "__pydantic_custom_init__", False)  # such a class only validates by alias
+
+    by_alias = getattr(cls, "__pydantic_custom_init__", False)  # Such a class only validates by alias.
+    # A `@field_serializer` only runs when the serializer of the whole class does. That returns a dict of fields,
+    # except for a RootModel.
     by_class = _has_field_serializer(cls, name)
     is_inside = by_class and not is_root_model(cls)
     read = field_reader(cls)
@@ -172,18 +201,21 @@ def delegated(cls: Any, field: Field) -> Field:
 
 def has_costly_extra(cls: Any) -> bool:
     """Return whether a peer could make pydantic take endless time for the extra fields of a model."""
-    found = list(schema_parts([part.get("extras_schema") for part in class_parts(cls)]))
-    has_references = any(part["type"] == "definition-ref" for part in found)
-    return any(_is_guarded(part) or _hashes(part) for part in (class_parts(cls) if has_references else found))
+    extra_parts = list(schema_parts([part.get("extras_schema") for part in class_parts(cls)]))
+    # A reference may lead to any part of the class's schema.
+    has_references = any(part["type"] == "definition-ref" for part in extra_parts)
+    return any(_is_guarded(part) or _hashes(part) for part in (class_parts(cls) if has_references else extra_parts))
 
 
 def _is_guarded(part: Mapping[str, Any]) -> bool:
+    """Return whether a part of a core schema is one of the ``_GUARDED`` conversions."""
     function = part.get("function")
     is_pydantics = (getattr(function, "__module__", None) or "").startswith("pydantic.")
     return bool((getattr(function, "__name__", "") if is_pydantics else part["type"]).startswith(_GUARDED))
 
 
 def _hashes(part: Mapping[str, Any]) -> bool:
+    """Return whether a part of a core schema builds a set or dict whose hashes a peer could make collide."""
     if part["type"] in ("set", "frozenset"):
         return part.get("items_schema", {}).get("type") not in ("str", "enum", "literal")
     return part.get("keys_schema", {}).get("type", "any") not in ("any", "str", "enum", "literal")
@@ -224,6 +256,7 @@ def _build(build: Callable[[dict[str, Any]], Any], fields: Mapping[str, Field], 
     try:
         return build(found)
     except ValueError as error:
+        # A strict field only accepts JSON data if pydantic has parsed it from text. So parse it, and try again.
         delegates = {name: field.delegate for name, field in fields.items() if field.delegate is not None}
         try:  # a strict field only accepts JSON data if pydantic has parsed it
             parsed = {name: delegates[name].parse(data) for name, data in found.items() if name in delegates}
@@ -233,6 +266,7 @@ def _build(build: Callable[[dict[str, Any]], Any], fields: Mapping[str, Field], 
 
 
 def _is_long(data: Any, *, also_in_text: bool) -> bool:
+    """Return whether plain data has a container or an array with more than ``MAX_HASHED`` elements."""
     for container in containers_in([data], also_in_text=also_in_text):
         inner = container.values() if type(container) is dict else container
         if len(container) > MAX_HASHED or any(is_array(one) and math.prod(one.shape) > MAX_HASHED for one in inner):

@@ -22,20 +22,24 @@ _WRITTEN: weakref.WeakKeyDictionary[type, dict[str, Any]] = weakref.WeakKeyDicti
 
 
 def written_hints(cls: type) -> Mapping[str, Any]:
-    """Return the annotations of a class with their metadata, as they were when it was first used; none for a model."""
+    """Return the annotations of a class with their metadata, as they were when the class was first used.
+
+    The result is empty for pydantic's classes.
+    """
     if cls not in _WRITTEN:
         try:
             _WRITTEN[cls] = {} if has_validator(cls) else type_hints(cls, include_extras=True)
-        except Unsupported:  # it got the name of another module after its fields were read
+        except Unsupported:  # The class got the name of another module after its fields were read.
             _WRITTEN[cls] = {}
     return _WRITTEN[cls]
 
 
 _CONSTRAINED: weakref.WeakKeyDictionary[type, dict[str, Any]] = weakref.WeakKeyDictionary()
+"""For each class, and each of its fields: the result of :func:`_constraint_changes`."""
 
 
 def constrained_fields(cls: type, fields: Mapping[str, Field]) -> Mapping[str, Field]:
-    """Add the constraints to the fields of a class, unless it belongs to a library that checks them."""
+    """Return the fields of a class with their constraints, unless pydantic or msgspec checks the class anyway."""
     if cls not in _CONSTRAINED:
         is_checked = has_validator(cls) or hasattr(cls, "__struct_fields__")
         hints = written_hints(cls)
@@ -44,16 +48,18 @@ def constrained_fields(cls: type, fields: Mapping[str, Field]) -> Mapping[str, F
             for name, hint in hints.items()
             if name in fields and not is_checked
         }
-    found = _CONSTRAINED[cls]
-    return {name: attrs.evolve(one, **found[name]) if found.get(name) else one for name, one in fields.items()}
+    changes = _CONSTRAINED[cls]
+    return {name: attrs.evolve(old, **changes[name]) if changes.get(name) else old for name, old in fields.items()}
 
 
 def _constraint_changes(hint: Any, where: str, default: Any) -> dict[str, Any]:
-    """Return the attributes of a field that its constraints change."""
+    """Return the attributes of a ``Field`` that change because of the constraints in its annotation, by name."""
     rewrite = functools.partial(with_constraints, hint, where, converts=False, default=default)
     changes: dict[str, Any]
     try:
         changes = {"annotation": rewrite(beside_any=True)}
-    except Unsupported:  # inside a model, the class keeps its released encoding
+    except Unsupported:
+        # Some constraints must be left out. The mark makes a pydantic class that contains this class delegate it,
+        # which is the released encoding.
         changes = {"annotation": rewrite(), "is_partial": True}
     return {name: value for name, value in changes.items() if value}

@@ -1,10 +1,18 @@
-"""The fields of attrs classes and dataclasses, and the code that a class runs when an object is created.
+"""Reads the fields of attrs classes and dataclasses, and creates objects from fields that have arrived.
+
+An object is sent field by field, so the receiver needs a way to create it again. Calling the constructor is not always
+possible or correct: a handwritten ``__init__`` may take other arguments, and an attrs converter may expect raw input.
+This file works out, once for each class, how to do it, and returns the answer as a :class:`Model`. ``models.py`` does
+the same for the other kinds of classes, and uses :class:`Field` and :class:`Model` from here.
 
 The rules of this file:
 
-* An object is rebuilt from its fields, as ``copy`` does. Then the code of the class checks them: converters,
-  validators, ``__post_init__`` or a custom ``__init__``.
-* A class whose code needs more than the fields cannot be rebuilt, and is rejected when a service is declared.
+* If calling the constructor stores the fields unchanged, the receiver calls it. Otherwise the receiver creates an empty
+  object and sets its fields, as ``copy`` does.
+* In both cases the *own code* of the class runs, so that it can reject invalid fields from a peer. That is its
+  converters, its validators, its ``__post_init__``, or its handwritten ``__init__``.
+* If that code needs more than the fields, no object can be created. Such a class is rejected when a service is
+  declared.
 """
 
 from __future__ import annotations
@@ -31,14 +39,17 @@ from .pydantic_kinds import is_pydantic_dataclass, is_pydantic_model
 from .rows import is_row_class
 
 _HOLDERS = (str, bytes, bytearray, int, float, complex, list, tuple, dict, set, frozenset)
-"""Builtins whose objects contain data besides their fields."""
+"""Builtins whose objects contain data besides their fields. Their subclasses are rejected: that data would be lost."""
 _HASH = "_attrs_cached_hash"
 """Where attrs stores the hash of an object with ``cache_hash=True``; its constructor sets it to None."""
 
 UNSET_KEY = "$rpcnet.unset"
-"""The key beside the fields of a pydantic model that lists those that are sent although they were never set."""
+"""A key beside the fields of a pydantic model. It lists the fields that are sent although they were never set."""
 EXTRA_KEY = "__pydantic_extra__"
-"""The key beside the fields of an object that has a dict of its extra fields. They are sent like the other fields."""
+"""A key beside the fields of an object. Its value is the dict of the extra fields, which the class does not declare.
+
+On the wire, extra fields look like the other fields.
+"""
 
 
 class Unsupported(Exception):
@@ -55,11 +66,11 @@ class Delegate:
     dump: Callable[..., Any]
     """Takes the object and ``exclude_unset``, and returns the JSON data of the field."""
     parse: Callable[[Any], Any]
-    """Returns the value for JSON data, without the validators of the class."""
+    """Returns the value for JSON data, without running the validators of the class."""
     hashes: bool
-    """Whether pydantic may build sets or keys from numbers."""
+    """Whether pydantic may hash numbers from the data, as the elements of a set or the keys of a dict."""
     parses_text: bool
-    """Whether it has a ``Json[...]``, whose text may hold further containers."""
+    """Whether the annotation has a ``Json[...]``, whose text may hold further containers."""
 
 
 @attrs.frozen(eq=False)
@@ -77,20 +88,24 @@ class Field:
     is_compared: bool = True
     """Whether the field counts when objects are compared."""
     convert: Callable[[Any, Any], Any] | None = None
-    """Takes a value and the object, and returns the value of the field."""
+    """Runs the field's attrs converter. It takes a value and the object, and returns the value to store."""
     validate: Callable[[Any, Any], object] | None = None
-    """Takes the object and a value, and raises an error if the value is invalid."""
+    """Runs the field's attrs validator. It takes the object and a value, and raises if the value is invalid."""
     may_be_absent: bool = False
-    """Whether there are objects without this field, which is not sent then."""
+    """Whether an object may lack this field, as a typed dict may lack a key. An absent field is not sent."""
     declared: Any = None
-    """The annotation in the class, if the field is sent with another one; see ``delegation.py``."""
+    """The annotation as the class declares it, if that differs from ``annotation``; otherwise None."""
     delegate: Delegate | None = None
+    """How pydantic converts the field; None if rpcnet converts it."""
     is_partial: bool = False
-    """Whether its union has lost members or constraints, so that a model leaves the class to pydantic."""
+    """Whether ``annotation`` lacks some of the declared members of a union, or some constraints.
+
+    A pydantic class that contains the field's class then lets pydantic convert that class.
+    """
 
     @property
     def is_optional(self) -> bool:
-        """Whether an object can be created without it."""
+        """Whether an object can be created without this field."""
         return self.argument is None or self.may_be_absent or self.default is not attrs.NOTHING
 
     def default_for(self, made: Any) -> Any:
@@ -103,39 +118,40 @@ class Field:
 
 @attrs.frozen(eq=False)
 class Model:
-    """How the objects of a class are read and created."""
+    """How the objects of a class are taken apart and created. It exists for every class, not only for pydantic's."""
 
     fields: Mapping[str, Field]
     """The fields that are sent."""
     build: Callable[[dict[str, Any]], Any]
-    """Creates an object from these fields and runs the class's code, which raises an error if they are invalid."""
+    """Creates an object from a dict of its fields. The class's own code runs, and raises if the fields are invalid."""
     content: Callable[[Any], dict[str, Any]]
-    """Returns the fields of an object for ``build``; raises an error if the object has more, which would be lost."""
+    """Returns the dict of an object's fields. It raises if the object has further data, which would be lost."""
     has_code: bool = False
     """Whether ``build`` runs code of the application, which may change the fields or the objects inside them."""
     can_restore: bool = False
-    """Whether a change that this code makes on every run may be undone."""
+    """Whether the receiver may undo a change that this code makes on every run; see ``codec/rebuilding.py``."""
     is_validated: bool = False
-    """Whether a library validates the objects, at the sender too."""
+    """Whether pydantic or msgspec validates the objects, at the sender too."""
     knows_unset: bool = False
-    """Whether the content may have ``UNSET_KEY``."""
+    """Whether the result of ``content`` may have ``UNSET_KEY``."""
     private: Callable[[Any], dict[str, Any]] | None = None
-    """Returns the attributes of an object that are not sent, but must not be lost."""
+    """Returns the attributes of an object that are not sent, so that the sender can check that none would be lost."""
     extra: Any = None
-    """The written annotation of its extra fields; None if it has none. The content may have ``EXTRA_KEY`` then."""
+    """The annotation of the extra fields; None if there are none. Otherwise ``content`` may add ``EXTRA_KEY``."""
 
 
 def is_default(value: Any, default: Any) -> bool:
-    """Return whether a default can take the place of a value.
+    """Return whether a value is so similar to a default that the default can take its place.
 
-    Being equal is not enough: so are ``0.00`` and ``0``, ``(1,)`` and ``(True,)``, and one instant in two zones.
+    Equality is not enough. ``Decimal("0.00")`` equals ``Decimal("0")``, ``(1,)`` equals ``(True,)``, and one instant in
+    two time zones is equal too, yet the application can tell them apart.
     """
     if value is default:
         return True
     try:
         is_equal = type(value) is type(default) and not hasattr(value, "shape") and value == default
         return is_equal and (type(value) in (int, str, bytes) or _has_same_details(value, default))
-    except (ValueError, ArithmeticError, RecursionError):  # it contains arrays, a signalling NaN, or itself
+    except (ValueError, ArithmeticError, RecursionError):  # The value contains arrays, a signalling NaN, or itself.
         return False
 
 
@@ -147,7 +163,8 @@ def _has_same_details(value: Any, other: Any) -> bool:
     parts = _parts(value)
     other_parts = _parts(other)
     if parts is None or other_parts is None:
-        return repr(value) in (repr(other), object.__repr__(value))  # the latter only has its address
+        # A class without a repr of its own only shows the address, which says nothing about the details.
+        return repr(value) in (repr(other), object.__repr__(value))
     return len(parts) == len(other_parts) and all(map(is_default, parts, other_parts))
 
 
@@ -176,8 +193,8 @@ _READ: weakref.WeakKeyDictionary[type, Mapping[str, Field]] = weakref.WeakKeyDic
 def read_fields(cls: type) -> Mapping[str, Field]:
     """Return the fields of an attrs class or dataclass by name.
 
-    They are read once, when the class is first used: by then, all names in its module are defined, and the fields stay
-    known if the class gets the name of another module later.
+    The fields are read once, when the class is first used. By then, all names in its module are defined, and the fields
+    stay known if the class gets the name of another module later.
 
     Raises:
         Unsupported: an annotation is missing or contains an undefined name.
@@ -191,7 +208,8 @@ def read_fields(cls: type) -> Mapping[str, Field]:
 def evaluate_hints(holder: Any, *arguments: Any, **options: Any) -> dict[str, Any]:
     """Return ``typing.get_type_hints(...)``, in which ``pd.Series[float]`` means ``pd.Series``.
 
-    That class is only generic for type checkers, so it is made subscriptable while the annotations are evaluated.
+    ``pd.Series`` is only generic for type checkers, and subscripting it raises ``TypeError``. In that case, the class
+    is made subscriptable while the annotations are evaluated a second time.
     """
     try:
         return typing.get_type_hints(holder, *arguments, **options)
@@ -201,7 +219,10 @@ def evaluate_hints(holder: Any, *arguments: Any, **options: Any) -> dict[str, An
             raise
 
     def subscript(cls: Any, item: Any) -> Any:
-        """Leave a subclass that is generic itself, such as pandera's, as it is: other threads see this method too."""
+        """Return the class without its argument.
+
+        Other threads see this method too, so a subclass that really is generic, such as pandera's, keeps its behaviour.
+        """
         return getattr(super(series, cls), "__class_getitem__", lambda _: cls)(item)
 
     with _SUBSCRIPTING, contextlib.ExitStack() as stack:
@@ -218,7 +239,7 @@ def type_hints(cls: type, *, include_extras: bool = False) -> dict[str, Any]:
     """Return the resolved annotations of a class.
 
     Raises:
-        Unsupported: one of them contains an undefined name.
+        Unsupported: an annotation contains an undefined name.
     """
     try:
         return evaluate_hints(cls, include_extras=include_extras)
@@ -228,8 +249,8 @@ def type_hints(cls: type, *, include_extras: bool = False) -> dict[str, Any]:
 
 def _resolve(cls: type) -> Mapping[str, Field]:
     hints = type_hints(cls)
-    found = _attrs_fields(cls, hints) if attrs.has(cls) else _dataclass_fields(cls, hints)
-    return {field.name: field for field in found}
+    fields = _attrs_fields(cls, hints) if attrs.has(cls) else _dataclass_fields(cls, hints)
+    return {field.name: field for field in fields}
 
 
 def _attrs_fields(cls: Any, hints: Mapping[str, Any]) -> Iterable[Field]:
@@ -269,12 +290,14 @@ def _with_pydantic(field: Field, info: Any) -> Field:
 
 
 def _hint(cls: type, field: Any, hints: Mapping[str, Any]) -> Any:
+    """Return the annotation of a field. It may only be missing (None) if the constructor does not take the field."""
     if field.init and field.name not in hints:
         raise Unsupported(f"{cls.__name__}.{field.name} has no annotation")
     return hints.get(field.name)
 
 
 def _converter(field: Any) -> Callable[[Any, Any], Any] | None:
+    """Return ``Field.convert`` for an attribute of an attrs class."""
     converter = field.converter
     if converter is None:
         return None
@@ -283,7 +306,7 @@ def _converter(field: Any) -> Callable[[Any, Any], Any] | None:
         try:
             return converter.__call__(value, made, field) if is_full else converter(value)
         except (TypeError, AttributeError):
-            return value  # it expects raw input, such as text, and this value is already converted
+            return value  # The converter expects raw input, such as text, and this value is converted already.
 
     is_full = isinstance(converter, attrs.Converter)
     return convert
@@ -300,7 +323,7 @@ class OwnCode:
     run: Callable[[Any], object]
     """Runs the code for an object whose fields are set."""
     is_in_constructor: bool
-    """Whether calling the constructor with converted fields stores these and then runs the same code."""
+    """Whether the constructor stores the fields unchanged and then runs this code, so that calling it is enough."""
 
 
 def own_code(cls: Any, fields: Iterable[Field]) -> OwnCode | None:
@@ -327,6 +350,7 @@ def own_code(cls: Any, fields: Iterable[Field]) -> OwnCode | None:
 
 
 def _has_own_setattr(cls: Any) -> bool:
+    """Return whether the application has written the ``__setattr__`` of a class, and not attrs or dataclasses."""
     method = cls.__setattr__
     if not isinstance(method, types.FunctionType):
         return False
@@ -334,12 +358,13 @@ def _has_own_setattr(cls: Any) -> bool:
 
 
 def _is_property(cls: type, name: str) -> bool:
-    found = inspect.getattr_static(cls, name, None)
-    return hasattr(type(found), "__set__") and not isinstance(found, types.MemberDescriptorType)
+    """Return whether assigning a field runs the setter of a descriptor. A slot does not count."""
+    descriptor = inspect.getattr_static(cls, name, None)
+    return hasattr(type(descriptor), "__set__") and not isinstance(descriptor, types.MemberDescriptorType)
 
 
 def plain_model(cls: type, fields: Mapping[str, Field]) -> Model:
-    """Return how to use an attrs class or a dataclass, of which these fields are sent."""
+    """Return the :class:`Model` of an attrs class or a dataclass, given the fields that are sent."""
     code = own_code(cls, fields.values())
     is_called = code is not None and (
         code.is_in_constructor or is_row_class(cls)
@@ -398,6 +423,7 @@ def caches_hash(cls: type) -> bool:
 
 
 def _is_generated(function: Any) -> bool:
+    """Return whether attrs or dataclasses has generated a function."""
     code = getattr(function, "__code__", None)
     return code is not None and (
         code.co_qualname.startswith("__create_fn__.") or code.co_filename.startswith("<attrs generated ")
@@ -405,10 +431,15 @@ def _is_generated(function: Any) -> bool:
 
 
 def _written_constructor(cls: Any, fields: Iterable[Field]) -> Callable[[Any], object]:
+    """Return a function that runs a handwritten ``__init__`` on an object, with the object's fields as arguments.
+
+    Raises:
+        Unsupported: ``__init__`` has a required parameter that no field can fill.
+    """
     if cls.__init__ is object.__init__:
         return lambda _: None
-    parameters = list(signature_of(cls.__init__).parameters.values())[1:]
-    names = {field.argument or field.name: field.name for field in fields}
+    parameters = list(signature_of(cls.__init__).parameters.values())[1:]  # without `self`
+    names = {field.argument or field.name: field.name for field in fields}  # from parameters to fields
     for parameter in parameters:
         is_required = parameter.default is parameter.empty and parameter.kind not in (
             parameter.VAR_POSITIONAL,
@@ -428,6 +459,7 @@ def _hook(cls: Any) -> Callable[[Any], object] | None:
     hook = getattr(cls, "__post_init__", None)
     if hook is None:
         return None
+    # `__post_init__` takes the InitVars as arguments. They are not sent, so it gets their defaults.
     arguments = []
     for field in cls.__dataclass_fields__.values():
         if field._field_type is dataclasses._FIELD_INITVAR:  # type: ignore[attr-defined]  # noqa: SLF001
@@ -440,6 +472,7 @@ def _hook(cls: Any) -> Callable[[Any], object] | None:
 
 
 def _generated_constructor(fields: Iterable[Field], hook: Callable[[Any], object] | None) -> Callable[[Any], object]:
+    """Return a function that does what a generated ``__init__`` does after storing: convert, validate, run the hook."""
     converters = [(field.name, field.convert) for field in fields if field.convert is not None]
     validators = [(field.name, field.validate) for field in fields if field.validate is not None]
     if hook is not None and not converters and not validators:

@@ -1,11 +1,14 @@
-"""Bounds the memory of flags. Python keeps an object for every number that a flag class was ever called with.
+"""Limits the memory that ``enum.Flag`` classes use for the numbers that peers send.
+
+Python keeps an object for every number that a flag class was ever called with, in the class's ``_value2member_map_``.
+A peer that sends ever new combinations of bits could therefore fill the memory of a node.
 
 The rules of this file:
 
-* The bound is in the class's ``_missing_``, because validators and handlers call the class with a peer's numbers too.
-  Its table stays a plain dict: msgspec misreads any other.
-* Beyond the bound, an object is kept only while it is in use. That is necessary for a ``Flag``, whose objects are only
-  equal to themselves. An ``IntFlag`` compares as a number, and is not kept at all.
+* The limit is enforced in the class's ``_missing_`` method, and not in the codec, because validators and handlers call
+  the class with a peer's numbers too. The table stays a plain dict, because msgspec misreads any other mapping.
+* Once the table is full, a new object is kept only while it is in use. That much is necessary for a ``Flag``, whose
+  objects are only equal to themselves. An ``IntFlag`` compares as a number, so its objects are not kept at all.
 """
 
 from __future__ import annotations
@@ -19,7 +22,9 @@ MAX_COMBINATIONS = 1024
 """How many objects a flag class keeps besides its members."""
 
 _ORIGINAL = "__rpcnet_missing__"
+"""The attribute under which a flag class keeps the ``_missing_`` that it had before."""
 _in_use: weakref.WeakValueDictionary[tuple[type, int], Any] = weakref.WeakValueDictionary()
+"""The flag objects that did not fit into the table of their class, by class and number."""
 _lock = threading.RLock()
 
 
@@ -37,6 +42,7 @@ def has_own_missing(cls: Any) -> bool:
 
 
 def _missing(cls: Any, value: Any) -> Any:
+    """Return the object for a number that is not in the table of a flag class. This replaces ``_missing_``."""
     table = cls._value2member_map_
     max_size = len(cls._member_map_) + MAX_COMBINATIONS
     create = getattr(cls, _ORIGINAL)
@@ -46,6 +52,7 @@ def _missing(cls: Any, value: Any) -> Any:
         flag = _in_use.get((cls, value)) if isinstance(value, int) else None
         if flag is None:
             flag = create(value)
+        # Creating the object has added entries to the table. Take the newest entries out again.
         while len(table) > max_size:
             _, dropped = table.popitem()
             if not isinstance(dropped, int):

@@ -1,4 +1,4 @@
-"""The kinds of annotations, into which ``annotations.py`` sorts every type."""
+"""The kinds of annotations. ``describe`` in ``annotations.py`` assigns one ``Form`` to every supported type."""
 
 import enum
 
@@ -21,14 +21,14 @@ class Form(enum.Enum):
     CLASS = "class"
     """An attrs class, a dataclass, or one of the classes in ``_types/models.py``."""
     CUSTOM = "custom"
-    """A class of ``custom_types.py``. Its one argument is the annotation that it is sent as."""
+    """A registered class; see ``custom_types.py``. Its only argument is the annotation that it is sent as."""
     LIST = "list"
     """A list, or any sequence that is sent as one."""
     SET = "set"
     TUPLE = "tuple"
     """A tuple of fixed length."""
     RUN = "run"
-    """A tuple of any length with elements of one type."""
+    """A tuple of any length with elements of one type, as in ``tuple[int, ...]``."""
     DICT = "dict"
     """A dict, or any mapping that is sent as one."""
     UNION = "union"

@@ -1,12 +1,20 @@
-"""Gives data the keys under which the validators of a pydantic class expect its fields.
+"""Renames the keys in the input of a pydantic class, between the names of fields and their aliases.
 
 rpcnet accepts a field by its name. pydantic can be told to do the same, but a validator that looks for the alias then
-misses the field, and its check is skipped. So ``spellings.py`` needs the data with either kind of key.
+misses the field, and its check is skipped. So ``spellings.py`` validates the data with either kind of key, and this
+file produces that data. With ``size: int = Field(alias="Size")`` and ``x: int = Field(validation_alias=AliasPath("at",
+0))``, for example::
+
+    {"size": 3, "x": 1}    becomes    {"Size": 3, "at": [1]}
+
+:class:`InputKeys` walks through the data and pydantic's core schema (see ``core_schemas.py``) side by side. For each
+dict, it finds the *shape*: the part of the schema that reads this dict, with its fields and their aliases.
 
 The rules of this file:
 
-* All levels are renamed before any validator runs, because that of an outer class may look into the inner ones.
-* In a union, a dict gets the keys of the member that it fits best. Each value is visited once.
+* All levels are renamed before any validator runs, because the validator of an outer class may look into inner dicts.
+* In a union, a dict gets the keys of the member that it fits best. The members are not tried one after another, so each
+  value is visited only once.
 * The data is not modified, and a key that stands for no field stays as it is.
 """
 
@@ -36,7 +44,7 @@ from .core_schemas import (
 
 
 def input_keys(schema: CoreSchema) -> InputKeys | None:
-    """Return what renames the data for a schema; None if no code of the application could see an alias."""
+    """Return the :class:`InputKeys` of a schema; None if no code of the application could see an alias."""
     is_needed = any(part.get("validation_alias") for part in schema.seen_as_input())
     return InputKeys(schema) if is_needed else None
 
@@ -47,6 +55,7 @@ def has_ambiguous_keys(parts: Sequence[Schema]) -> bool:
 
 
 def _ambiguous_keys(parts: Iterable[Schema]) -> set[Any]:
+    """Return the keys that are the name of one field, and an alias of another field of the same class."""
     return {
         path[0]
         for fields in map(field_schemas, parts)
@@ -63,10 +72,14 @@ class InputKeys:
         self._schema = schema
         parses_text = any(part["type"] == "json" for part in schema_parts(schema.root))
         self._kinds = {dict, list, tuple, *((str, bytes) if parses_text else ())}
+        """The types of values that can contain keys. Text only can if the schema has a ``Json[...]``."""
         self.takes_names = any(part.get("config", {}).get("validate_by_name") for part in schema_parts(schema.root))
+        """Whether any class in the schema is configured to accept the names of its fields."""
         self.has_custom_init = any(part.get("custom_init") for part in schema_parts(schema.root))
         self.has_wrap = any(part["type"] == "function-wrap" for part in schema_parts(schema.root))
+        """Whether the schema has a validator with ``mode="wrap"``."""
         self._shapes: dict[int, list[_Shape]] = {}
+        """The shapes that a value of a part of the schema may have, by the id of the part."""
 
     @functools.cached_property
     def aliased_names(self) -> set[str]:
@@ -80,12 +93,12 @@ class InputKeys:
         return _ambiguous_keys(schema_parts(self._schema.root))
 
     def renamed(self, data: Any, *, is_by_name: bool, keeps_names: bool) -> Any:
-        """Return data that pydantic reads with the settings of its classes.
+        """Return the data with the keys that its classes are configured to read, which are usually the aliases.
 
         Args:
-            data: may have objects, which stay as they are.
-            is_by_name: whether the name of a field means that field, even if it is the alias of another one.
-            keeps_names: whether a name stays if pydantic can be told to read it.
+            data: the input. Objects in it stay as they are.
+            is_by_name: whether the name of a field means that field, even if it is also the alias of another field.
+            keeps_names: whether to keep each name that pydantic can be told to read, and only rename the others.
 
         Raises:
             ValueError: two values would get the same key.
@@ -94,11 +107,11 @@ class InputKeys:
         return self.with_keys(data, rename, is_by_name=is_by_name)
 
     def with_alias(self, data: Any, name: str) -> Any:
-        """Return data in which the fields with one name have their alias."""
+        """Return data in which only the fields with this name are renamed to their alias."""
 
         def rename(shape: _Shape, value: dict[Any, Any]) -> dict[Any, Any]:
-            own = {name: value.pop(name)} if name in value else {}
-            return value | shape.rename(own, is_by_name=False, keeps_names=False)
+            selected = {name: value.pop(name)} if name in value else {}
+            return value | shape.rename(selected, is_by_name=False, keeps_names=False)
 
         return self.with_keys(data, rename)
 
@@ -107,14 +120,24 @@ class InputKeys:
         return self.with_keys(data, _Shape.by_names)
 
     def with_both(self, data: Any, watch: Callable[[str, list[str]], str], *, adds_aliases: bool) -> Any:
-        """Return a copy with aliases or names added. ``watch`` replaces each old key, given the names of its fields."""
+        """Return a copy of the data in which each field is present under both its name and its alias.
+
+        Args:
+            data: the input, with names if ``adds_aliases``, and otherwise with aliases.
+            watch: takes a key that the data has already and the names of its fields, and returns the key to use.
+            adds_aliases: whether the added keys are the aliases or the names.
+        """
         replace = functools.partial(_Shape.watched, watch=watch, names=adds_aliases)
         add: Any = functools.partial(_Shape.rename, is_by_name=False, keeps_names=False)
         both = self.with_keys(self.with_keys(data, replace), add if adds_aliases else _Shape.by_names, adds=True)
         return copied_data(both)
 
     def with_keys(self, data: Any, rename: Callable[..., Any], *, is_by_name: bool = False, adds: bool = False) -> Any:
-        """Return data in which ``rename(shape, value)`` has replaced or extended each dict."""
+        """Return the data with each dict, at any depth, replaced by ``rename(shape, dict)``.
+
+        ``rename`` gets a copy, which it may modify. With ``adds``, its result is merged into the old dict instead of
+        replacing it. ``is_by_name`` is as in :meth:`renamed`.
+        """
         kinds = self._kinds
 
         def visit(value: Any, schemas: Sequence[Schema]) -> Any:
@@ -133,6 +156,7 @@ class InputKeys:
                 moved = rename(shapes[0], value | inner)
                 return value | moved if adds else moved
             if kind in (list, tuple) and not kinds.isdisjoint(map(type, value)):
+                # Each shape has a row of schemas for the items. The last schema also applies to all further items.
                 rows = [shape.items for shape in shapes if shape.items]
                 return kind([visit(one, [row[min(at, len(row) - 1)] for row in rows]) for at, one in enumerate(value)])
             in_text = [shape.in_text for shape in shapes if shape.in_text]
@@ -143,6 +167,7 @@ class InputKeys:
         return visit(data, [self._schema.root])
 
     def _shapes_of(self, schemas: Sequence[Schema]) -> list[_Shape]:
+        """Return the shapes that a value of any of these schemas may have. A union has one for each member."""
         for schema in schemas:
             if id(schema) not in self._shapes:
                 self._shapes[id(schema)] = [_Shape(*found) for found in self._ends(schema, {}, set())]
@@ -151,7 +176,10 @@ class InputKeys:
         return list(dict.fromkeys(shape for schema in schemas for shape in self._shapes[id(schema)]))
 
     def _ends(self, schema: Schema, owner: Schema, seen: set[int]) -> Iterator[tuple[Schema, Schema]]:
-        """Yield the schemas to which a value is passed in the end, each with that of its class."""
+        """Follow wrappers and unions, and yield the schemas that finally read a value.
+
+        Each comes with its ``owner``, the schema of the enclosing class, which has the settings.
+        """
         if id(schema) in seen:
             return
         seen.add(id(schema))
@@ -165,12 +193,16 @@ class InputKeys:
 
 
 class _Shape:
-    """The keys or items that one schema reads."""
+    """The keys or items that one schema reads, and the renaming of a single dict for that schema.
+
+    A *path* is a list of keys and indices at which pydantic looks for a field, such as ``["Size"]`` or ``["at", 0]``.
+    """
 
     def __init__(self, schema: Schema, owner: Schema) -> None:
         config = owner.get("config", {})
         self.fields, self.items = field_schemas(schema), item_schemas(schema)
         self.others = schema.get("values_schema") or schema.get("extras_schema")
+        """The schema for the values under keys that belong to no field; None if there is none."""
         self.in_text = schema.get("schema") if schema["type"] == "json" else None
         self._paths = paths = {name: input_paths(name, field) for name, field in self.fields.items()}
         self.inner = self.fields | {
@@ -188,6 +220,7 @@ class _Shape:
         self._targets |= {name: self._targets.pop(name) for name in from_end}  # last, when their lists are complete
         self._accepted = {name for name, path in self._targets.items() if path[0] not in paths} - self._aliases
         if config.get("validate_by_alias") is False:
+            # The class only reads names, so the direction is reversed: each plain alias moves to its name.
             self._targets = {
                 key: [name] for name, own in paths.items() for key, *rest in own if not rest and key not in paths
             }
@@ -214,7 +247,7 @@ class _Shape:
     def by_names(self, data: dict[Any, Any]) -> dict[Any, Any]:
         found = {key: value for key, value in data.items() if key not in self._aliases}
         for name, paths in self._paths.items():
-            for path in reversed(paths):
+            for path in reversed(paths):  # The first path wins, as in pydantic.
                 if path[0] in self._aliases:
                     with contextlib.suppress(LookupError, TypeError):
                         found[name] = functools.reduce(operator.getitem, path, data)
@@ -233,7 +266,7 @@ class _Shape:
 
 
 def copied_data(data: Any) -> Any:
-    """Return data with new dicts and lists, because validators may modify those."""
+    """Return data with copies of its dicts and lists, because validators may modify their input."""
     if type(data) is dict:
         return {key: copied_data(inner) for key, inner in data.items()}
     if type(data) is list:
@@ -267,21 +300,27 @@ def _at(shapes: Sequence[_Shape], key: Any, *, is_by_name: bool) -> list[Schema]
 
 
 def _allows(field: Schema, keys: set[Any], data: Mapping[Any, Any]) -> bool:
-    """Return whether a dict has a field if that is required, and one of its values if it is a literal."""
+    """Return whether a dict may be valid as far as one field is concerned, which has these ``keys``.
+
+    Only two things are checked: a required field must be present, and a ``Literal`` must have one of its values.
+    """
     has_default = field["schema"]["type"] == "default"
-    expected = (field["schema"] if has_default else field)["schema"].get("expected")
-    if given := keys.intersection(data):
-        return expected is None or any(data[key] in expected for key in given)
+    literal_values = (field["schema"] if has_default else field)["schema"].get("expected")
+    if present_keys := keys.intersection(data):
+        return literal_values is None or any(data[key] in literal_values for key in present_keys)
     return has_default or not field.get("required", True)
 
 
 def _gap() -> Any:
-    """Return the value for which pydantic takes the default of a field."""
+    """Return the filler for a place without a value. pydantic takes the default of a field that has this value."""
     return importlib.import_module("pydantic_core").PydanticUndefined
 
 
 def _with_value(place: Any, path: Sequence[Any], value: Any) -> Any:
-    """Return a copy of a container, or a new one for a gap, with a value at the rest of an ``AliasPath``."""
+    """Return a copy of a container with a value at the end of a path of keys and indices.
+
+    If ``place`` is a gap, the containers on the path are created. Lists are padded with gaps.
+    """
     gap = _gap()
     if not path:
         if place is not gap and place != value:
@@ -290,12 +329,12 @@ def _with_value(place: Any, path: Sequence[Any], value: Any) -> Any:
     step, *rest = path
     if type(step) is int and (place is gap or type(place) is list):
         items = [] if place is gap else place.copy()
-        items += [gap] * (max(step + 1, -step) - len(items))
+        items += [gap] * (max(step + 1, -step) - len(items))  # Make the index valid.
         if step < 0 and not rest and items[step] not in (gap, value):
-            items += [gap] * -step
+            items += [gap] * -step  # Another field has this position. Extend the list, so that the index moves on.
         items[step] = _with_value(items[step], rest, value)
         return items
     if place is gap or type(place) is dict:
-        found = {} if place is gap else place
-        return found | {step: _with_value(found.get(step, gap), rest, value)}
-    return place  # the value of another field, from which pydantic reads this one
+        entries = {} if place is gap else place
+        return entries | {step: _with_value(entries.get(step, gap), rest, value)}
+    return place  # It is the value of another field, inside which pydantic finds this field.

@@ -1,4 +1,18 @@
-"""Iterators inside pydantic's objects, which can be read once and may be endless."""
+"""Replaces the iterators inside pydantic's objects by lists.
+
+For a field with the annotation ``Iterable[int]``, pydantic stores a ``ValidatorIterator``, which validates each item
+when it is read. Such an iterator can be read only once, and it may be endless. Neither suits a value that is
+serialized, perhaps several times.
+
+The rules of this file:
+
+* An iterator is replaced in place, so that the object still has its items after it has been sent.
+* The sender reads at most ``MAX_ITERATED_BYTES``. The receiver needs no limit, because the message has one.
+* An iterator that has failed is replaced by ``_Unreadable``, so that a second attempt does not send the rest as if it
+  were everything.
+* A *raw* iterator is one that pydantic has not wrapped, for example because it was assigned later. Before pydantic
+  serializes a value, :func:`has_raw_iterator` looks for these, because pydantic would read them without a limit.
+"""
 
 from __future__ import annotations
 
@@ -19,18 +33,19 @@ from .pydantic_kinds import has_validator, is_pydantic_model
 
 _LIST_REMEDY = "assign a list, or use a stream"
 MAX_ITERATED_BYTES = 128 << 20
-"""The limit on the memory of what a sender reads from the iterators of one object, which may be endless."""
+"""How much memory the items may take that a sender reads from the iterators of one object."""
 _LEAST_BYTES = 128
-"""Smaller values count as this much, which limits the time too."""
+"""Each value counts as at least this many bytes, which limits the number of values, and so the time."""
 _SCALARS: frozenset[type] = frozenset((int, float, str, bytes, bool, complex, type(None)))
 _DATA: tuple[type, ...] = (*_SCALARS, enum.Enum, bytearray, list, tuple, set, frozenset, dict, collections.deque)
 """pydantic writes subclasses of these as data, even if they have ``__next__``."""
 
 
 def has_raw_iterator(value: Any, *, has_serializer: bool = True) -> bool:
-    """Return whether a value has, at any depth, an iterator that was not validated; pydantic would read all of it.
+    """Return whether a value contains a raw iterator, at any depth.
 
-    With ``has_serializer``, only Python's own iterators count: a serializer may write a file or a cursor unread.
+    ``has_serializer`` says whether a serializer of the application may apply to the value. In that case, only Python's
+    own iterators count, such as generators: the serializer may write a file or a database cursor without reading it.
     """
     left = [value]
     seen: dict[int, object] = {}  # there may be cycles that a serializer does not follow
@@ -81,52 +96,58 @@ def _bytes_of(value: Any) -> int:
 
 
 class _Unreadable:
-    """Replaces an iterator that has failed, which would look empty or shorter to the next reader."""
+    """Replaces an iterator that has failed. The iterator itself would look empty or shorter to the next reader."""
 
     def __init__(self, problem: str) -> None:
         self.problem = problem
 
 
 def with_lists(value: Any) -> Any:
-    """Replace pydantic's iterators inside a value by lists, which validates their items, and return the value."""
+    """Replace pydantic's iterators inside a received value by lists, which validates their items. Return the value."""
     return _Lister(math.inf).whole(value)
 
 
 def with_limited_lists(value: Any) -> Any:
-    """Do the same for an object of the application, whose size no message has limited."""
+    """Work like :func:`with_lists`, but within ``MAX_ITERATED_BYTES``, for a value that is about to be sent."""
     return _Lister(MAX_ITERATED_BYTES).whole(value)
 
 
 @attrs.define
 class _Lister:
-    """Reads the iterators inside one value."""
+    """Reads the iterators inside one value.
+
+    In its methods, ``name`` is the outermost field, for error messages. ``is_item`` says whether the current part has
+    come out of an iterator. Only such parts count towards the limit.
+    """
 
     bytes_left: float
     _errors: list[Exception] = attrs.field(factory=list, init=False)
+    """The error of the iterator that has failed, if any. It is raised last, once ``_Unreadable`` has been stored."""
 
     def whole(self, value: Any) -> Any:
-        """Return a value without iterators, or raise the first error of one."""
+        """Return a value without iterators, or raise the error of the first iterator that fails."""
         listed = self.listed(value, "", is_item=False)
         if self._errors:
             raise self._errors.pop()
         return listed
 
     def _read(self, iterator: Any, name: str, *, is_item: bool) -> Any:
+        """Return the replacement for one of pydantic's iterators."""
         if self._errors:
-            return iterator
+            return iterator  # The value cannot be sent anyway, so this iterator is not used up.
         if iterator.index:
             raise ValueError(f"an Iterable in {name!r:.40} has already been read; {_LIST_REMEDY}")
         try:
             return [self.listed(item, name, is_item=True) for item in iterator]
         except Exception as error:
             if is_item:
-                raise
+                raise  # The outermost iterator is the one that must be replaced.
             self._errors.append(error)
             problem = "is too long" if self.bytes_left < 0 else f"has raised {type(error).__name__}"
             return _Unreadable(f"an Iterable in {name!r:.40} {problem}; {_LIST_REMEDY}")
 
     def listed(self, value: Any, name: str, *, is_item: bool) -> Any:
-        """Return a part of the field ``name`` without iterators; ``is_item`` says whether it came out of one."""
+        """Return a part of the value without iterators. It is the same object, unless it is an iterator or a tuple."""
         if is_item:
             self.bytes_left -= max(sys.getsizeof(value), _LEAST_BYTES)
             if self.bytes_left < 0:
@@ -144,14 +165,14 @@ class _Lister:
         return value
 
     def _replace_inside(self, value: Any, name: str, *, is_item: bool) -> None:
+        """Replace the iterators inside a mutable container or an object, in place."""
         if isinstance(value, (list, dict, collections.deque)):
             for step, inner in list(value.items() if isinstance(value, dict) else enumerate(value)):
                 if (listed := self.listed(inner, name or str(step), is_item=is_item)) is not inner:
                     value[step] = listed
             if is_item and isinstance(value, dict):
-                self.bytes_left -= sum(
-                    size for size in map(_bytes_of, value) if size > _LEAST_BYTES
-                )  # others are shared
+                # Short keys are not counted, because the items share them.
+                self.bytes_left -= sum(size for size in map(_bytes_of, value) if size > _LEAST_BYTES)
         elif is_pydantic_model(type(value)):
             for fields in (vars(value), value.__pydantic_extra__):
                 self._replace_inside(fields, name, is_item=is_item)

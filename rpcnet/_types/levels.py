@@ -39,17 +39,24 @@ from .text_types import text_type
 
 @attrs.frozen(cache_hash=True)
 class Annotation:
-    """One level of an annotation."""
+    """The description of one level of an annotation, such as "a list of something" for ``list[list[int]]``."""
 
     form: Form
     """The kind of annotation."""
     type: Any
     """The runtime type of its values; for LITERAL and UNION the annotation itself."""
     arguments: tuple[Any, ...] = ()
-    """Elements, key and value, members, the values of a Literal, the ``ArrayType`` of an array, or the types that
-    replace the type variables of a generic class."""
+    """What this level consists of, which depends on the form.
+
+    For a container, these are the annotations of its elements, or of its keys and values. For a union, they are the
+    members, and for a Literal the values. An array has its ``ArrayType``, a generic class has its type arguments, and a
+    registered class has the annotation that it is sent as.
+    """
     _order: tuple[Any, ...] = attrs.field(init=False, repr=False)
-    """Tells ``list[A | B]`` from ``list[B | A]``, which are equal in Python, but may select different members."""
+    """The members of all inner unions, in order, so that ``list[A | B]`` does not equal ``list[B | A]`` here.
+
+    Python considers the two equal, but they may select different members for a value.
+    """
 
     @_order.default
     def _members_in_order(self) -> tuple[Any, ...]:
@@ -63,6 +70,7 @@ class Annotation:
 
 
 def _inner_members(annotations: Iterable[Any]) -> Iterator[Any]:
+    """Yield the members of all unions in some annotations, at any depth."""
     for annotation in annotations:
         arguments = typing.get_args(annotation)
         if typing.get_origin(annotation) in (typing.Union, types.UnionType):
@@ -88,24 +96,29 @@ _CONTAINERS: dict[Any, tuple[Form, type, int]] = {
     collections.defaultdict: (Form.DICT, collections.defaultdict, 2),
     collections.Counter: (Form.DICT, collections.Counter, 1),
 }
+"""For each container class: its form, the class of its values, and the number of its type arguments."""
 COLLECTIONS = (collections.deque, collections.OrderedDict, collections.defaultdict, collections.Counter)
-"""The classes that are sent as a list or dict, and created from that."""
+"""The classes that are sent as a plain list or dict, from which the receiver creates them again."""
 _FACTORIES = (bool, int, float, str, bytes, list, set, dict, collections.deque, collections.Counter)
-"""The types of values for which the factory of a ``defaultdict`` is evident."""
+"""The value types that a ``defaultdict`` may have. Its factory is not sent, so the receiver uses the type instead."""
 
 _INSTEAD = {
     "re.Pattern": "write str, and compile it in the handler if you trust the caller: a pattern can take endless time",
     "torch.Tensor": "import it from rpcnet.ext.torch",
 }
-"""What to write for classes that FastAPI accepts."""
+"""Advice for the error message about classes that users may expect to work, by their full names."""
 
 STREAM_IS_NO_VALUE = "a stream must be a whole parameter or the whole result"
 _MAX_TAG = 60
+"""If the type arguments in the tag of a union's member have more characters, a checksum replaces them."""
 
 
 @cached_by_identity
 def strip(annotation: Any) -> Any:
-    """Return what is inside NewType, Annotated, ReadOnly and the like, and an alias unless it is invalid."""
+    """Return the type inside wrappers that do not change it: ``NewType``, ``Annotated``, ``ReadOnly``, aliases etc.
+
+    An invalid alias is returned as it is.
+    """
     while True:
         if annotation is None:
             return type(None)
@@ -141,6 +154,7 @@ def is_plain_stream(annotation: Any) -> bool:
 
 
 def _base(annotation: Any) -> Any:
+    """Return the class of an annotation without its type arguments, such as ``list`` for ``list[int]``."""
     annotation = strip(annotation)
     return typing.get_origin(annotation) or annotation
 
@@ -200,11 +214,12 @@ def _describe_class(cls: type) -> Annotation:
 @functools.cache  # constraints are compared by identity
 def _unspecified(parameter: Any) -> Any:
     """Return what a type variable stands for if no type is given, with its constraints ready for use."""
-    found = unspecified(parameter)
-    return with_constraints(found, str(parameter), converts=False, default=attrs.NOTHING) or found
+    annotation = unspecified(parameter)
+    return with_constraints(annotation, str(parameter), converts=False, default=attrs.NOTHING) or annotation
 
 
 def replacement_advice(cls: Any) -> str:
+    """Return the advice that an error message appends for an unsupported class; empty if there is none."""
     advice = _INSTEAD.get(f"{cls.__module__}.{getattr(cls, '__name__', '')}")
     return "" if advice is None else f"; {advice}"
 
@@ -224,6 +239,7 @@ def collection_maker(described: Annotation) -> Callable[[Any], Any]:
 
 
 def has_fields(cls: type) -> bool:
+    """Return whether a class is one of the kinds whose objects are sent field by field."""
     return attrs.has(cls) or dataclasses.is_dataclass(cls) or is_model(cls)
 
 

@@ -1,13 +1,17 @@
-"""Classes with fields that are neither attrs classes nor dataclasses.
+"""Reads the fields of typed dicts, named tuples, msgspec structs and pydantic models.
+
+For each such class, :func:`read_model` returns a ``Model``: its fields, a function that takes an object apart, and a
+function that creates an object. ``fields.py`` does the same for attrs classes and dataclasses, and :func:`model_of`
+works for every kind of class.
 
 The rules of this file:
 
-* msgspec and pydantic are optional: their classes are recognized by their attributes, and the library is only
-  imported for a program that uses such a class.
-* msgspec and pydantic create and validate their own objects; for pydantic, see ``_types/pydantic_classes.py``.
-* pydantic's own types for fields are sent as what they contain: text, a date or a number. Only a model checks more.
-* A field that an object does not have is not sent: a key of a typed dict that is not required, a field of a pydantic
-  model that was never set, or one of a msgspec struct that is ``UNSET``. It is missing at the receiver as well.
+* msgspec and pydantic are optional. Their classes are recognized by their attributes, and each library is only
+  imported for a program that uses one of its classes.
+* msgspec and pydantic create and validate their own objects. For pydantic, see ``pydantic_classes.py``.
+* pydantic's special types, such as ``EmailStr``, are sent as what they contain: text, a date or a number.
+* A field that an object does not have is not sent, and is missing at the receiver as well. That applies to an optional
+  key of a typed dict, a field of a pydantic model that was never set, and a field of a struct that is ``UNSET``.
 """
 
 from __future__ import annotations
@@ -39,6 +43,7 @@ _PYDANTIC_TYPES: Mapping[str, Any] = {
 }
 """Classes that only occur in annotations, and the types of their values."""
 CYCLE = "nests too deep, or has a reference cycle; send a name or an id instead of an object that refers back"
+"""The end of the error message for a ``RecursionError``."""
 _PYDANTIC_URLS = ("_BaseUrl", "_BaseMultiHostUrl")
 
 
@@ -66,11 +71,12 @@ def same_classes(cls: type) -> tuple[type, ...]:
 
 
 def is_model(cls: type) -> bool:
-    """Return whether :func:`read_model` knows this kind of class."""
+    """Return whether a class is a typed dict, a named tuple, a msgspec struct or a pydantic model."""
     return _reader(cls) is not None
 
 
 def _reader(cls: type) -> Callable[[Any], Model] | None:
+    """Return the function that reads this kind of class; None for the kinds that this file does not read."""
     if attrs.has(cls) or dataclasses.is_dataclass(cls):
         return None
     if is_typed_dict(cls):
@@ -86,7 +92,7 @@ _READ: weakref.WeakKeyDictionary[type, Model] = weakref.WeakKeyDictionary()
 
 
 def read_model(cls: type) -> Model | None:
-    """Return how to use a class; None if it is another kind of class.
+    """Return the ``Model`` of a class; None if :func:`is_model` is false for it.
 
     Raises:
         Unsupported: an annotation is missing or contains an undefined name, or an object cannot be created from its
@@ -95,15 +101,15 @@ def read_model(cls: type) -> Model | None:
     reader = _reader(cls)
     if reader is None:
         return None
-    found = _READ.get(cls)
-    if found is None:
-        found = _READ[cls] = reader(cls)
-    return found
+    model = _READ.get(cls)
+    if model is None:
+        model = _READ[cls] = reader(cls)
+    return model
 
 
 def model_of(cls: type, fields: Mapping[str, Field]) -> Model:
-    """Return how to use a class of any kind, of which these fields are sent."""
-    if as_json := [name for name, field in fields.items() if field.delegate]:
+    """Return the ``Model`` of a class of any kind, given the fields that are sent."""
+    if as_json := [name for name, field in fields.items() if field.delegate]:  # Only pydantic's classes have these.
         if is_pydantic_dataclass(cls):
             return with_delegates(read_pydantic_dataclass(cls, plain_model(cls, fields), as_json), fields)
         return with_delegates(read_pydantic_model(cls, as_json), fields)
@@ -124,7 +130,7 @@ def _named_tuple(cls: Any) -> Model:
 
 
 def _typed_dict(cls: Any) -> Model:
-    full = type_hints(cls, include_extras=True)
+    full = type_hints(cls, include_extras=True)  # with Required, NotRequired and Annotated
     fields = {
         name: Field(name, hint, name, attrs.NOTHING, may_be_absent=not _is_required(cls, name, full[name]))
         for name, hint in type_hints(cls).items()
@@ -136,6 +142,7 @@ def _typed_dict(cls: Any) -> Model:
                 raise ValueError(f"it has no key {key!r:.40}, which would be lost")
         return value
 
+    # An "open" typed dict also accepts keys that it does not declare.
     def open_content(value: dict[str, Any]) -> dict[str, Any]:
         others = {key: inner for key, inner in value.items() if key not in fields}
         reject_repeated(aliases, others)
@@ -154,6 +161,7 @@ def _typed_dict(cls: Any) -> Model:
 
 def _aliases_of_keys(cls: Any, hints: Mapping[str, Any]) -> frozenset[str]:
     """Return the aliases that pydantic gives to the keys of a typed dict."""
+    # Look for `Field(...)` at any depth of the annotations. The list grows while the loop runs.
     pieces = list(hints.values())
     for piece in pieces:
         pieces += typing.get_args(piece)
@@ -168,11 +176,15 @@ def _aliases_of_keys(cls: Any, hints: Mapping[str, Any]) -> frozenset[str]:
 
 
 def _extra_items(cls: Any) -> Any:
-    """Return the annotation of the other items of an open typed dict (PEP 728); None for other typed dicts."""
+    """Return the annotation of the values under a typed dict's undeclared keys; None if it allows no such keys.
+
+    A typed dict allows them through ``extra_items`` (PEP 728), through pydantic's ``extra="allow"``, or through a base.
+    """
     extra = getattr(cls, "__extra_items__", typing.Never)
     if getattr(cls, "__closed__", None):
         return None
     if extra not in (typing.Never, None) and not repr(extra).endswith("NoExtraItems"):
+        # Resolve forward references.
         holder = types.SimpleNamespace(__annotations__={"it": extra})
         try:
             return typing.get_type_hints(
@@ -237,7 +249,10 @@ def _struct(cls: Any) -> Model:
 
 
 def _enum_number(annotation: Any) -> Callable[[Any], Any] | None:
-    """Return a function that replaces a member of an enum by its number; msgspec only takes those that are ints."""
+    """Return a function that replaces a member of an enum by its number; None if the annotation needs none.
+
+    msgspec only accepts the member of an enum of numbers if the member is an ``int`` itself.
+    """
     if not isinstance(annotation, enum.EnumType) or issubclass(annotation, (int, str)):
         return None
 
@@ -249,7 +264,10 @@ def _enum_number(annotation: Any) -> Callable[[Any], Any] | None:
 
 
 def explain(error: Exception) -> tuple[str, str]:
-    """Return where and why an object is rejected, without the values in pydantic's own message."""
+    """Return the place and the reason from an error that rejects an object, such as ``(".items[0]", "too long")``.
+
+    pydantic's own message would show the values, which may be secret.
+    """
     if isinstance(error, RecursionError):
         return "", f"it {CYCLE}"
     library = type(error).__module__.partition(".")[0]

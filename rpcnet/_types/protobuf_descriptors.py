@@ -1,10 +1,10 @@
-"""What the descriptor of a protobuf message says about its required fields and its JSON.
+"""Reads the descriptor of a protobuf message, to find its required fields and to describe its JSON for OpenAPI.
 
 The rules of this file:
 
-* A JSON Schema describes protobuf's canonical mapping, as its module ``json_format`` writes it.
-* A message has one schema for results and arguments. It shows the canonical spelling of names and values, and allows
-  other properties, because arguments may also use the names in the ``.proto`` file.
+* The JSON Schema of a message describes protobuf's canonical JSON mapping, as the module ``json_format`` writes it.
+* A message has the same schema in results and in arguments. The schema shows the canonical names (``lowerCamelCase``)
+  and values. It allows other properties too, because arguments may also use the names in the ``.proto`` file.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _WELL_KNOWN: dict[str, Schema] = {
     "google.protobuf.Timestamp": {"type": "string", "format": "date-time"},
     "google.protobuf.Value": {},
 }
-"""The messages whose JSON is not an object with their fields, except the wrappers."""
+"""The schemas of the messages whose JSON is not an object with their fields. The wrappers are such messages too."""
 _WRAPPERS = "google/protobuf/wrappers.proto"
 """The file of the messages whose JSON is the JSON of their only field."""
 
@@ -95,9 +95,12 @@ class _Describer:
     def __init__(self, reference: Callable[[str], Schema]) -> None:
         self._reference = reference
         self._undefined: list[Any] = []
+        """The descriptors of the messages that only have a placeholder in ``named`` so far."""
         self.named: dict[str, Schema] = {}
+        """The schemas of messages and enums, by their full names."""
 
     def message(self, descriptor: Any) -> Schema:
+        """Return the schema to use where a message occurs. That is usually a reference to an entry in ``named``."""
         name = descriptor.full_name
         if name in _WELL_KNOWN:
             return dict(_WELL_KNOWN[name])
@@ -109,7 +112,7 @@ class _Describer:
         return self._reference(name)
 
     def define_messages(self) -> None:
-        """Replace the placeholders. Recursion would overflow on a long chain of messages."""
+        """Replace the placeholders by schemas. This is a loop, because recursion would overflow on a long chain."""
         while self._undefined:
             descriptor = self._undefined.pop()
             self.named[descriptor.full_name] = {

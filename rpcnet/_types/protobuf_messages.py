@@ -1,4 +1,6 @@
-"""The conversion of protobuf messages. ``custom_types.py`` imports it when an annotation first names such a class.
+"""Converts protobuf messages to bytes and to JSON, and back.
+
+``custom_types.py`` imports this file when an annotation first names a class of messages, so protobuf stays optional.
 
 The rules of this file:
 
@@ -75,12 +77,12 @@ class MessageType:
             message = json_format.ParseDict(data, self._cls(), descriptor_pool=self._descriptor.file.pool)
         except MemoryError:
             raise
-        except Exception as error:  # noqa: BLE001 - as above
+        except Exception as error:  # noqa: BLE001 - protobuf raises many kinds
             raise ValueError(_problem(error)) from None
         return self.serialize(_with_required_fields(message))
 
     def json_schemas(self, reference: Callable[[str], Schema]) -> tuple[Schema, dict[str, Schema]]:
-        """See :func:`protobuf_descriptors.json_schemas`."""
+        """Return the JSON Schema of the class, and the schemas that it refers to; see ``protobuf_descriptors.py``."""
         return json_schemas(self._descriptor, reference)
 
 

@@ -1,15 +1,22 @@
-"""How pydantic's models and dataclasses are read and created.
+"""Takes the objects of pydantic's models and dataclasses apart, and creates them again through pydantic's validator.
+
+The result for each class is a ``Model`` (see ``fields.py``): the sender calls its ``content``, and the receiver its
+``build``. The difficulty is that a validator expects raw input, whereas rpcnet sends the values that an object has
+stored after validation. The rules below make the receiver's object equal to the sender's anyway.
 
 The rules of this file:
 
-* Fields are sent by name, with the values that the object has. Where pydantic takes other input than it stores
-  (``Base64Bytes``, ``Json``), the value is encoded again for the validator.
-* Validators that see the input may know names or aliases; see ``spellings.py``.
-* pydantic does not validate defaults, so a field that has its default is not given to the validator.
-* A field of a model that was never set stays unset. It is sent only if the receiver could not know its value: a factory
-  created it, or it was modified.
-* Validators see such a field as set. The receiver only marks it as unset if they also accept the model without it.
-* pydantic stores an ``Iterable`` as an iterator that can be read once. Both sides replace it by a list, in place.
+* Fields are sent by name, with the values that the object has. Some types take other input than they store
+  (``Base64Bytes``, ``Json``), so the receiver encodes their values again before it validates them.
+* A validator that sees the raw input may look for names or for aliases; see ``spellings.py``.
+* pydantic does not validate defaults, so they may be invalid. A field that has its default is therefore not given to
+  the validator.
+* A model remembers which fields were *set*, as ``exclude_unset`` shows. A field that was never set stays unset. It is
+  only sent if the receiver could not know its value, because a factory created it or it was modified in place.
+* Validators see such a field as set, since it is in their input. The receiver only marks it as unset afterwards if the
+  validators also accept the model without it. Otherwise a peer could use the mark to get around them.
+* pydantic stores an ``Iterable`` as an iterator that can be read once. Both sides replace it by a list, in place; see
+  ``iterables.py``.
 """
 
 from __future__ import annotations
@@ -42,13 +49,14 @@ logger = logging.getLogger("rpcnet.rpc")
 
 HIDES_NOTHING = "before 2.13, pydantic hides nothing inside an Iterable; upgrade it, or annotate a list"
 _Adapter = Callable[[Any], Any]
-"""Converts the value of a field; returns other values as they are."""
+"""Converts the value of a field. It returns a value that needs no conversion as it is."""
 _Fields = dict[str, Any]
 _EMPTY = (list, dict, set)
+"""The default factories whose result is known without calling them."""
 
 
 def read_pydantic_model(cls: Any, as_json: Sequence[str] = ()) -> Model:
-    """Return how to use a subclass of ``BaseModel``. The fields in ``as_json`` arrive as JSON data.
+    """Return the ``Model`` of a subclass of ``BaseModel``. The fields in ``as_json`` arrive as JSON data.
 
     Raises:
         Unsupported: pydantic is too old, an annotation contains an undefined name, or a field imports modules.
@@ -76,7 +84,7 @@ def read_pydantic_model(cls: Any, as_json: Sequence[str] = ()) -> Model:
 
 
 def _extra_annotation(cls: Any) -> Any:
-    """Return the type of the values in ``__pydantic_extra__: dict[str, ...]``."""
+    """Return the annotation of a model's extra fields, which is the T in ``__pydantic_extra__: dict[str, T]``."""
     for base in cls.__mro__:
         if base.__module__ != "pydantic.main" and (hint := own_annotations(base).get(EXTRA_KEY)) is not None:
             holder, names = (
@@ -91,33 +99,37 @@ def _extra_annotation(cls: Any) -> Any:
 
 
 def _accepts_aliases(infos: Mapping[str, Any]) -> bool:
-    """Return whether a validator that also looks for aliases finds each field under its own name."""
+    """Return whether pydantic can safely read aliases besides names: no alias is the name of another field."""
     return all(key == name or key not in infos for name, info in infos.items() for key in _alias_keys(info))
 
 
 def _alias_keys(info: Any) -> list[Any]:
+    """Return the first key of each validation alias of a field, given its ``FieldInfo``; ``[None]`` if it has none."""
     aliases = getattr(info.validation_alias, "choices", [info.validation_alias])
     return [getattr(alias, "path", [alias])[0] for alias in aliases]
 
 
 def aliases_of(infos: Iterable[Any]) -> frozenset[str]:
-    """Return the other keys that some of pydantic's fields have in requests and responses."""
+    """Return the aliases that some fields have in requests and in responses, given their ``FieldInfo`` objects."""
     return frozenset(key for info in infos for key in (info.serialization_alias, *_alias_keys(info)) if key)
 
 
 def reject_repeated(aliases: frozenset[str], extra: _Fields) -> None:
-    """Raise ``ValueError`` if an extra field has one of these aliases: JSON would show what its field hides."""
+    """Raise ``ValueError`` if an extra field has one of these aliases as its key.
+
+    The declared field with that alias may hide its value in JSON, but the extra field would show the value.
+    """
     if taken := [alias for alias in aliases.intersection(extra) if extra[alias] is not None]:
         raise ValueError(f"its extra field {min(taken)!r} is the alias of a field, and would not be hidden; remove it")
 
 
 def read_pydantic_dataclass(cls: Any, plain: Model, as_json: Sequence[str] = ()) -> Model:
-    """Return how to use a pydantic dataclass.
+    """Return the ``Model`` of a pydantic dataclass.
 
     Args:
         cls: the class.
-        plain: how it would be used as an ordinary dataclass.
-        as_json: as for a model.
+        plain: the ``Model`` that it would have as an ordinary dataclass.
+        as_json: the names of the fields that arrive as JSON data.
     """
     pydantic = importlib.import_module("pydantic")
     pydantic.dataclasses.rebuild_dataclass(cls, raise_errors=False)
@@ -154,13 +166,14 @@ def read_pydantic_dataclass(cls: Any, plain: Model, as_json: Sequence[str] = ())
         return _adapted(plain.content(with_limited_lists(value) if is_lazy else value), members)
 
     model = Model(fields, build, content, has_code=has_code, can_restore=True, is_validated=True)
-    if cls.__pydantic_config__.get("extra") == "allow":  # the native codec leaves the check of such a class to Python
+    if cls.__pydantic_config__.get("extra") == "allow":
+        # Extra attributes would be lost. With `has_code`, the native codec leaves the class to Python, which checks.
         return attrs.evolve(model, has_code=True, private=_extra_attributes)
     return model
 
 
 def _extra_attributes(value: Any) -> _Fields:
-    """Return the attributes of a dataclass that are not fields; of private ones, such as locks, only the names."""
+    """Return the attributes of a dataclass that are not fields. Private ones, such as locks, get the value None."""
     cls = type(value)
     return {
         name: None if name.startswith("_") else inner
@@ -180,7 +193,7 @@ def _version() -> tuple[int, ...]:
 
 
 class _Models:
-    """Reads and creates the objects of one model."""
+    """Provides ``Model.content`` and ``Model.build`` for one subclass of ``BaseModel``."""
 
     def __init__(self, cls: Any, as_json: Sequence[str]) -> None:
         infos = cls.model_fields
@@ -188,11 +201,13 @@ class _Models:
         self._is_root = cls.__pydantic_root_model__
         self.fields = {name: _field(name, info, is_root=self._is_root) for name, info in infos.items()}
         self._optional = frozenset(name for name, field in self.fields.items() if field.is_optional)
-        # Other factories are not called in advance: they may count, or read a clock.
         self._empty = {name: info.default_factory for name, info in infos.items() if info.default_factory in _EMPTY}
+        """The fields whose default is an empty container. Other factories may count or read a clock, so rpcnet does
+        not call them to find out their result."""
         self._encoders = encoders_of(cls, as_json)
         self._is_lazy, self._is_open = has_iterators(cls), cls.model_config.get("extra") == "allow"
         self._by_alias = bool(as_json) and _accepts_aliases(infos)
+        """Whether pydantic is told to read aliases too, which the JSON data of a delegated field may have."""
         self._alias_keys = frozenset(key for info in infos.values() for key in _alias_keys(info))
         self._aliases = self._alias_keys if self._by_alias or cls.__pydantic_custom_init__ else frozenset()
         self._names_by_alias = {
@@ -205,7 +220,9 @@ class _Models:
         decorators = cls.__pydantic_decorators__
         hooks = (cls.__pydantic_post_init__, cls.__pydantic_custom_init__)
         self._sees_unset = any((decorators.model_validators, decorators.root_validators, *hooks))
+        """Whether the class has code that sees the whole model, and so can tell which fields are set."""
         self._members = _adapters(infos, _member) if cls.model_config.get("use_enum_values") else {}
+        """For each field that stores only the values of an enum: the function that finds the members."""
 
     @functools.cached_property
     def _validate(self) -> Callable[..., Any]:
@@ -213,11 +230,12 @@ class _Models:
 
     @functools.cached_property
     def _hidden_aliases(self) -> frozenset[str]:
-        found = CoreSchema(self._cls.__pydantic_core_schema__).hidden_aliases()
-        return aliases_of(self._cls.model_fields.values()) if found is None else found
+        """The aliases of the fields that may hide something in JSON. If that is not known, all aliases."""
+        aliases = CoreSchema(self._cls.__pydantic_core_schema__).hidden_aliases()
+        return aliases_of(self._cls.model_fields.values()) if aliases is None else aliases
 
     def content(self, value: Any) -> _Fields:
-        """Return the fields that are sent, and the names of those among them that were never set."""
+        """Return the fields of an object that are sent. ``UNSET_KEY`` lists the sent fields that were never set."""
         if self._is_lazy:
             with_limited_lists(value)
         stored = value.__dict__
@@ -325,15 +343,18 @@ def _named_validator(cls: Any, validate: Callable[..., Any], *, by_alias: bool) 
 
 @functools.lru_cache(maxsize=1024)
 def _keys_of(cls: Any) -> InputKeys | None:
+    """Return what renames the keys in the input of a class; None if no code of the application could see an alias."""
     return input_keys(CoreSchema(cls.__pydantic_core_schema__)) if any(map(gets_input, class_parts(cls))) else None
 
 
 def _gets_objects(part: Mapping[str, Any]) -> bool:
+    """Return whether a part of a core schema passes validated objects to code of the application."""
     is_late = part["type"] in ("function-after", "function-wrap") and is_foreign_validator(part["function"]["function"])
     return bool(is_late or part.get("post_init") or part.get("custom_init"))
 
 
 def _takes_names(part: Mapping[str, Any]) -> bool:
+    """Return False if a part of a core schema is a class that may not accept the names of its fields."""
     return "config" not in part or (part["config"].get("validate_by_name") and not part.get("custom_init"))
 
 
@@ -356,7 +377,7 @@ def class_parts(cls: Any) -> Sequence[Mapping[str, Any]]:
 
 @functools.lru_cache(maxsize=1024)
 def validator_of(cls: Any) -> Callable[..., Any]:
-    """Return the ``validate_python`` of a class, with a limit on its work."""
+    """Return the ``validate_python`` of a class, with the limit on its work from ``union_work.py``."""
     return with_work_limit(cls.__pydantic_validator__.validate_python, class_parts(cls))
 
 
@@ -391,25 +412,31 @@ def _adapted(found: _Fields, adapters: Mapping[str, _Adapter]) -> _Fields:
 
 
 def _adapters(infos: Mapping[str, Any], for_part: Callable[[Any], _Adapter | None]) -> dict[str, _Adapter]:
-    """Return an adapter for each field whose annotation has a part that needs one."""
+    """Call :func:`field_adapters` for pydantic's ``FieldInfo`` objects."""
     return field_adapters({name: info.rebuild_annotation() for name, info in infos.items()}, for_part)
 
 
 def encoders_of(cls: Any, as_json: Sequence[str] = ()) -> dict[str, _Adapter]:
-    """Return what encodes the fields that pydantic decodes, apart from those that arrive as JSON data."""
+    """Return an encoder for each field whose input pydantic decodes, apart from the fields in ``as_json``."""
     return _adapters({name: info for name, info in cls.__pydantic_fields__.items() if name not in as_json}, _encoder)
 
 
 def field_adapters(annotations: Mapping[str, Any], for_part: Callable[[Any], _Adapter | None]) -> dict[str, _Adapter]:
-    """Do the same for any class, given the annotation of each field."""
-    found = {name: _adapter(annotation, for_part, ()) for name, annotation in annotations.items()}
-    return {name: adapt for name, adapt in found.items() if adapt is not None}
+    """Return an adapter for each field whose annotation has a part that needs one, at any depth.
+
+    Args:
+        annotations: the annotation of each field.
+        for_part: returns the adapter for the values of one part of an annotation, or None if they need none.
+    """
+    adapters = {name: _adapter(annotation, for_part, ()) for name, annotation in annotations.items()}
+    return {name: adapt for name, adapt in adapters.items() if adapt is not None}
 
 
 def _adapter(annotation: Any, for_part: Callable[[Any], _Adapter | None], above: tuple[Any, ...]) -> _Adapter | None:
-    own = for_part(annotation)
-    if own is not None or annotation in above:
-        return own
+    """Return the adapter for an annotation, if it needs one. ``above`` ends the recursion of an alias."""
+    direct = for_part(annotation)
+    if direct is not None or annotation in above:
+        return direct
     inside = functools.partial(_adapter, for_part=for_part, above=(*above, annotation))
     origin = typing.get_origin(annotation)
     arguments = typing.get_args(annotation)
@@ -418,7 +445,7 @@ def _adapter(annotation: Any, for_part: Callable[[Any], _Adapter | None], above:
     for name in ("__supertype__", "__value__"):  # a NewType or an alias
         if origin is None and hasattr(annotation, name):
             return inside(getattr(annotation, name))
-    inner = [] if origin is typing.Literal else [inside(each) for each in arguments if each is not Ellipsis]
+    inner = [] if origin is typing.Literal else [inside(argument) for argument in arguments if argument is not Ellipsis]
     if not any(inner):
         return None
     if origin in (typing.Union, UnionType):
@@ -437,6 +464,7 @@ def _adapt_member(others: Sequence[Any], adapters: Sequence[_Adapter], value: An
 
 
 def _adapt_elements(adapters: Sequence[_Adapter], value: Any) -> Any:
+    """Return a container of the same class with adapted elements, given one adapter for each of its type arguments."""
     if isinstance(value, collections.Counter):
         return collections.Counter({adapters[0](key): count for key, count in value.items()})
     if isinstance(value, dict):
@@ -448,6 +476,7 @@ def _adapt_elements(adapters: Sequence[_Adapter], value: Any) -> Any:
         return collections.deque(map(adapters[0], value), value.maxlen)
     if type(value) not in (list, tuple, set, frozenset):
         return value
+    # A tuple of fixed length has an adapter for each position. The other containers have only one.
     return type(value)(adapters[index % len(adapters)](inner) for index, inner in enumerate(value))
 
 
@@ -469,7 +498,7 @@ def _member(annotation: Any) -> _Adapter | None:
 
 
 def _encoder(annotation: Any) -> _Adapter | None:
-    """Return the inverse of a type that decodes its input."""
+    """Return a function that turns a stored value into input again, if the annotation decodes its input."""
     pydantic = importlib.import_module("pydantic")
     for mark in (annotation, *getattr(annotation, "__metadata__", ())):
         if mark is pydantic.Json or isinstance(mark, pydantic.Json):

@@ -1,4 +1,4 @@
-"""Recognizes pydantic's classes by their attributes, without importing it."""
+"""Recognizes pydantic's classes by their attributes, without importing pydantic."""
 
 from __future__ import annotations
 
@@ -34,7 +34,10 @@ def config_of(cls: Any) -> Any:
 
 
 def has_deprecated_fields(cls: Any) -> bool:
-    """Return whether a model has attributes that warn when they are read, and cannot be set; use its ``__dict__``."""
+    """Return whether a model has deprecated fields.
+
+    Such a field warns when it is read, and cannot be set, so callers must use the object's ``__dict__`` instead.
+    """
     return is_pydantic_model(cls) and any(info.deprecated is not None for info in cls.model_fields.values())
 
 

@@ -1,12 +1,13 @@
-"""Lets services use classes that rpcnet does not know.
+"""``register_type``, with which an application lets its services use a class that rpcnet does not know.
 
 The rules of this file:
 
-* Only an annotation selects a conversion. The name of the class is not sent, except as the tag of a union's member, and
-  ``Any`` never uses a conversion.
-* A class that rpcnet converts completely cannot be registered. Others must be registered before a service uses them.
-* A registration replaces rpcnet's conversion of a frame or a protobuf message, and a registration with the same
-  contract from the same module.
+* Only an annotation selects a conversion, never the data. The name of the class is not sent, except as the tag of a
+  union's member, and a value that is annotated with ``Any`` never uses a conversion.
+* A class that rpcnet converts completely cannot be registered. Other classes must be registered before a service uses
+  them.
+* A registration may replace rpcnet's own conversion of a data frame or a protobuf message. It may only replace another
+  registration if both have the same ``sent_as``, and functions from the same modules, as when a notebook cell reruns.
 """
 
 from __future__ import annotations
@@ -24,7 +25,10 @@ from .custom_types import CUSTOM_TYPES, CustomType, is_library_type
 
 T = TypeVar("T")
 _origins: dict[type, tuple[str, str | None, str | None]] = {}
-"""Tells a repeated registration from two libraries that disagree about a class."""
+"""For each registered class: its ``sent_as`` as text, and the modules of its ``encode`` and ``decode``.
+
+This tells a repeated registration from two libraries that disagree about a class.
+"""
 
 
 def register_type(cls: type[T], *, sent_as: Any, encode: Callable[[T], Any], decode: Callable[[Any], T]) -> None:
@@ -46,8 +50,8 @@ def register_type(cls: type[T], *, sent_as: Any, encode: Callable[[T], Any], dec
     Raises:
         ConfigError: an argument is wrong, the class has another registration, or it needs no conversion.
     """
-    given: object = cls
-    if not isinstance(given, type) or is_stream(cls):
+    unchecked: object = cls  # mypy would consider the check below unnecessary
+    if not isinstance(unchecked, type) or is_stream(cls):
         raise ConfigError(f"register_type: {cls!r:.100} is not a class of values")
     where = f"register_type({cls.__name__})"
     if not all(map(callable, (encode, decode))):

@@ -1,9 +1,11 @@
-"""Database rows: objects of classes that SQLAlchemy has mapped, including the tables of SQLModel.
+"""Checks that a database row can be sent. A row is an object of a class that SQLAlchemy or SQLModel maps to a table.
 
 The rules of this file:
 
-* A row only stores the attributes that are loaded. A missing one has an unknown value, not its default.
-* The receiver creates a new row from the fields, so a row with related rows besides its fields is rejected.
+* A row only stores the attributes that have been loaded from the database. A missing attribute has an unknown value,
+  and not its default, so a row with a field that cannot be loaded is rejected.
+* The receiver creates a new row from the fields alone. So a row is also rejected if it has loaded related rows that are
+  not among its fields, because they would be lost.
 """
 
 from __future__ import annotations

@@ -1,14 +1,37 @@
-"""Validates data for validators that know the names of fields, their aliases, or both.
+"""Validates data so that a pydantic validator sees a field, whether it looks for the field's name or for its alias.
 
-A validator that misses its key skips a check, or loses the value. So the data is validated in both spellings.
+rpcnet sends fields by name, whereas FastAPI gives validators the keys of the JSON, which are usually aliases. A
+validator that sees the raw input may have been written for either::
+
+    class User(BaseModel):
+        is_admin: bool = Field(False, alias="isAdmin")
+
+        @model_validator(mode="before")
+        @classmethod
+        def never_admin(cls, data):
+            data.pop("isAdmin", None)  # Given {"is_admin": True}, this check silently does nothing.
+            return data
+
+A validator that misses its key skips a check, or loses the value. So :class:`Spellings` validates the data twice, and
+works out which result the validators meant. In the example, only the run with aliases removes the field, and so its
+result is returned. ``pydantic_classes.py`` and ``_json/readers.py`` use this for classes with such validators.
+
+The words of this file:
+
+* A *spelling* is a choice of keys for the data: all names, or all aliases. ``input_keys.py`` renames the keys.
+* A *run* is one validation, in one spelling. Its *outcome* is an object or an exception.
+* A *probe* is a further run, in which each field is present under both keys. pydantic is told to read one spelling, and
+  the keys of the other spelling record every lookup. That shows which keys the validators *ask* for.
 
 The rules of this file:
 
-* If the runs disagree, two probes with both keys show which ones the validators look up.
-* An error refuses the data, unless the validators have only missed their spelling.
-* Each difference between the results speaks for one run. If both runs are needed, the data is refused.
-* No probe sees a regular expression, or a lookup in a serialized copy. If those drop a field in one run, that is a
-  removal if they keep another key of that spelling, or a made-up one. Otherwise it may be an allowlist of the other.
+* If both runs succeed with the same data, that is the result. Otherwise two probes follow, one for each spelling.
+* An error in one run refuses the data, unless the run has failed only because validators missed their spelling.
+* Each difference between the two results is evidence for one run; ``_Judge`` decides for which. If some differences
+  need one run and some the other, no result is correct, and the data is refused.
+* A probe cannot see that a validator matches keys with a regular expression, or searches a serialized copy. If such a
+  validator drops a field in one run, it either removes that field on purpose, or it only allows the keys of the other
+  spelling. It counts as a removal if the validator keeps another key of the same spelling, or a made-up key.
 """
 
 from __future__ import annotations
@@ -40,13 +63,20 @@ _MADE_UP = "made_Up"
 
 
 class _WatchedKey(str):  # noqa: SLOT000 - a subclass of str cannot have slots
-    """Records each lookup. Unlike a subclass of dict, it still does so after a validator has copied its input."""
+    """A key in a probe, which reports when a validator compares it or converts it.
+
+    A dict lookup compares keys, so it is reported too. A subclass of dict could not do this job: it would stop
+    reporting as soon as a validator copies its input. The loops below the class install the methods.
+    """
 
     probe: _Probe
     fields: list[str]
+    """The names of the fields that this key stands for."""
 
     def _test(self, method: Callable[..., Any], other: Any, *rest: Any) -> bool:
+        """Call a method of ``str`` that tests the key, and report a match."""
         is_found = method(self, other, *rest) is True
+        # Neither a comparison of two keys of the data nor `"_" in key` looks for a particular field.
         if is_found and type(other) is not _WatchedKey and (method, other) != (str.__contains__, "_"):
             self.probe.record(self.fields)
         return is_found
@@ -70,7 +100,11 @@ for _name in ("__str__", "lower", "upper", "casefold", "strip", "replace"):
 
 
 class _Probe:
-    """A run with both keys. pydantic reads one of them, so only validators touch the other."""
+    """A run in which each field has both keys. pydantic reads one spelling, so only validators touch the other.
+
+    With ``by_alias``, the data has names. The probe watches the names, adds the aliases, and lets pydantic read the
+    aliases. Without ``by_alias``, it is the other way round.
+    """
 
     def __init__(self, keys: InputKeys, validate: Callable[..., Any], data: Any, *, by_alias: bool) -> None:
         self.asked, self.repeated, self.rewritten = set[str](), set[str](), set[str]()
@@ -92,15 +126,18 @@ class _Probe:
 
 
 class _Run(NamedTuple):
-    """What is known about one spelling. Each outcome is an object or an exception."""
+    """What the runs and the probes have shown about one spelling."""
 
     made: Any
     probed: Any
-    """The outcome if validators get both keys, and pydantic reads this one."""
+    """The outcome of the probe in which pydantic reads this spelling, while validators get both."""
     asked: set[str]
-    """The fields that validators look up in this spelling, or whose other key they spoil, as with ``lower()``."""
+    """The fields for which the validators need this spelling.
+
+    They either look up the key of this spelling, or spoil the other key, for example by converting it to lower case.
+    """
     repeated: set[str]
-    """Those whose key is looked up more than once, and so not only by pydantic."""
+    """The fields whose key in this spelling is looked up more than once, and therefore not only by pydantic."""
 
     @property
     def result(self) -> Any:
@@ -108,10 +145,10 @@ class _Run(NamedTuple):
 
 
 class Spellings:
-    """Validates one value.
+    """Validates one value in both spellings.
 
     Args:
-        keys: those of its schema.
+        keys: renames the keys in data for the value's schema.
         validate: pydantic's function for that schema.
         data: the input, which is not modified.
         is_by_name: whether the data has only names, and values of the annotated types.
@@ -123,16 +160,25 @@ class Spellings:
         self._is_by_name = is_by_name
         self._aliased = keys.renamed(data, is_by_name=is_by_name, keeps_names=False)
         self._named = keys.renamed(data, is_by_name=True, keeps_names=True) if is_by_name else data
-        # Below a custom __init__, or a wrap validator of pydantic 2.11, a probe reads every key that the class takes.
         self._reads_both = keys.takes_names and (keys.has_custom_init or (keys.has_wrap and _is_old_pydantic()))
+        """Whether pydantic itself reads both spellings in a probe, so that a single lookup proves nothing.
+
+        That happens in a class that accepts names, below a custom ``__init__`` or a wrap validator of pydantic 2.11.
+        """
 
     @functools.cached_property
     def _strays(self) -> set[str]:
-        """The names outside of any class. If a validator moves one into its class, it passes a check of the alias."""
+        """The names of aliased fields that remain in the aliased data, because they are in no dict of their class.
+
+        If a validator moves such a key into the dict of its class, the key gets past any check of the alias.
+        """
         return self._names_in(self._aliased)
 
     def validated(self, *, prefers_names: bool = False) -> Any:
-        """Return the object. With ``prefers_names``, what the run with names delivers unchanged must stay."""
+        """Return the validated object, or raise the error that refuses the data.
+
+        With ``prefers_names``, a value that the run with names delivers unchanged must stay unchanged.
+        """
         if self._aliased == self._named:
             return self.with_aliases()
         first = outcome(self.with_aliases)
@@ -165,6 +211,7 @@ class Spellings:
 
     def with_aliases(self) -> Any:
         """Return the object from a single run, with the keys that validators get in FastAPI."""
+        # pydantic may also read names, in case a validator adds one, unless a name could come from the data.
         may_add_names = self._is_by_name and not self._strays
         return self._validate(copied_data(self._aliased), by_name=may_add_names or None)
 
@@ -207,6 +254,7 @@ class Spellings:
         return not any(each.other is ABSENT or each.field in fields for each in changes)
 
     def _names_in(self, data: Any) -> set[str]:
+        """Return the keys in some data, at any depth, that are the names of fields with an alias."""
         return self._keys.aliased_names.intersection(_keys_in(data))
 
     def _chosen(self, aliases: _Run, names: _Run, *, prefers_names: bool) -> Any:
@@ -233,7 +281,17 @@ class Spellings:
 
 
 class _Judge:
-    """Finds the run in which validators have seen a value."""
+    """Decides for a difference between the two results in which run the validators have seen the value.
+
+    Every pair in this class has first the entry for the run with aliases, and then the entry for the run with names.
+
+    Args:
+        runs: the two runs.
+        sent: the data that was sent, with each field under its name.
+        respelled: the names of the sent fields that have an alias, and whose key therefore differs between the runs.
+        keeps_unknown_keys: ``Spellings._keeps_unknown_keys``.
+        reads_both: ``Spellings._reads_both``.
+    """
 
     def __init__(
         self,
@@ -247,7 +305,10 @@ class _Judge:
         self._runs, self.sent, self.respelled = runs, sent, respelled
         self._keeps_unknown_keys = keeps_unknown_keys
         self._reads_both = reads_both
-        self._unconfirmed = [{path for one in runs for path in differing_paths(run.result, one.probed)} for run in runs]
+        self._unconfirmed = [
+            {path for either in runs for path in differing_paths(run.result, either.probed)} for run in runs
+        ]
+        """For each run: where its result differs from a probe, in which validators had every key that they wanted."""
         self._lost = functools.cache(
             lambda at: {each.path for each in differences(sent, runs[at].result) if each.other is ABSENT}
         )
@@ -300,7 +361,7 @@ def _excuse(failed: _Run, other: _Run, *, knows_keys: bool) -> None:
 
 
 def _keys_in(data: Any) -> Iterator[Any]:
-    """Yield the keys at every depth, also those in JSON text."""
+    """Yield the keys of some data at every depth, including the keys in JSON text."""
     waiting = [data]
     while waiting:
         if type(found := waiting.pop()) is dict:

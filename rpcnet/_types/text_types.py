@@ -1,4 +1,8 @@
-"""Classes that are sent as one string: paths, fractions, time zones, IP addresses, URLs, secrets and the like."""
+"""The classes that are sent as one string: paths, fractions, time zones, IP addresses, URLs, secrets and the like.
+
+The classes are recognized by their module and name, so that rpcnet need not import their libraries. The string comes
+from a peer, so some classes get a stricter parser here than their own constructor is.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,7 @@ class TextType:
     write: Callable[[Any], Any] = str
     """Returns the string for a value, or raises ValueError."""
     wire: type = str
-    """``str`` or ``bytes``."""
+    """The type that is sent: ``str`` or ``bytes``."""
     is_secret: bool = False
     """Whether values must not appear in schemas."""
 
@@ -36,7 +40,7 @@ class TextType:
 _ANY_ADDRESS = {"IPvAnyAddress": "Address", "IPvAnyInterface": "Interface", "IPvAnyNetwork": "Network"}
 _SECRETS = {"SecretStr": str, "SecretBytes": bytes}
 _MAX_FRACTION_LENGTH = 2 * 4300 + 2
-"""A sign, a slash, and two integers within Python's default limit, which a program may have lifted."""
+"""The length of a sign, a slash, and two integers within Python's default limit, which a program may have lifted."""
 _MAX_MASK_LENGTH = len("255.255.255.255")
 
 
@@ -68,11 +72,12 @@ def text_type(cls: type) -> TextType | None:
 def _read_fraction(cls: type, text: str) -> Any:
     if len(text) > _MAX_FRACTION_LENGTH:
         raise ValueError("too long")
-    return cls(*map(int, text.split("/", 1)))  # the class itself would expand "1e999999999"
+    return cls(*map(int, text.split("/", 1)))  # Given the text, the class itself would expand "1e999999999".
 
 
 def _read_address(cls: type, text: str) -> Any:
-    if len(text.partition("/")[2]) > _MAX_MASK_LENGTH:  # ipaddress keeps each spelling, with any number of zeros
+    # ipaddress caches every way of writing a mask, with any number of leading zeros, so a peer could fill the memory.
+    if len(text.partition("/")[2]) > _MAX_MASK_LENGTH:
         raise ValueError("the mask is too long")
     return cls(text)
 

@@ -1,11 +1,13 @@
-"""The time zones of this machine, by their keys.
+"""Finds the time zone of a datetime that has arrived, by its key, such as ``Europe/Paris``.
+
+A datetime is sent as ISO 8601 text with a fixed offset. The key of its zone travels separately; see ``codec/zones.py``.
 
 The rules of this file:
 
-* A key from a peer is only compared with the list of this machine's zones. ``ZoneInfo`` itself would look for a file or
-  a package of that name.
-* A zone never changes the instant or the clock time of a datetime. If this machine lacks the zone, or its rules give
-  another offset, the datetime keeps its fixed offset, and the log says so.
+* A key from a peer is first compared with the list of this machine's zones. ``ZoneInfo`` itself would look for a file
+  or a package of whatever name the peer has chosen.
+* Adding the zone never changes the instant or the clock time of a datetime. If this machine lacks the zone, or its
+  rules give another offset, the datetime keeps its fixed offset, and a warning is logged once.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ Zone = tuple[str, int]
 _loaded: dict[str, zoneinfo.ZoneInfo] = {}
 """Keeps zones alive, so that each file is read once: ``ZoneInfo`` only keeps eight that nothing refers to."""
 _reported: set[str | None] = set()
-"""The zones that the log has named; None stands for all that this machine lacks."""
+"""The zones about which a warning has been logged. None stands for all the zones that this machine lacks."""
 
 
 @functools.cache
@@ -42,7 +44,7 @@ def key_of(zone: dt.tzinfo | None) -> str | None:
 
 
 def read_zoned(text: str, sent: Zone) -> dt.datetime:
-    """Return the datetime in a text with a zone instead of its fixed offset, unless that would be another instant.
+    """Parse a datetime, and replace its fixed offset by the zone that was sent, unless that changes the instant.
 
     Raises:
         ValueError: the text is not a datetime in ISO 8601.
@@ -54,7 +56,7 @@ def read_zoned(text: str, sent: Zone) -> dt.datetime:
         zone = _loaded[key] = zoneinfo.ZoneInfo(key)
     except (OSError, ValueError, zoneinfo.ZoneInfoNotFoundError) as error:
         return _without_zone(moment, key, key, f"the zone cannot be loaded: {error}")
-    # combine takes a third of the time of replace
+    # `combine` takes a third of the time of `replace`.
     zoned = moment.replace(tzinfo=zone, fold=1) if fold else _combine(moment, moment.time(), zone)
     if moment.tzinfo is None or zone.utcoffset(zoned) != moment.tzinfo.utcoffset(None):
         return _without_zone(
@@ -64,6 +66,7 @@ def read_zoned(text: str, sent: Zone) -> dt.datetime:
 
 
 def _without_zone(moment: dt.datetime, key: str, subject: str | None, reason: str) -> dt.datetime:
+    """Return a datetime as it is, and log why it has no zone. Each ``subject`` is only logged once."""
     if subject not in _reported:
         _reported.add(subject)
         _log.warning("a datetime in the time zone %.60r arrives with a fixed offset, because %s", key[:60], reason)

@@ -1,14 +1,25 @@
 """Refuses data for which pydantic would take exponential time.
 
-pydantic validates a value against every member of a union, and continues in a member after a wrong literal. If two
-members contain the union again, each level of the data doubles the work. Its validator cannot be interrupted.
+pydantic validates a value against every member of a union, and continues with a member's other fields even after a
+``Literal`` did not match. If two members contain the union again, each level of the data doubles the work::
+
+    class Add(BaseModel):                  class Neg(BaseModel):
+        op: Literal["add"]                     op: Literal["neg"]
+        arg: Add | Neg | None                  arg: Add | Neg | None
+
+Data that is nested 40 levels deep fits into a few hundred bytes, and has its innermost dict validated 2**40 times. The
+validator cannot be interrupted, so :func:`with_work_limit` counts its work in advance.
+
+A *step* is the validation of one value, or of ``_STEP_CHARACTERS`` of a text, with one schema. The *distinct* steps are
+those that remain if no step were repeated. Their number grows only with the size of the data.
 
 The rules of this file:
 
-* The steps are counted in advance, in linear time, and only for schemas that have such a union.
-* A step is a value, or a piece of a text, with one schema. The limit is on how often steps are repeated.
-* A quick estimate from the keys of the data accepts most of it. Only the exact count, which is slow, refuses any.
-* The count assumes that every member is tried, and that validators of the application keep the shape of the data.
+* The steps are counted in linear time, and only for schemas that have such a union.
+* The limit is on the ratio of all steps to the distinct ones, so large data is not refused for its size.
+* A quick estimate from the keys of the data (``_Branches``) accepts most data. Only the exact count (``_StepCounter``),
+  which is slow, can refuse data.
+* Both assume that pydantic tries every member, and that validators of the application keep the shape of the data.
 """
 
 from __future__ import annotations
@@ -33,13 +44,16 @@ from .core_schemas import (
 )
 
 _MAX_REPEATS = 1000
-"""How often the average step may be repeated."""
+"""How often the average step may be repeated, even in small data."""
 _MAX_LARGE_REPEATS = 32
+"""How often the average step may be repeated without using up free steps. This is the limit for large data."""
 _FREE_STEPS = 250_000
-"""The same for large data, apart from some steps for each message, which take a fraction of a second."""
+"""How many steps each message may take beyond ``_MAX_LARGE_REPEATS``. They take a fraction of a second."""
 _free_steps: ContextVar[list[int]] = ContextVar("rpcnet free steps of a message")
+"""How many free steps the current message has left. The number is in a list so that it can be changed in place."""
 _SCALARS = frozenset((int, float, bool, type(None)))
 _EVERY_KEY = object()
+"""The key in a count of readers for the schemas that read all keys or items, as the schema of a list does."""
 _STEP_CHARACTERS = 256
 _SEQUENCES = (list, tuple, set, frozenset, collections.deque)
 _CONTAINERS = (dict, *_SEQUENCES)
@@ -48,7 +62,11 @@ TOO_DEEP = "it nests too deep for a recursive union of which pydantic tries each
 
 
 def with_work_limit(validate: Callable[..., Any], parts: Sequence[Schema]) -> Callable[..., Any]:
-    """Return a validator that raises ``ValueError`` for such data, given the :func:`schema_parts` of its schema."""
+    """Wrap a validator so that it raises ``ValueError`` for data that would take too many steps.
+
+    ``parts`` are the :func:`schema_parts` of its schema. If the schema has no dangerous union, the result is
+    ``validate`` itself.
+    """
     branches = _Branches(parts)
     if not branches.refs:
         return validate
@@ -67,7 +85,7 @@ def with_work_limit(validate: Callable[..., Any], parts: Sequence[Schema]) -> Ca
 
 
 def with_shared_limit(read: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """Return a function that reads a message, all of whose objects share the free steps."""
+    """Wrap a function that reads a message, so that all objects in the message share one budget of free steps."""
 
     def limited(message: Any) -> Any:
         token = _free_steps.set([_FREE_STEPS])
@@ -80,7 +98,7 @@ def with_shared_limit(read: Callable[[Any], Any]) -> Callable[[Any], Any]:
 
 
 def _spend(steps: int, distinct: int) -> bool:
-    """Return whether some steps are within the limits, and if so, charge them to the message."""
+    """Return whether a count of steps is within the limits. If it is, deduct its excess from the free steps."""
     excess = steps - _MAX_LARGE_REPEATS * distinct
     if excess > 0:
         free = _free_steps.get([_FREE_STEPS])
@@ -94,16 +112,22 @@ def _spend(steps: int, distinct: int) -> bool:
 
 
 class _Branches:
-    """Knows the keys at which several members of a union lead back to it."""
+    """Finds the dangerous unions in a schema, and estimates the steps for a value from its keys alone.
+
+    A *reader* of a key is a member of a union that passes the key's value on to a schema that leads back to the union.
+    A union *branches* if one key has several readers. In the example at the top, ``"arg"`` has two.
+    """
 
     def __init__(self, parts: Sequence[Schema]) -> None:
         self._parts = parts
         self.named = {part["ref"]: part for part in parts if "ref" in part}
+        """The definitions: the parts that a ``definition-ref`` can refer to, by their ``ref``."""
         inside = functools.cache(lambda ref: list(schema_parts(self.named.get(ref))))
         self._refs_in = functools.cache(lambda ref: _refs(inside(ref)))
+        """Returns the definitions to which a definition refers directly."""
         self._readers_of: Callable[[type], Any] = functools.lru_cache(maxsize=1024)(self._most_readers)
         self.refs = {ref for ref in _refs(parts) if any(self._branches(part, ref) for part in inside(ref))}
-        """The definitions that have such a union."""
+        """The definitions that contain a union that branches. If there is none, the schema is harmless."""
 
     def estimate(self, value: Any) -> tuple[int, int]:
         """Return the steps for a value if each key belonged to the worst union, and how many of them are distinct."""
@@ -125,13 +149,14 @@ class _Branches:
         return steps + own * most, distinct + own * most
 
     def _items_of(self, value: Any) -> Iterable[tuple[Any, Any]]:
+        """Return the indices and items of a sequence, or the names and attributes of an object."""
         if isinstance(value, _SEQUENCES):
             return enumerate(value)
         return [item for item in getattr(value, "__dict__", {}).items() if item[0] in self._keys]
 
     @functools.cached_property
     def _keys(self) -> set[str]:
-        """The attributes that pydantic may read. Others may form cycles."""
+        """The attributes that pydantic may read. The other attributes of an object may form cycles."""
         return {
             path[0] for part in self._parts for field in field_schemas(part).items() for path in input_paths(*field)
         }
@@ -163,6 +188,8 @@ class _Branches:
         if inner := [wrapped] if wrapped else list(_tried(schema, kind, self.named)):
             counts = (self._readers(one, kind, refs, (*above, id(schema))) for one in inner)
             return functools.reduce(operator.or_ if schema.get("type") == "tagged-union" else operator.add, counts)
+
+        # Any other schema reads the keys itself.
         if issubclass(kind, _SEQUENCES):
             others = item_schemas(schema)
         else:
@@ -187,20 +214,21 @@ def _refs(parts: Sequence[Schema]) -> set[str]:
 
 
 def _tried(schema: Schema, kind: type, named: Mapping[str, Schema]) -> Iterator[Schema]:
-    """Yield the members that get a value of some type. An exact match ends the search."""
+    """Yield the members of a union that pydantic tries for a type of value. An object of a member's class ends that."""
     for member in member_schemas(schema):
         yield member
-        found = named.get(member.get("schema_ref", ""), member)
-        if found["type"] in _CLASSES and found["cls"] is kind and not _reads_objects(found, is_own=True):
+        resolved = named.get(member.get("schema_ref", ""), member)
+        if resolved["type"] in _CLASSES and resolved["cls"] is kind and not _reads_objects(resolved, is_own=True):
             break
 
 
 def _elements(schema: Schema) -> list[Schema]:
+    """Return the schemas for the items of a sequence, the values of a dict, and the extra fields of a class."""
     return [*item_schemas(schema), *(schema[key] for key in ("values_schema", "extras_schema") if key in schema)]
 
 
 def _reads_objects(schema: Schema, *, is_own: bool) -> bool:
-    """Return whether a class validates the attributes of its own objects, or of other ones."""
+    """Return whether a class validates an object's attributes. ``is_own`` says whether the object is of that class."""
     config = schema.get("config", {})
     again = schema.get("revalidate_instances", config.get("revalidate_instances")) == "always"
     return bool(again if is_own else config.get("from_attributes"))
@@ -210,23 +238,28 @@ def _reads_objects(schema: Schema, *, is_own: bool) -> bool:
 
 
 class _Place:
-    """A place in the data. An object that occurs twice has two, as it will at the receiver."""
+    """A position in the data, with the steps that have been counted for it.
+
+    An object that occurs twice in the data has two places, because the receiver will get two objects.
+    """
 
     def __init__(self, value: Any) -> None:
         self.value = value
         self.steps: dict[int, int] = {}
-        """By the id of a schema."""
+        """The steps that each schema takes for this place, by the id of the schema."""
 
     @functools.cached_property
     def inner(self) -> dict[Any, _Place]:
+        """The places of the value's items or attributes, by index or key."""
         value = self.value
         if isinstance(value, _SEQUENCES):
             return dict(enumerate(map(_Place, value)))
         items = value if isinstance(value, dict) else getattr(value, "__dict__", {})
-        return {key: _Place(one) for key, one in items.items()}
+        return {key: _Place(item) for key, item in items.items()}
 
     @functools.cached_property
     def parsed(self) -> _Place:
+        """The place of the data that a ``Json[...]`` would read from the value."""
         return _Place(parsed_text(self.value))
 
     def at(self, path: Sequence[Any]) -> _Place | None:
@@ -236,32 +269,39 @@ class _Place:
 
 
 class _StepCounter:
-    """Counts the steps for one value."""
+    """Counts the steps for one value exactly. It takes linear time, because each place remembers its counts."""
 
     def __init__(self, named: Mapping[str, Schema]) -> None:
         self._named = named
         self.distinct = 1
+        """The number of distinct steps so far."""
 
     def steps(self, schema: Schema, place: _Place) -> int:
         """Return the steps of validating a place, including the repeated ones."""
+        # Wrappers cost no steps.
         while (wrapped := wrapped_schema(schema, self._named)) is not None and _enters(schema, type(place.value)):
             schema, place = wrapped, place.parsed if schema.get("type") == "json" else place
         if id(schema) not in place.steps:
             value = place.value
-            own = 1 + (len(value) // _STEP_CHARACTERS if isinstance(value, (str, bytes)) else 0)
-            place.steps[id(schema)] = own  # a union may be its own member
-            self.distinct += own
+            own_steps = 1 + (len(value) // _STEP_CHARACTERS if isinstance(value, (str, bytes)) else 0)
+            place.steps[id(schema)] = own_steps  # It is stored before the recursion: a union may be its own member.
+            self.distinct += own_steps
             counts = [0, *itertools.starmap(self.steps, self._next(schema, place))]
+            # A tagged union tries only one member.
             place.steps[id(schema)] += max(counts) if schema.get("type") == "tagged-union" else sum(counts)
         return place.steps[id(schema)]
 
     def _next(self, schema: Schema, place: _Place) -> Iterator[tuple[Schema, _Place]]:
+        """Yield the validations that a schema starts for a place, each as a schema and its place."""
         yield from ((member, place) for member in _tried(schema, type(place.value), self._named))
         yield from _inner_steps(schema, place)
 
 
 def _enters(schema: Schema, kind: type) -> bool:
-    """Return whether a schema passes the values of a type to the one that it wraps."""
+    """Return whether a schema passes values of this type on to its inner schemas.
+
+    The schema of a class does not if it accepts or rejects an object without looking at its attributes.
+    """
     if kind is type(None):
         return False
     if schema.get("type") not in _CLASSES or issubclass(kind, dict):

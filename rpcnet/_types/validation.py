@@ -1,9 +1,15 @@
-"""Finds out how much pydantic and msgspec do when they validate an object.
+"""Finds out how much pydantic or msgspec really does when it validates an object of a class.
+
+The native codec checks the types of fields while it reads them. If validation would do no more than that, the codec can
+skip it. If validation runs code of the application, the native codec must leave the class to Python. The planner
+(``codec/planner.py``) asks :func:`validation_of` which case applies.
 
 The rules of this file:
 
-* The answer is for fields that have exactly the annotated types already, as those that the native codec has read.
-* Only what is listed here counts as harmless. An option that a later version of a library adds does not.
+* The answer is for fields that have exactly the annotated types already, as they do when the native codec has read
+  them.
+* A schema is *plain* if it accepts such fields unchanged. Only what the tables here list counts as plain, so an option
+  that a later version of a library adds is never skipped by accident.
 """
 
 from __future__ import annotations
@@ -23,15 +29,15 @@ class Validation(enum.Enum):
     """What validating an object amounts to."""
 
     TYPES = "types"
-    """It accepts the fields as they are."""
+    """Validation accepts the fields as they are."""
     CONSTRAINTS = "constraints"
-    """It may reject or change them, but only runs code of the library."""
+    """Validation may reject or change the fields, but only runs code of the library."""
     CODE = "code"
-    """It may run code of the application."""
+    """Validation may run code of the application."""
 
 
 def validation_of(cls: Any) -> Validation:
-    """Return what validating amounts to, for a class of pydantic or msgspec that has no validators."""
+    """Return what validation amounts to for a class of pydantic or msgspec. The class must not have validators."""
     if hasattr(cls, "__struct_fields__"):
         return Validation.TYPES if _is_plain_struct(cls) else Validation.CONSTRAINTS
     found = class_parts(cls)
@@ -52,9 +58,9 @@ _PURE_CHECKS = frozenset(
 def is_pure(metadata: Iterable[Any]) -> bool:
     """Return whether the constraints in an annotation only run code of their library."""
     return all(
-        type(one).__name__ in _PURE_CHECKS
-        and type(one).__module__.partition(".")[0] in ("annotated_types", "pydantic", "msgspec")
-        for one in metadata
+        type(item).__name__ in _PURE_CHECKS
+        and type(item).__module__.partition(".")[0] in ("annotated_types", "pydantic", "msgspec")
+        for item in metadata
     )
 
 
@@ -82,23 +88,24 @@ _PLAIN_KEYS: Mapping[str, tuple[str, ...]] = {
     "dataclass-args": ("dataclass_name", "fields", "computed_fields", "collect_init_only"),
     "dataclass-field": ("name", "schema", "kw_only", "init", "frozen", *_ALIASES),
 }
-"""The types of core schemas that leave a value of their type as it is, each with the keys that it may have for that."""
+"""The plain types of pydantic's core schemas, each with the keys that it may have and still be plain."""
 _COMMON_KEYS = ("type", "ref", "metadata", "serialization")
 _PLAIN_SETTINGS = (
     *("title", "from_attributes", "validate_by_alias", "validate_by_name", "serialize_by_alias", "loc_by_alias"),
     *("hide_input_in_errors", "validation_error_cause", "cache_strings", "ser_json_timedelta", "ser_json_bytes"),
 )
+"""The settings of a class that do not change what happens to valid fields."""
 
 
 def _is_plain_schema(part: Mapping[str, Any]) -> bool:
     keys = _PLAIN_KEYS.get(part["type"])
     if keys is None or any(key not in keys and key not in _COMMON_KEYS for key in part):
         return False
-    choices = [one.get("type") for one in part.get("choices", ()) if isinstance(one, dict)]
+    choices = [choice.get("type") for choice in part.get("choices", ()) if isinstance(choice, dict)]
     if choices.count("list") > 1:
-        return False  # a list may mix their items
+        return False  # The native codec would accept a list that mixes the item types of both members.
     if "any" in choices and any(kind in ("model", "dataclass", "definition-ref") for kind in choices):
-        return False  # plain data may become an object
+        return False  # pydantic may turn plain data into an object.
     return all(
         name in _PLAIN_SETTINGS or (name == "extra_fields_behavior" and value in ("ignore", "forbid"))
         for name, value in part.get("config", {}).items()
@@ -125,6 +132,7 @@ def _has_own_schema(annotation: Any, seen: list[Any]) -> bool:
 
 def _has_callback(part: Mapping[str, Any]) -> bool:
     """Return whether a schema calls a function that is not a validator: a discriminator or a predicate."""
+    # pydantic wraps a `Predicate` or `Not` of annotated_types in a function of its own, so only the closure shows it.
     closure = getattr(part.get("function"), "__closure__", None) or ()
     names = (type(cell.cell_contents).__name__ for cell in closure)
     return callable(part.get("discriminator")) or any(name in ("Predicate", "Not") for name in names)
@@ -140,7 +148,9 @@ _PLAIN_INFOS = frozenset(
         *("StructType", "Field"),
     }
 )
+"""The classes in ``msgspec.inspect`` that describe plain types, as long as they have no constraints."""
 _INNER = ("fields", "type", "types", "item_type", "item_types", "key_type", "value_type")
+"""The attributes of a type's description that hold further descriptions."""
 _DESCRIPTIVE = (
     *("cls", "values", "name", "encode_name", "required", "default", "default_factory"),
     *("tag_field", "tag", "array_like", "forbid_unknown_fields"),

@@ -1,7 +1,12 @@
-"""Compares what validators have made of one request in two forms, such as with aliases and with names.
+"""Compares the results that pydantic's validators have produced for one request in two forms.
 
-A check may remove or overwrite a value instead of raising an error. The run in which it missed that value must not
-provide the result.
+rpcnet sometimes validates a request twice, because it cannot know which form of input a validator expects: with aliases
+or with names (``spellings.py``), as JSON data or as objects (``_json/model_inputs.py``). Each validation is a *run*,
+and its *outcome* is an object or an exception.
+
+It is not enough to see which run raises an error, because a check may also remove or overwrite a value. The run in
+which the check missed that value must not provide the result. So :func:`differences` compares the two results with each
+other, and with the data that was sent. :func:`isolated` keeps one run from changing the input of the next.
 """
 
 from __future__ import annotations
@@ -27,8 +32,9 @@ from .rows import ROW_STATE
 LOOKUP_ERRORS = (KeyError, TypeError, AttributeError)
 """What a validator may raise if it only knows another form of its input."""
 ABSENT = object()
+"""Stands for a key or a field that one side of a comparison does not have."""
 _UNKNOWN = object()
-"""Stands for the parts of a value that cannot be found in what was sent."""
+"""Stands for the sent value at a place that cannot be found in the sent data, because that has another shape."""
 _adapter = functools.lru_cache(maxsize=256)(lambda kind: importlib.import_module("pydantic").TypeAdapter(kind))
 
 
@@ -39,15 +45,18 @@ class Difference(NamedTuple):
     one: Any
     other: Any
     sent: Any
+    """The value in the data that was sent, ``ABSENT``, or ``_UNKNOWN``."""
     is_extra: bool = False
-    """Whether it is in an extra field of a model."""
+    """Whether the place is in an extra field of a model, which is a field that the model does not declare."""
 
     @property
     def field(self) -> Any:
+        """The last name or key in the path, apart from indices; ``"root"`` if there is none."""
         return next((step for step in reversed(self.path) if type(step) is not int), "root")
 
     @property
     def was_sent(self) -> bool:
+        """Whether the sent data is known to have a value at this place."""
         return self.sent is not ABSENT and self.sent is not _UNKNOWN
 
     def changes(self) -> tuple[bool, bool]:
@@ -79,7 +88,7 @@ def _cloned(value: Any, copies: dict[int, Any]) -> Any:
         items = [_cloned(one, copies) for one in (value.values() if kind is dict else value)]
         return kind(zip(value, items, strict=True) if kind is dict else items)
     stored = getattr(value, "__dict__", {})
-    if id(value) not in copies and ROW_STATE not in stored:
+    if id(value) not in copies and ROW_STATE not in stored:  # A copy of a database row would share its state.
         names = getattr(kind, "__pydantic_fields__", None) or getattr(kind, "__dataclass_fields__", None)
         names = names or (attrs.fields_dict(kind) if attrs.has(kind) else ())
         if names or isinstance(value, (dict, set, collections.deque)) or is_array(value):
@@ -117,13 +126,14 @@ def differing_paths(one: Any, other: Any) -> set[tuple[Any, ...]]:
 
 
 def _has_changed(value: Any, other: Any, sent: Any) -> bool:
+    """Return whether a validator has produced ``value`` from ``sent``, given the different value of the other run."""
     if type(value) is type(other) is type(sent) is str and _folded(value) != _folded(sent) == _folded(other):
         return True
     return (value is ABSENT and sent is not ABSENT) or not differing_paths(other, sent)
 
 
 def _folded(text: str) -> str:
-    """Remove the differences that many fields normalize."""
+    """Return a text without the differences that many fields normalize: case, and surrounding space."""
     return text.strip().casefold()
 
 
@@ -169,9 +179,11 @@ def _are_equal(one: Any, other: Any) -> bool:
 
 
 def _parts(value: Any) -> Mapping[Any, Any] | None:
+    """Return the fields of an object by name, or the items of a container by key or index; None for other values."""
     if is_pydantic_model(type(value)):
         fields = {name: inner for name, inner in vars(value).items() if name in value.model_fields_set}
-        extra = (value.model_extra or {}).items()  # one with the name of a field must not stand in for it
+        # An extra field with the name of a declared field must not stand in for it, so its key is put into a tuple.
+        extra = (value.model_extra or {}).items()
         return {(key,) if key in vars(value) else key: inner for key, inner in extra} | fields
     if dataclasses.is_dataclass(value):
         return {field.name: getattr(value, field.name, ABSENT) for field in dataclasses.fields(value)}
@@ -181,14 +193,14 @@ def _parts(value: Any) -> Mapping[Any, Any] | None:
 
 
 def _with_keys_like(keys: Collection[Any], sent: dict[Any, Any]) -> dict[Any, Any]:
-    """Convert the keys that JSON has as text, such as numbers and UUIDs."""
+    """Return a sent dict with its keys converted to the types of ``keys``. JSON has numbers and UUIDs as text there."""
     kinds = {key.__class__ for key in keys} - {str}
 
     def converted(key: Any) -> Any:
         for kind in kinds:
-            with contextlib.suppress(Exception):  # it is not valid for that type
-                if (found := _adapter(kind).validate_python(key)) in keys:
-                    return found
+            with contextlib.suppress(Exception):  # The key is not valid for that type.
+                if (typed_key := _adapter(kind).validate_python(key)) in keys:
+                    return typed_key
         return key
 
     return {key if key in keys else converted(key): value for key, value in sent.items()} if kinds else sent
@@ -197,6 +209,6 @@ def _with_keys_like(keys: Collection[Any], sent: dict[Any, Any]) -> dict[Any, An
 def _is_read_as(data: Any, value: Any) -> bool:
     """Return whether JSON data stands for a value of another type, such as a date."""
     if type(data) in (str, int, float, list):
-        with contextlib.suppress(Exception):  # it is not valid for that type
+        with contextlib.suppress(Exception):  # The data is not valid for that type.
             return bool(_adapter(value.__class__).validate_python(data) == value)
     return False
