@@ -154,7 +154,7 @@ def _counts(made: Any, other: Any, objects: dict[Text, Any], run: Callable[[dict
     """Return whether validators have refused or changed one of these objects, but not its text."""
     if isinstance(other, Exception):
         return _refuses(other, run, dict.fromkeys(objects, object()))
-    found = {each.path: str(each.one) for each in differences(made, other)}
+    found = {each.path: str(each.first) for each in differences(made, other)}
     changed = set(found.values()).intersection(map(str, objects.values() if found else ()))
     if not changed:
         return False

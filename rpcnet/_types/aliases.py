@@ -92,7 +92,9 @@ def filled(annotation: Any, types_of: Mapping[Any, Any]) -> Any:
     if isinstance(annotation, typing.TypeVar):
         return types_of.get(annotation, annotation)
     parameters = getattr(annotation, "__parameters__", ()) if typing.get_origin(annotation) else ()
-    return annotation[tuple([types_of.get(each, each) for each in parameters])] if parameters else annotation
+    if not parameters:
+        return annotation
+    return annotation[tuple([types_of.get(parameter, parameter) for parameter in parameters])]
 
 
 def nesting(annotations: Sequence[Any]) -> int:

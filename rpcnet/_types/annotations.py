@@ -95,6 +95,7 @@ __all__ = [
     "PLAIN_TYPES",
     "Annotation",
     "Form",
+    "Forwarded",
     "Unsupported",
     "check_annotation",
     "class_fields",
@@ -105,6 +106,7 @@ __all__ = [
     "forget_annotations",
     "is_basic",
     "is_plain_stream",
+    "is_secret",
     "is_stream",
     "parts",
     "root_of",
@@ -159,7 +161,8 @@ def union_members(union: Any) -> list[Any]:
     literals = [member for member in members if typing.get_origin(strip(member)) is typing.Literal]
     others = [member for member in members if member not in literals]
     kinds = [kind for literal in literals for kind in runtime_types(literal)]
-    if len(set(kinds)) == len(kinds) and not any(kind in others for kind in kinds):
+    literals_overlap = len(set(kinds)) < len(kinds)
+    if not literals_overlap and not any(kind in others for kind in kinds):
         return members
     values = [value for literal in literals for value in describe(literal).arguments if type(value) not in others]
     return [typing.Literal[tuple(values)], *others] if values else others
@@ -181,7 +184,8 @@ def _with_one_list(members: list[Any]) -> list[Any]:
         return values
 
     joined = types.GenericAlias(list, typing.Union[tuple(items)])  # noqa: UP007 - computed
-    return [typing.Annotated[joined, Constraint(tuple(lists), check)], *(one for one in members if one not in lists)]
+    others = [member for member in members if member not in lists]
+    return [typing.Annotated[joined, Constraint(tuple(lists), check)], *others]
 
 
 def _all_fit(annotation: Any, values: list[Any]) -> bool:
@@ -192,25 +196,36 @@ def _all_fit(annotation: Any, values: list[Any]) -> bool:
     described = describe(annotation)
     if described.form is Form.ANY:
         return True
-    inner, literals, classes = [], set[tuple[type, Any]](), list[type]()
-    for member in _flattened(described.type, ()) if described.form is Form.UNION else (annotation,):
-        one = describe(member)
-        if one.form is Form.LITERAL:
-            literals.update((type(value), value) for value in one.arguments)
-        elif one.type is list:
-            inner.append(one.arguments[0])
+
+    # Collect what the annotation accepts.
+    item_types = []
+    literals = set[tuple[type, Any]]()
+    classes = list[type]()
+    members = _flattened(described.type, ()) if described.form is Form.UNION else (annotation,)
+    for member in members:
+        part = describe(member)
+        if part.form is Form.LITERAL:
+            literals.update((type(value), value) for value in part.arguments)
+        elif part.type is list:
+            item_types.append(part.arguments[0])
         else:
-            classes += (float, int) if one.type is float else runtime_types(member)
+            classes += (float, int) if part.type is float else runtime_types(member)
+
+    # Most values are accepted by their class alone. A bool does not count as an int.
     kinds = set(map(type, values))
     kinds -= {kind for kind in kinds if (kind in classes if kind is bool else issubclass(kind, tuple(classes)))}
-    rest = [value for value in values if type(value) in kinds] if kinds else []
-    others = (value for value in rest if type(value) is not list)
-    if not all(isinstance(value, _LITERAL_TYPES) and (type(value), value) in literals for value in others):
+    remaining = [value for value in values if type(value) in kinds] if kinds else []
+
+    # Each remaining value must be one of the literals, or a list.
+    non_lists = (value for value in remaining if type(value) is not list)
+    if not all(isinstance(value, _LITERAL_TYPES) and (type(value), value) in literals for value in non_lists):
         return False
-    lists = [value for value in rest if type(value) is list]
-    if lists and len(inner) == 1:
-        return _all_fit(inner[0], [each for value in lists for each in value])
-    return not lists or bool(inner)  # a union of several lists has a check of its own
+    lists = [value for value in remaining if type(value) is list]
+    if not lists:
+        return True
+    if len(item_types) == 1:
+        return _all_fit(item_types[0], [item for value in lists for item in value])
+    return bool(item_types)  # A union of several lists has a check of its own.
 
 
 def _flattened(union: Any, above: tuple[Any, ...]) -> Iterator[Any]:
@@ -228,9 +243,9 @@ def _describe_union(annotation: Any) -> Annotation:
     flat = list(dict.fromkeys(map(strip, union_members(annotation))))
     if Any in flat:
         return Annotation(Form.ANY, Any)
-    for runtime, (one, other, *_) in shared_types(flat).items():
+    for runtime, (first, second, *_) in shared_types(flat).items():
         if runtime not in (dict, list, tuple):
-            raise Unsupported(f"{show(one)} and {show(other)} cannot be distinguished: both are {runtime.__name__}")
+            raise Unsupported(f"{show(first)} and {show(second)} cannot be distinguished: both are {runtime.__name__}")
     tags = union_tags(flat)
     if len(set(tags.values())) < len(tags):
         raise Unsupported("two of its members have the same name")
@@ -269,7 +284,9 @@ def wire_types(annotation: Any) -> tuple[type, ...]:
             return (described.type,)
         case Form.LEAF:
             text = text_type(described.type)
-            return (bytes if described.type is uuid.UUID else str if text is None else text.wire,)
+            if described.type is uuid.UUID:
+                return (bytes,)
+            return (str if text is None else text.wire,)
         case Form.BUFFER:
             return (bytes,)
         case Form.ARRAY:
@@ -341,7 +358,7 @@ def fields_of(described: Annotation) -> Mapping[str, Field]:
     fields = constrained_fields(described.type, class_fields(described.type))
     if described.arguments:
         fields = {
-            name: attrs.evolve(one, annotation=_filled(one.annotation, described)) for name, one in fields.items()
+            name: attrs.evolve(field, annotation=_filled(field.annotation, described)) for name, field in fields.items()
         }
     if not is_typed_dict(described.type) and not _is_pydantic(described):
         return {name: _with_known_members(_partial_if_recent(field)) for name, field in fields.items()}
@@ -350,10 +367,10 @@ def fields_of(described: Annotation) -> Mapping[str, Field]:
         fields = {name: _adapted(described, field) for name, field in fields.items()}
         if is_typed_dict(described.type):
             return {name: _with_known_members(field) for name, field in fields.items()}
-        if any(field.delegate for field in fields.values()):  # other classes keep their released encoding
-            fields |= {
-                name: delegated(described.type, one) for name, one in fields.items() if _is_nominal(described, one)
-            }
+        # Only a class that has a delegated field anyway gets further ones. Other classes keep their released encoding.
+        if any(field.delegate for field in fields.values()):
+            nominal = (field for field in fields.values() if _is_nominal(described, field))
+            fields |= {field.name: delegated(described.type, field) for field in nominal}
         return fields
     finally:
         _adapting.reset(token)
@@ -380,15 +397,20 @@ def _adapted(owner: Annotation, field: Field) -> Field:
     """
     is_dict = is_typed_dict(owner.type)
     if not is_dict and _has_converter(field.annotation):
-        return delegated(owner.type, field) if _has_own_conversion(owner, field) else _with_released_unions(field)
+        if _has_own_conversion(owner, field):
+            return delegated(owner.type, field)
+        return _with_released_unions(field)
+
+    # See whether the field can be sent without the opaque members of its unions.
     try:
         rest = without_opaque(field.annotation, _or_unusable(field, _is_opaque))
     except Unsupported:
         return field
     if is_dict or not serializes_field(owner.type, field.name):
         if rest is OPAQUE and is_dict and field.is_optional:
-            rest = type(None)
-        if rest is not OPAQUE and rest is not field.annotation and (is_dict or _has_converter(rest)):
+            rest = type(None)  # The dict can still be sent as long as it has no value for this key.
+        has_lost_members = rest is not OPAQUE and rest is not field.annotation
+        if has_lost_members and (is_dict or _has_converter(rest)):
             return _with_released_unions(attrs.evolve(field, annotation=rest, declared=field.annotation))
         if is_dict or (rest is OPAQUE and not field.is_optional):
             return field
@@ -401,11 +423,17 @@ def _is_recent(part: Annotation) -> bool:
 
 
 def _without_recent(annotation: Any) -> Any:
-    """Return what :func:`without_opaque` left of an annotation up to 0.4.0."""
+    """Return what 0.4.0 sends of an annotation: its unions without the recent types, or ``OPAQUE`` if nothing is left.
 
-    def is_recent(one: Any) -> bool:
+    If the annotation has no recent types, the result is the same object.
+    """
+
+    def is_recent(part: Any) -> bool:
         with contextlib.suppress(Unsupported):
-            return is_library_type(one) or ((array := read_array_type(one)) is not None and array[1].has_text)
+            if is_library_type(part):
+                return True
+            array = read_array_type(part)
+            return array is not None and array[1].has_text
         return False
 
     with contextlib.suppress(Unsupported):
@@ -435,16 +463,23 @@ def older_annotation(owner: Annotation, field: Field) -> Any:
         return Any if field.is_optional and _is_pydantic(owner) else None
     if _is_pydantic(owner):
         classes = (part for part in _outside_models(rest) if part.form is Form.CLASS and not _is_pydantic(part))
-        inner = ((part, one) for part in classes for one in fields_of(part).values())
-        if any(_without_recent(one.annotation) is OPAQUE and not older_annotation(part, one) for part, one in inner):
-            return Any
+        for part in classes:
+            for inner in fields_of(part).values():
+                if _without_recent(inner.annotation) is OPAQUE and not older_annotation(part, inner):
+                    return Any  # 0.4.0 cannot convert this inner class.
         if rest is not field.annotation and serializes_field(owner.type, field.name):
             return Any
     return None if rest is field.annotation else rest
 
 
 def _outside_models(annotation: Any) -> list[Annotation]:
-    return [part for _, _, part in _walk("", annotation, {}, lambda one: not _is_pydantic(one), with_extra=False)]
+    """Return the parts of an annotation, without looking at the fields of pydantic classes."""
+    return [part for _, _, part in _walk("", annotation, {}, lambda cls: not _is_pydantic(cls), with_extra=False)]
+
+
+def _outside_classes(annotation: Any) -> Iterator[Annotation]:
+    """Yield the parts of an annotation, without looking at the fields of any class."""
+    return (part for _, _, part in _walk("", annotation, {}, lambda _: False))
 
 
 def _has_own_conversion(owner: Annotation, field: Field) -> bool:
@@ -456,8 +491,11 @@ def _has_own_conversion(owner: Annotation, field: Field) -> bool:
 
 
 def _has_message_beside_other_type(annotation: Any) -> bool:
-    """Return whether a union outside the classes of an annotation has protobuf messages and another type than None."""
-    unions = (part for _, _, part in _walk("", annotation, {}, lambda _: False) if part.form is Form.UNION)
+    """Return whether an annotation has a union of a protobuf message and some other type, apart from None.
+
+    The fields of classes are not examined.
+    """
+    unions = (part for part in _outside_classes(annotation) if part.form is Form.UNION)
     for union in unions:
         members = [member for member in union.arguments if member is not type(None)]
         others = [member for member in members if without_opaque(member, is_message_type) is not OPAQUE]
@@ -469,23 +507,30 @@ def _has_message_beside_other_type(annotation: Any) -> bool:
 def _with_released_unions(field: Field) -> Field:
     """Return a field without those members of its unions that released versions leave out, such as data frames."""
 
-    def tagged(annotation: Any) -> int:
-        found = (part for _, _, part in _walk("", annotation, {}, lambda _: False) if part.form is Form.UNION)
-        return sum(not is_library_type(member) for part in found for member in union_tags(part.arguments))
+    def count_tags(annotation: Any) -> int:
+        """Count the members that are sent with a tag, apart from the classes of other libraries."""
+        unions = (part for part in _outside_classes(annotation) if part.form is Form.UNION)
+        return sum(not is_library_type(member) for union in unions for member in union_tags(union.arguments))
 
     with contextlib.suppress(ConfigError, Unsupported):
         rest = without_opaque(field.annotation, is_message_type)
         if rest is not field.annotation and rest is not OPAQUE and _has_message_beside_other_type(field.annotation):
             # 0.9.0 sends only the other types. Messages would change the contract, and how the field's JSON is read.
-            field = attrs.evolve(field, annotation=rest, declared=field.declared or field.annotation)
-        rest = without_opaque(field.annotation, lambda one: is_library_scalar(one) or is_message_type(one))
+            field = _narrowed(field, rest)
+        rest = without_opaque(field.annotation, lambda part: is_library_scalar(part) or is_message_type(part))
         if rest is not field.annotation and rest is not OPAQUE and _without_recent(rest) is not rest:
             # 0.5.0 sends the frames of such a field, but not its scalars or protobuf messages.
-            field = attrs.evolve(field, annotation=rest, declared=field.declared or field.annotation)
+            field = _narrowed(field, rest)
         rest = without_opaque(field.annotation, is_library_type)
-        if rest not in (field.annotation, OPAQUE, type(None)) and tagged(rest) < tagged(field.annotation):
-            return attrs.evolve(field, annotation=rest, declared=field.declared or field.annotation)
+        if rest not in (field.annotation, OPAQUE, type(None)) and count_tags(rest) < count_tags(field.annotation):
+            # Because of the library's class, the other members would get tags, which changes how they are sent.
+            return _narrowed(field, rest)
     return field
+
+
+def _narrowed(field: Field, annotation: Any) -> Field:
+    """Return a field that is sent with a narrower annotation, and that remembers how its class declares it."""
+    return attrs.evolve(field, annotation=annotation, declared=field.declared or field.annotation)
 
 
 def _with_known_members(field: Field) -> Field:
@@ -499,23 +544,24 @@ def _with_known_members(field: Field) -> Field:
         return field
     if rest is field.annotation or rest is OPAQUE or rest is type(None):
         return _with_released_unions(field)
-    known = attrs.evolve(field, annotation=rest, declared=field.declared or field.annotation, is_partial=True)
+    known = attrs.evolve(_narrowed(field, rest), is_partial=True)
     return _with_released_unions(known)
 
 
 def _is_nominal(owner: Annotation, field: Field) -> bool:
-    """Return whether a field may hold other types than it names, such as "2030" for a date."""
-    if field.declared is not None or not has_own_schema(
-        owner.type.__pydantic_fields__[field.name].rebuild_annotation()
-    ):
+    """Return whether a field of a pydantic class may hold other types than its annotation names.
+
+    That can happen if the application has replaced the field's schema. A ``date`` may then hold the text "2030".
+    """
+    if field.declared is not None:
         return False
-    found = (
-        [part for _, _, part in _walk("", field.annotation, {}, lambda _: False)]
-        if _has_converter(field.annotation)
-        else []
-    )
-    has_text = any(part.form is Form.LEAF and part.type is not decimal.Decimal for part in found)  # JSON loses digits
-    return has_text and not any(map(is_secret, found))
+    written = owner.type.__pydantic_fields__[field.name].rebuild_annotation()
+    if not has_own_schema(written) or not _has_converter(field.annotation):
+        return False
+    field_parts = list(_outside_classes(field.annotation))
+    # A Decimal does not count, because it would lose digits in JSON.
+    has_text = any(part.form is Form.LEAF and part.type is not decimal.Decimal for part in field_parts)
+    return has_text and not any(map(is_secret, field_parts))
 
 
 def _or_unusable(field: Field, is_left_out: Callable[[Any], bool]) -> Callable[[Any], bool]:
@@ -528,7 +574,7 @@ def _or_unusable(field: Field, is_left_out: Callable[[Any], bool]) -> Callable[[
     def is_unusable(annotation: Any) -> bool:
         try:
             if is_library_scalar(annotation) or is_message_type(annotation):
-                collections.deque(_walk("", field.annotation, {}, lambda _: False), 0)
+                list(_outside_classes(field.annotation))  # This raises if the field cannot be sent.
         except ConfigError:
             return True
         return is_left_out(annotation)
@@ -563,10 +609,10 @@ def _is_unknown(annotation: Any) -> bool:
 def _has_converter(annotation: Any) -> bool:
     """Return whether rpcnet can convert all of an annotation by itself. pydantic classes in it are not examined."""
     try:
-        found = _outside_models(annotation)
+        outer_parts = _outside_models(annotation)
     except ConfigError:
         return False
-    classes = (part for part in found if part.form is Form.CLASS and not _is_pydantic(part))
+    classes = (part for part in outer_parts if part.form is Form.CLASS and not _is_pydantic(part))
     return not any(field.is_partial for part in classes for field in fields_of(part).values())
 
 
@@ -578,7 +624,8 @@ def extra_of(described: Annotation) -> Any:
         return None
     written = _filled(model.extra, described)
     with contextlib.suppress(ConfigError, Unsupported):
-        collections.deque(_walk("", written, {}, with_extra=False), 0)
+        # This raises if the annotation cannot be sent.
+        list(_walk("", written, {}, with_extra=False))
         if not model.is_validated:
             return with_constraints(written, described.class_name, converts=False, default=attrs.NOTHING) or written
         if _has_converter(written):
@@ -603,15 +650,15 @@ def class_fields(cls: type) -> Mapping[str, Field]:
     if model is not None:
         return model.fields
     if fields is None:
-        found = read_fields(cls)
-        model_of(cls, found)  # raises if the receiver could not create objects
-        # This is what a class that contains itself finds.
-        _FIELDS[cls] = {name: field for name, field in found.items() if field.argument is not None}
+        declared = read_fields(cls)
+        model_of(cls, declared)  # This raises if the receiver could not create objects.
+        # `_may_travel` comes back to this function for a class that contains itself, and must find preliminary fields.
+        _FIELDS[cls] = {name: field for name, field in declared.items() if field.argument is not None}
         fields = _FIELDS[cls] = {
-            name: field for name, field in found.items() if field.argument is not None or _may_travel(cls, field)
+            name: field for name, field in declared.items() if field.argument is not None or _may_travel(cls, field)
         }
-        if any(field.argument is None for field in found.values()):
-            forget_annotations()  # they may have the preliminary fields
+        if any(field.argument is None for field in declared.values()):
+            forget_annotations()  # The caches may have stored the preliminary fields.
     return fields
 
 
@@ -626,12 +673,12 @@ def _may_travel(cls: type, field: Field) -> bool:
         return False
     if not is_basic(field.annotation):
         return False
-    found = [part for _, _, part in _walk("", field.annotation, {}, with_extra=False)]
+    field_parts = [part for _, _, part in _walk("", field.annotation, {}, with_extra=False)]
     return not any(
         part.form is Form.ANY
         or part.type is cls
         or (part.form is Form.DICT and describe(part.arguments[0]).type not in (str, bytes))
-        for part in found
+        for part in field_parts
     )
 
 
@@ -644,10 +691,12 @@ def is_basic(annotation: Any) -> bool:
         for _, written, part in _walk("", annotation, {}, with_extra=False):
             members = part.arguments if part.form is Form.UNION else ()
             names = [getattr(describe(member).type, "__name__", "") for member in union_tags(members)]
-            if _is_recent(part) or is_stream(written) or shared_types(members) or len(set(names)) < len(names):
+            if _is_recent(part) or is_stream(written):
                 return False
-            if part.form is Form.CLASS and any(one.declared is not None for one in fields_of(part).values()):
-                return False
+            if shared_types(members) or len(set(names)) < len(names):
+                return False  # Some members of the union have the same Python type, or the same name.
+            if part.form is Form.CLASS and any(field.declared is not None for field in fields_of(part).values()):
+                return False  # A field is sent with another annotation than its class declares.
     except (ConfigError, Unsupported):
         return False
     return True
@@ -761,7 +810,9 @@ def _check_hashable(where: str, element: Any, above: tuple[Annotation, ...]) -> 
     except Unsupported:
         return  # The walk reaches the element next, and reports the reason.
     if described.form in (Form.TUPLE, Form.RUN, Form.UNION):
-        for argument in () if described in above else described.arguments:
+        if described in above:
+            return  # It is an alias that contains itself.
+        for argument in described.arguments:
             _check_hashable(where, argument, (*above, described))
     elif described.form is Form.BUFFER or (described.form is Form.ANY and above) or not _is_hashable(described.type):
         raise ConfigError(f"{where}: {show(element)} is not supported: the elements of a set must be hashable")

@@ -61,7 +61,8 @@ _IS_LITTLE = sys.byteorder == "little"
 
 def _element_of(typecode: str) -> str:
     """Return the type of the elements of an ``array.array``."""
-    kind = "float" if typecode in "fd" else "int" if typecode.islower() else "uint"
+    integer_kind = "int" if typecode.islower() else "uint"
+    kind = "float" if typecode in "fd" else integer_kind
     return f"{kind}{8 * array.array(typecode).itemsize}"
 
 
@@ -152,9 +153,11 @@ def _plain_elements(kind: Any = Any) -> tuple[str, ...]:
     """Return the types of elements that ``array.array[kind]`` accepts."""
     if kind not in (Any, int, float):
         raise Unsupported("an array can only contain int or float")
-    return tuple(
-        name for name in ELEMENTS if name in _TYPECODES and (kind is Any or name.startswith("float") is (kind is float))
-    )
+    supported = [name for name in ELEMENTS if name in _TYPECODES]
+    if kind is Any:
+        return tuple(supported)
+    wants_floats = kind is float
+    return tuple(name for name in supported if name.startswith("float") == wants_floats)
 
 
 def _shape_of(annotation: Any) -> tuple[int | None, ...] | None:
@@ -177,7 +180,7 @@ def _size_of(annotation: Any) -> int | None:
 def _elements_of(numpy: Any, dtype: Any) -> tuple[str, ...]:
     """Return the types of elements that ``numpy.dtype[...]`` accepts; empty for all."""
     (scalar,) = typing.get_args(dtype) or (Any,)
-    found: dict[str, None] = {}
+    accepted: dict[str, None] = {}
     for kind in _kinds_of(scalar):
         cls = typing.get_origin(kind) or kind
         if not isinstance(cls, type) or cls in (Any, numpy.generic):
@@ -185,8 +188,8 @@ def _elements_of(numpy: Any, dtype: Any) -> tuple[str, ...]:
         names = list(_names_of(numpy, cls))
         if not names:
             raise Unsupported(f"arrays of {cls.__name__} cannot be sent{_ADVICE}")
-        found |= dict.fromkeys(names)
-    return tuple(name for name in ALL_ELEMENTS if name in found)
+        accepted |= dict.fromkeys(names)
+    return tuple(name for name in ALL_ELEMENTS if name in accepted)
 
 
 def _kinds_of(scalar: Any, depth: int = MAX_NESTING) -> list[Any]:
@@ -302,8 +305,10 @@ def count_texts(element: str, numbers: TypedArray) -> int:
     Raises:
         ValueError: the numbers are not a whole number of such strings.
     """
-    if (found := _WITH_WIDTH.fullmatch(element)) and not numbers.shape[0] % int(found[1]):
-        return numbers.shape[0] // int(found[1])
+    if with_width := _WITH_WIDTH.fullmatch(element):
+        count, remainder = divmod(numbers.shape[0], int(with_width[1]))
+        if not remainder:
+            return count
     if element in ("object", "string") and bytes(numbers.data[-1:]) in (b"", _END):
         return bytes(numbers.data).count(_END)
     raise ValueError("not a typed array with the name of its elements")
@@ -328,24 +333,27 @@ def make_array(cls: type | None, typed: TypedArray) -> Any:
         if typed.element == "string" and numpy.__version__.startswith("1."):
             raise ValueError("got an array of StringDType, which needs numpy 2")
         texts = list(map(bytes.decode, bytes(typed.data).split(_END)[:-1]))
-        found = numpy.array(texts, "O" if typed.element == "object" else "T")
+        flat = numpy.array(texts, "O" if typed.element == "object" else "T")
     else:
-        found = _from_memory(numpy, typed)
-    return found.reshape(typed.shape, order="F" if typed.by_column else "C")
+        flat = _from_memory(numpy, typed)
+    return flat.reshape(typed.shape, order="F" if typed.by_column else "C")
 
 
 def _from_memory(numpy: Any, typed: TypedArray) -> Any:
-    order, (name, _, width) = "<" if typed.is_little else ">", typed.element.partition("[")
+    """Return a flat ndarray that uses the memory of a typed array, or a copy of it if necessary."""
+    order = "<" if typed.is_little else ">"
+    name, _, width = typed.element.partition("[")
     dtype = numpy.dtype((name, int(width[:-1])) if name in TEXT_ELEMENTS else typed.element)
-    dtype = dtype if typed.is_little is _IS_LITTLE else dtype.newbyteorder(order)
-    found = numpy.frombuffer(typed.data, dtype) if len(typed.data) else numpy.empty(0, dtype)
-    if not found.flags.writeable or not found.flags.aligned:
-        found = found.copy()
-    if typed.element == "bool" and found.view(numpy.uint8).max(initial=0) > 1:  # a peer may send any number
-        found = found.view(numpy.uint8) != 0  # not in place: a frame may map the bytes of the message again
-    if name == "str" and found.view(f"{order}u4").max(initial=0) > sys.maxunicode:
+    if typed.is_little is not _IS_LITTLE:
+        dtype = dtype.newbyteorder(order)
+    flat = numpy.frombuffer(typed.data, dtype) if len(typed.data) else numpy.empty(0, dtype)
+    if not flat.flags.writeable or not flat.flags.aligned:
+        flat = flat.copy()
+    if typed.element == "bool" and flat.view(numpy.uint8).max(initial=0) > 1:  # A peer may send any number.
+        flat = flat.view(numpy.uint8) != 0  # Not in place, because a data frame may map the message's bytes again.
+    if name == "str" and flat.view(f"{order}u4").max(initial=0) > sys.maxunicode:
         raise ValueError("its text is not Unicode")
-    return found
+    return flat
 
 
 def make_or_keep_array(typed: TypedArray) -> Any:
@@ -356,8 +364,8 @@ def make_or_keep_array(typed: TypedArray) -> Any:
 
 
 def _make_plain(typed: TypedArray) -> array.array[Any]:
-    found: array.array[Any] = array.array(_TYPECODES[typed.element])
-    found.frombytes(typed.data)
+    result: array.array[Any] = array.array(_TYPECODES[typed.element])
+    result.frombytes(typed.data)
     if typed.is_little is not _IS_LITTLE:
-        found.byteswap()
-    return found
+        result.byteswap()
+    return result

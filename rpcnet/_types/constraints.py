@@ -185,17 +185,18 @@ def _plain(annotation: Any) -> Any:
 
 def _checks(metadata: Iterable[Any], skip: _Skip) -> Iterator[Any]:
     """Yield the metadata that restricts values. ``Strict`` does not, because values are never coerced."""
-    for one in metadata:
-        names = _class_names(one, "pydantic", "annotated_types")
-        if is_field_info(one):
-            yield from _checks(one.metadata, skip)
-        elif "_PydanticGeneralMetadata" in names and "union_mode" in vars(one):  # the sender chooses the member
+    for item in metadata:
+        names = _class_names(item, "pydantic", "annotated_types")
+        if is_field_info(item):
+            yield from _checks(item.metadata, skip)
+        elif "_PydanticGeneralMetadata" in names and "union_mode" in vars(item):
+            # The mode itself has no effect here, because the sender chooses the member.
             if skip is _Skip.WITH_MODE:
-                yield one  # pydantic cannot apply it to a member
-            elif others := {name: value for name, value in vars(one).items() if name != "union_mode"}:
+                yield item  # pydantic cannot apply a mode to a member, so the member ends up without constraints.
+            elif others := {name: value for name, value in vars(item).items() if name != "union_mode"}:
                 yield from importlib.import_module("pydantic").Field(**others).metadata
-        elif (names & _CHECKS and names.isdisjoint(("Strict", "Unit"))) or _is_meta(one):
-            yield one
+        elif (names & _CHECKS and names.isdisjoint(("Strict", "Unit"))) or _is_meta(item):
+            yield item
 
 
 def _is_meta(value: object) -> bool:
@@ -238,8 +239,10 @@ class _Rewriter:
         # First rewrite the type arguments of a container, then add the constraints of this level.
         inner = [self.rewrite(argument, (), aliases) for argument in arguments] if isinstance(origin, type) else []
         rebuilt = origin[tuple(map(_or_plain, inner, arguments))] if any(inner) else None
-        if annotation in (None, type(None)) or (not checks and without_pydantic(annotation) is annotation):
+        if annotation in (None, type(None)):
             return rebuilt
+        if not checks and without_pydantic(annotation) is annotation:
+            return rebuilt  # A type such as EmailStr is a constraint even without metadata, but this type is not.
         constraint = self._constraint(origin or annotation, checks)
         return rebuilt if constraint is None else Annotated[_or_plain(rebuilt, annotation), constraint]
 
@@ -248,43 +251,47 @@ class _Rewriter:
             self._recursive.append(alias)
             return None
         value = alias_value(alias, include_extras=True)
-        found = self.rewrite(value, (), (*aliases, alias))
-        if found is not None and alias in self._recursive:
+        rewritten = self.rewrite(value, (), (*aliases, alias))
+        if rewritten is not None and alias in self._recursive:
             raise Unsupported("an alias that contains itself cannot have constraints; use a model")
-        return self.rewrite(value, checks, (*aliases, alias)) if checks else found
+        return self.rewrite(value, checks, (*aliases, alias)) if checks else rewritten
 
     def _each_member(self, members: Sequence[Any], checks: tuple[Any, ...], aliases: tuple[Any, ...]) -> Any | None:
         """Rewrite a union, given its members. The checks on the union apply to each member."""
         if self._skip is _Skip.BESIDE_ANY and Any in members and not checks:
             return None
         level = self._level
-        if self._skip is _Skip.WITH_MODE and Any in members:  # no check is lost
-            self._level = logging.DEBUG
-        found = [self.rewrite(member, checks, aliases) for member in members]
+        if self._skip is _Skip.WITH_MODE and Any in members:
+            self._level = logging.DEBUG  # The union accepts everything, so no check is lost.
+        rewritten = [self.rewrite(member, checks, aliases) for member in members]
         self._level = level
-        if not any(found):
+        if not any(rewritten):
             return None
 
         # The codec selects a member by the type of the value, so members of the same type must be joined.
         by_type: dict[Any, list[Any]] = {}
-        for member in _members(_union(map(_or_plain, found, members))):
+        for member in _members(_union(map(_or_plain, rewritten, members))):
             by_type.setdefault(_plain(member), []).append(member)
         for plain, alike in by_type.items():
-            inside = {one.__origin__ if constraints_of(one) else one for one in alike}
+            # Joining keeps only the outermost constraints, which fails for `list[PositiveInt] | list[NegativeInt]`.
+            inside = {member.__origin__ if constraints_of(member) else member for member in alike}
             if len(alike) > 1 and plain not in alike and inside != {plain}:
                 problem = "its union has members that only differ in the constraints inside them"
                 logger.warning("%s: its constraints are not checked: %s", self._where, problem)
-        return _union(_either(*pair) for pair in by_type.items())
+        return _union(_either(plain, alike) for plain, alike in by_type.items())
 
     def _constraint(self, kind: Any, checks: tuple[Any, ...]) -> Constraint | None:
         """Compile the checks for the values of a class; None, with a log message, if they cannot be applied."""
         is_known = getattr(kind, "__module__", "").partition(".")[0] in _MODULES
         is_known = is_known and not getattr(kind, "__parameters__", ())  # pydantic cannot check a bare Secret
         checked_as = _CHECKED_AS.get(kind, kind if is_known else Any)
-        own = [one if kind is Any else _for_parsed_values(one) for one in checks if not _is_meta(one)]
+        pydantic_checks = [
+            check if kind is Any else _for_parsed_values(check) for check in checks if not _is_meta(check)
+        ]
         try:
-            steps = [_msgspec_check(checked_as, one) for one in checks if _is_meta(one)]
-            steps += [_pydantic_check(checked_as, own)] if own or not checks else []
+            steps = [_msgspec_check(checked_as, check) for check in checks if _is_meta(check)]
+            if pydantic_checks or not checks:  # Without any checks, the class itself is one, such as EmailStr.
+                steps.append(_pydantic_check(checked_as, pydantic_checks))
         except Exception as error:  # noqa: BLE001 - a missing library, or a constraint that it cannot apply
             logger.log(self._level, "%s: its constraints are not checked: %s", self._where, error)
             return None
@@ -308,19 +315,20 @@ def _either(plain: Any, members: list[Any]) -> Any:
     """Join the members of a union that only differ in their constraints, as in ``PositiveInt | NegativeInt``."""
     if len(members) == 1:
         return members[0]
-    found = [constraint for member in members for constraint in constraints_of(member)]
-    if len(found) < len(members):
-        return plain
+    constraints = [constraint for member in members for constraint in constraints_of(member)]
+    if len(constraints) < len(members):
+        return plain  # One of the members accepts every value of the type.
 
     def apply(value: Any) -> Any:
-        for constraint in found[:-1]:
+        for constraint in constraints[:-1]:
             try:
                 return constraint.apply(value)
             except Exception:  # noqa: BLE001, S112 - the next may accept it
                 continue
-        return found[-1].apply(value)
+        return constraints[-1].apply(value)
 
-    return Annotated[plain, Constraint(tuple(one for each in found for one in each.metadata), apply)]
+    metadata = tuple(item for constraint in constraints for item in constraint.metadata)
+    return Annotated[plain, Constraint(metadata, apply)]
 
 
 def _msgspec_check(kind: Any, meta: Any) -> Callable[[Any], Any]:
@@ -372,8 +380,8 @@ def _takes_info(function: Callable[..., Any]) -> bool:
         parameters = list(inspect.signature(function).parameters.values())
     except (TypeError, ValueError):  # some builtins have no signature
         return False
-    positional = [one for one in parameters[1:] if one.kind in (one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD)]
-    return any(one.default is one.empty for one in positional)
+    kinds = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+    return any(parameter.kind in kinds and parameter.default is parameter.empty for parameter in parameters[1:])
 
 
 def _needs_text(error: Exception, value: Any) -> bool:

@@ -63,14 +63,21 @@ def input_paths(name: str, field: Mapping[str, Any]) -> list[list[Any]]:
     A path is a list of keys and indices. ``["size"]`` is a plain key, and ``["sizes", 0]`` comes from an ``AliasPath``.
     """
     alias = field.get("validation_alias") or field.get("alias") or name
-    paths = [[alias]] if isinstance(alias, str) else alias if isinstance(alias[0], list) else [alias]
+    if isinstance(alias, str):
+        paths = [[alias]]
+    elif isinstance(alias[0], list):
+        paths = alias  # from AliasChoices
+    else:
+        paths = [alias]  # from AliasPath
     return paths if [name] in paths else [*paths, [name]]
 
 
 def member_schemas(schema: Schema) -> list[Schema]:
     """Return the schemas to which a union or a chain passes its input."""
-    found = schema.get("choices") or schema.get("steps", ())
-    return [one[0] if isinstance(one, tuple) else one for one in (found.values() if isinstance(found, dict) else found)]
+    members = schema.get("choices") or schema.get("steps", ())
+    if isinstance(members, dict):  # A tagged union has its members by their tags.
+        members = members.values()
+    return [member[0] if isinstance(member, tuple) else member for member in members]  # A tuple adds a label.
 
 
 def wrapped_schema(schema: Schema, named: Mapping[str, Schema]) -> Schema | None:
@@ -116,13 +123,14 @@ def containers_in(data: Any, *, also_in_text: bool = False) -> Iterator[Any]:
     kinds = (list, dict, str, bytes) if also_in_text else (list, dict)
     waiting = [data]
     while waiting:
-        found = waiting.pop()
-        if type(found) in (list, dict):
-            yield found
-            waiting += [one for one in (found.values() if type(found) is dict else found) if type(one) in kinds]
-            if also_in_text and type(found) is dict:
-                waiting += found
-        elif also_in_text and (parsed := parsed_text(found)) is not None:
+        value = waiting.pop()
+        if type(value) in (list, dict):
+            yield value
+            elements = value.values() if type(value) is dict else value
+            waiting += [element for element in elements if type(element) in kinds]
+            if also_in_text and type(value) is dict:
+                waiting += value  # Its keys may be JSON text too.
+        elif also_in_text and (parsed := parsed_text(value)) is not None:
             waiting.append(parsed)
 
 
@@ -135,8 +143,10 @@ def is_foreign_hook(function: Any) -> bool:
 
 def is_foreign_validator(function: Any) -> bool:
     """Return whether something is a function, and not one of pydantic's own validators."""
-    if not callable(function) or "_fields" in getattr(function, "__dict__", ()):  # before 2.14, it calls a named tuple
+    if not callable(function):
         return False
+    if "_fields" in getattr(function, "__dict__", ()):
+        return False  # Before 2.14, pydantic creates a named tuple by calling its class like a validator.
     module = getattr(getattr(function, "func", function), "__module__", None) or ""
     return not module.startswith("pydantic.") or module.endswith("_v1")  # That module wraps old-style validators.
 
@@ -235,7 +245,7 @@ class CoreSchema:
         if kind == "definition-ref" and schema["schema_ref"] not in seen:
             seen.add(schema["schema_ref"])
             return self.is_customised(self.named[schema["schema_ref"]], config, seen)
-        return self.is_customised([one for key, one in schema.items() if key not in _NO_SCHEMAS], config, seen)
+        return self.is_customised([inner for key, inner in schema.items() if key not in _NO_SCHEMAS], config, seen)
 
     def may_hide(self, schema: Mapping[str, Any]) -> bool:
         """Return whether the JSON of a part may leave out or mask some of its data.
@@ -256,15 +266,21 @@ class CoreSchema:
         return False
 
     def hidden_aliases(self) -> frozenset[str] | None:
-        """Return the keys in JSON of the fields of a class that may hide something; None if it is customised."""
-        if (found := self.fields()) is None:
+        """Return all keys under which JSON may have a field that has an alias and may hide something.
+
+        The result is None if the class as a whole has a serializer, so that nothing is known about its fields.
+        """
+        described = self.fields()
+        if described is None:
             return None
-        return frozenset(
-            key
-            for name, field in found[0].items()
-            if ("validation_alias" in field or "serialization_alias" in field) and self.may_hide(field)
-            for key in (field.get("serialization_alias", name), *(path[0] for path in input_paths(name, field)))
-        )
+        fields, _, _ = described
+        keys = []
+        for name, field in fields.items():
+            has_alias = "validation_alias" in field or "serialization_alias" in field
+            if has_alias and self.may_hide(field):
+                keys.append(field.get("serialization_alias", name))
+                keys += [path[0] for path in input_paths(name, field)]
+        return frozenset(keys)
 
     def _has_serializer(self, schema: Mapping[str, Any]) -> bool:
         serializer = schema.get("serialization")

@@ -97,11 +97,13 @@ def library_type(name: str) -> CustomType:
     """
     library, _, short = name.rpartition(".")
     try:
-        found: CustomType = importlib.import_module(f"rpcnet._dataframes.{_LIBRARIES[library][short]}").TYPES[short]
+        conversion: CustomType = importlib.import_module(f"rpcnet._dataframes.{_LIBRARIES[library][short]}").TYPES[
+            short
+        ]
     except (ImportError, AttributeError) as error:
         extra = library.partition(".")[0].removeprefix("py")
         raise Unsupported(f"it needs the packages of rpcnet's extra '{extra}' ({error})") from None
-    return attrs.evolve(found, library_name=name, has_public_errors=True)
+    return attrs.evolve(conversion, library_name=name, has_public_errors=True)
 
 
 def _library_name(cls: type) -> str:
@@ -173,7 +175,9 @@ def sent_as(annotation: Any) -> Any | None:
     if cls not in CUSTOM_TYPES and _is_generated_message(cls):
         CUSTOM_TYPES.setdefault(cls, _message(cls))
     custom = CUSTOM_TYPES.get(cls)
-    return None if custom is None else custom.sent_as or type(None)
+    if custom is None:
+        return None
+    return custom.sent_as or type(None)  # A registration may have `sent_as=None`.
 
 
 def _message(cls: type) -> CustomType:
@@ -205,5 +209,7 @@ def custom_type_of(value: object) -> CustomType | None:
     The result is None for the scalars of numpy and pandas too, because they are also valid where the annotation names
     the builtin that they stand for.
     """
-    found = next(filter(None, map(CUSTOM_TYPES.get, type(value).__mro__)), None) if CUSTOM_TYPES else None
-    return None if found is None or found.stands_for else found
+    if not CUSTOM_TYPES:
+        return None
+    custom = next(filter(None, map(CUSTOM_TYPES.get, type(value).__mro__)), None)
+    return None if custom is None or custom.stands_for else custom

@@ -43,7 +43,12 @@ OPAQUE = object()
 MAX_HASHED = 1000
 """The length limit of containers from which pydantic may build sets or keys: colliding numbers take quadratic time."""
 _GUARDED = ("pattern_", "fraction", "validate_str_is_valid_iana_tz")
-"""How the names of pydantic's validators for ``re.Pattern``, ``Fraction`` and ``ZoneInfo`` start."""
+"""How the names of pydantic's validators for ``re.Pattern``, ``Fraction`` and ``ZoneInfo`` start.
+
+These are the conversions that a peer could abuse.
+"""
+_CONTAINER_MODULES = ("builtins", "types", "typing", "collections", "collections.abc")
+"""The modules whose generic classes have type arguments that are the types of their elements."""
 
 
 def is_opaque_class(cls: type) -> bool:
@@ -80,18 +85,15 @@ def without_opaque(annotation: Any, is_opaque: Callable[[Any], bool], aliases: t
         arguments = () if has_serializer(arguments[1:]) else arguments[:1]
     elif origin is not types.UnionType and is_opaque(annotation):
         return OPAQUE
-    elif isinstance(origin, type) and origin.__module__ not in (
-        "builtins",
-        "types",
-        "typing",
-        "collections",
-        "collections.abc",
-    ):
-        return annotation  # the arguments of an array or a generic class need not be types of values
-    inner = [without_opaque(one, is_opaque, aliases) for one in arguments]
+    elif isinstance(origin, type) and origin.__module__ not in _CONTAINER_MODULES:
+        return annotation  # The arguments of an array or a generic class need not be types of values.
+
+    inner = [without_opaque(argument, is_opaque, aliases) for argument in arguments]
     if all(new is old for new, old in zip(inner, arguments, strict=True)):
         return annotation
-    kept = tuple(one for one in inner if one is not OPAQUE)
+
+    # Rebuild the annotation. A union can do without some of its arguments, but a container cannot.
+    kept = tuple(argument for argument in inner if argument is not OPAQUE)
     if origin in (typing.Union, types.UnionType):
         return typing.Union[kept] if kept else OPAQUE  # noqa: UP007 - computed
     if len(kept) < len(inner):
@@ -109,10 +111,11 @@ def _hook_modules(metadata: collections.abc.Iterable[Any]) -> list[str]:
 
 def has_serializer(metadata: collections.abc.Sequence[Any]) -> bool:
     """Return whether the metadata of an annotation may tell pydantic how to write its values."""
-    if any(type(one).__name__ == "GetPydanticSchema" for one in metadata):
+    if any(type(item).__name__ == "GetPydanticSchema" for item in metadata):
         return True
     return any(
-        one == "pydantic.functional_serializers" or not one.startswith("pydantic.") for one in _hook_modules(metadata)
+        module == "pydantic.functional_serializers" or not module.startswith("pydantic.")
+        for module in _hook_modules(metadata)
     )
 
 
@@ -152,50 +155,57 @@ def _has_inner_serializer(annotation: Any, aliases: tuple[Any, ...] = ()) -> boo
 
 
 def _has_field_serializer(cls: Any, name: str) -> bool:
-    return any({name, "*"} & set(one.info.fields) for one in cls.__pydantic_decorators__.field_serializers.values())
+    serializers = cls.__pydantic_decorators__.field_serializers.values()
+    return any({name, "*"} & set(serializer.info.fields) for serializer in serializers)
 
 
 def delegated(cls: Any, field: Field) -> Field:
-    """Return a field of a pydantic class as a delegated one; unchanged if pydantic cannot or must not convert it."""
-    pydantic, to_json = importlib.import_module("pydantic"), importlib.import_module("pydantic_core").to_json
-    info, name = cls.__pydantic_fields__[field.name], field.name
-    try:  # a class refuses the settings, unless it is inside something else
+    """Return a field of a pydantic class with a ``Delegate``; unchanged if pydantic cannot or must not convert it."""
+    pydantic = importlib.import_module("pydantic")
+    to_json = importlib.import_module("pydantic_core").to_json
+    name = field.name
+    info = cls.__pydantic_fields__[name]
+    try:
+        # TypeAdapter refuses a `config` if its type is a class with settings of its own. The NewType hides the class.
         inside = typing.NewType("inside", info.rebuild_annotation())  # type: ignore[misc]
         adapter = pydantic.TypeAdapter(inside, config={**config_of(cls), "defer_build": False})
     except (pydantic.PydanticUserError, ImportError):
         return field
-    found = list(schema_parts(adapter.core_schema))
-    if not found or any(map(_is_guarded, found)):
+    parts = list(schema_parts(adapter.core_schema))
+    if not parts or any(map(_is_guarded, parts)):
         return field
 
     by_alias = getattr(cls, "__pydantic_custom_init__", False)  # Such a class only validates by alias.
     # A `@field_serializer` only runs when the serializer of the whole class does. That returns a dict of fields,
     # except for a RootModel.
     by_class = _has_field_serializer(cls, name)
-    is_inside = by_class and not is_root_model(cls)
+    is_in_dict = by_class and not is_root_model(cls)
     read = field_reader(cls)
-    kinds = {part["type"] for part in found}
+    kinds = {part["type"] for part in parts}
     is_custom = serializes_field(cls, name) or CoreSchema(adapter.core_schema).may_hide(adapter.core_schema)
 
     def dump(owner: Any, *, exclude_unset: bool) -> Any:
-        if has_raw_iterator(value := read(owner, name), has_serializer=is_custom):
+        value = read(owner, name)
+        if has_raw_iterator(value, has_serializer=is_custom):
             raise ValueError("it has a generator or another iterator; assign a list")
         serializer = cls.__pydantic_serializer__ if by_class else adapter.serializer
         data = serializer.to_python(
             owner if by_class else value,
             mode="json",
-            include={name} if is_inside else None,
+            include={name} if is_in_dict else None,
             by_alias=by_alias and not by_class,
             exclude_unset=exclude_unset,
             round_trip=True,
             warnings=False,
         )
-        return data[name] if is_inside else data
+        return data[name] if is_in_dict else data
 
     def parse(data: Any) -> Any:
         return adapter.validator.validate_json(to_json(data), by_name=True)
 
-    delegate = Delegate(dump, with_work_limit(parse, found), any(map(_hashes, found)), "json" in kinds)
+    delegate = Delegate(
+        dump, with_work_limit(parse, parts), hashes=any(map(_hashes, parts)), parses_text="json" in kinds
+    )
     return attrs.evolve(field, annotation=Any, delegate=delegate, declared=field.annotation)
 
 
@@ -211,7 +221,8 @@ def _is_guarded(part: Mapping[str, Any]) -> bool:
     """Return whether a part of a core schema is one of the ``_GUARDED`` conversions."""
     function = part.get("function")
     is_pydantics = (getattr(function, "__module__", None) or "").startswith("pydantic.")
-    return bool((getattr(function, "__name__", "") if is_pydantics else part["type"]).startswith(_GUARDED))
+    name = getattr(function, "__name__", "") if is_pydantics else part["type"]
+    return bool(name.startswith(_GUARDED))
 
 
 def _hashes(part: Mapping[str, Any]) -> bool:
@@ -241,9 +252,9 @@ def with_delegates(model: Model, fields: Mapping[str, Field]) -> Model:
     return attrs.evolve(model, fields=fields, build=build, has_code=True, can_restore=False)
 
 
-def check_lengths(fields: Mapping[str, Field], found: Mapping[str, Any]) -> None:
+def check_lengths(fields: Mapping[str, Field], values: Mapping[str, Any]) -> None:
     """Raise ``ValueError`` if pydantic could take quadratic time for the data of a delegated field."""
-    for name, data in found.items():
+    for name, data in values.items():
         delegate = fields[name].delegate if name in fields else None
         if delegate and delegate.hashes and _is_long(data, also_in_text=delegate.parses_text):
             raise ValueError(
@@ -251,24 +262,27 @@ def check_lengths(fields: Mapping[str, Field], found: Mapping[str, Any]) -> None
             )
 
 
-def _build(build: Callable[[dict[str, Any]], Any], fields: Mapping[str, Field], found: dict[str, Any]) -> Any:
-    check_lengths(fields, found)
+def _build(build: Callable[[dict[str, Any]], Any], fields: Mapping[str, Field], values: dict[str, Any]) -> Any:
+    """Create an object whose delegated fields are given as JSON data."""
+    check_lengths(fields, values)
     try:
-        return build(found)
+        return build(values)
     except ValueError as error:
         # A strict field only accepts JSON data if pydantic has parsed it from text. So parse it, and try again.
         delegates = {name: field.delegate for name, field in fields.items() if field.delegate is not None}
-        try:  # a strict field only accepts JSON data if pydantic has parsed it
-            parsed = {name: delegates[name].parse(data) for name, data in found.items() if name in delegates}
+        try:
+            parsed = {name: delegates[name].parse(data) for name, data in values.items() if name in delegates}
         except Exception:  # noqa: BLE001 - code of the application
             raise error from None
-    return build(found | parsed)
+    return build(values | parsed)
 
 
 def _is_long(data: Any, *, also_in_text: bool) -> bool:
     """Return whether plain data has a container or an array with more than ``MAX_HASHED`` elements."""
     for container in containers_in([data], also_in_text=also_in_text):
-        inner = container.values() if type(container) is dict else container
-        if len(container) > MAX_HASHED or any(is_array(one) and math.prod(one.shape) > MAX_HASHED for one in inner):
+        if len(container) > MAX_HASHED:
+            return True
+        elements = container.values() if type(container) is dict else container
+        if any(is_array(element) and math.prod(element.shape) > MAX_HASHED for element in elements):
             return True
     return False

@@ -108,11 +108,11 @@ class Field:
         """Whether an object can be created without this field."""
         return self.argument is None or self.may_be_absent or self.default is not attrs.NOTHING
 
-    def default_for(self, made: Any) -> Any:
+    def default_for(self, instance: Any) -> Any:
         """Return the default for an object whose earlier fields are set; ``attrs.NOTHING`` if there is none."""
         default: Any = self.default
         if isinstance(default, attrs.Factory):  # type: ignore[arg-type]
-            return default.factory(made) if default.takes_self else default.factory()
+            return default.factory(instance) if default.takes_self else default.factory()
         return default
 
 
@@ -254,27 +254,28 @@ def _resolve(cls: type) -> Mapping[str, Field]:
 
 
 def _attrs_fields(cls: Any, hints: Mapping[str, Any]) -> Iterable[Field]:
-    for each in attrs.fields(cls):
+    for attribute in attrs.fields(cls):
         yield Field(
-            each.name,
-            _hint(cls, each, hints),
-            each.alias if each.init else None,
-            each.default,
-            bool(each.eq),
-            _converter(each),
-            None if each.validator is None else _validator(each),
+            name=attribute.name,
+            annotation=_hint(cls, attribute, hints),
+            argument=attribute.alias if attribute.init else None,
+            default=attribute.default,
+            is_compared=bool(attribute.eq),
+            convert=_converter(attribute),
+            validate=None if attribute.validator is None else _validator(attribute),
         )
 
 
 def _dataclass_fields(cls: Any, hints: Mapping[str, Any]) -> Iterable[Field]:
-    for each in dataclasses.fields(cls):
-        default: Any = each.default
-        if each.default_factory is not dataclasses.MISSING:
-            default = attrs.Factory(each.default_factory)
+    for declared in dataclasses.fields(cls):
+        name = declared.name
+        default: Any = declared.default
+        if declared.default_factory is not dataclasses.MISSING:
+            default = attrs.Factory(declared.default_factory)
         elif default is dataclasses.MISSING:
             default = attrs.NOTHING
-        field = Field(each.name, _hint(cls, each, hints), each.name if each.init else None, default, each.compare)
-        yield _with_pydantic(field, cls.__pydantic_fields__.get(each.name)) if is_pydantic_dataclass(cls) else field
+        field = Field(name, _hint(cls, declared, hints), name if declared.init else None, default, declared.compare)
+        yield _with_pydantic(field, cls.__pydantic_fields__.get(name)) if is_pydantic_dataclass(cls) else field
 
 
 def _with_pydantic(field: Field, info: Any) -> Field:
@@ -301,19 +302,19 @@ def _converter(field: Any) -> Callable[[Any, Any], Any] | None:
     converter = field.converter
     if converter is None:
         return None
+    takes_instance = isinstance(converter, attrs.Converter)
 
-    def convert(value: Any, made: Any) -> Any:
+    def convert(value: Any, instance: Any) -> Any:
         try:
-            return converter.__call__(value, made, field) if is_full else converter(value)
+            return converter.__call__(value, instance, field) if takes_instance else converter(value)
         except (TypeError, AttributeError):
             return value  # The converter expects raw input, such as text, and this value is converted already.
 
-    is_full = isinstance(converter, attrs.Converter)
     return convert
 
 
 def _validator(field: Any) -> Callable[[Any, Any], object]:
-    return lambda made, value: field.validator(made, field, value)
+    return lambda instance, value: field.validator(instance, field, value)
 
 
 @attrs.frozen(eq=False)
@@ -337,16 +338,18 @@ def own_code(cls: Any, fields: Iterable[Field]) -> OwnCode | None:
             raise Unsupported(f"it derives from {base.__name__}, and its content is not a field")
     if inspect.isabstract(cls):
         raise Unsupported("it is abstract; name the classes that implement it, as in Circle | Square")
-    hook = _hook(cls)
+    hook = _post_init_hook(cls)
     is_error = issubclass(cls, ApplicationError)
     if not is_error and (not _is_generated(cls.__init__) or hasattr(cls, "__attrs_pre_init__")):
         return OwnCode(_written_constructor(cls, fields), is_in_constructor=False)
-    is_stored = all(field.convert is None and field.argument is not None for field in fields)
-    is_stored = is_stored and (not is_error or cls.__init__ is ApplicationError.__init__)
+
+    stores_unchanged = all(field.convert is None and field.argument is not None for field in fields)
+    if is_error and cls.__init__ is not ApplicationError.__init__:
+        stores_unchanged = False
     has_setters = _has_own_setattr(cls) or any(_is_property(cls, field.name) for field in fields)
-    if hook is None and is_stored and not has_setters and not any(field.validate for field in fields):
+    if hook is None and stores_unchanged and not has_setters and not any(field.validate for field in fields):
         return None
-    return OwnCode(_generated_constructor(fields, hook), is_in_constructor=is_stored)
+    return OwnCode(_generated_constructor(fields, hook), is_in_constructor=stores_unchanged)
 
 
 def _has_own_setattr(cls: Any) -> bool:
@@ -366,52 +369,57 @@ def _is_property(cls: type, name: str) -> bool:
 def plain_model(cls: type, fields: Mapping[str, Field]) -> Model:
     """Return the :class:`Model` of an attrs class or a dataclass, given the fields that are sent."""
     code = own_code(cls, fields.values())
-    is_called = code is not None and (
-        code.is_in_constructor or is_row_class(cls)
-    )  # only its constructor prepares a row
-    build = _caller(cls, fields) if code is None or is_called else _restorer(cls, code.run)
+    # A database row needs its constructor, because nothing else prepares it for SQLAlchemy.
+    if code is None or code.is_in_constructor or is_row_class(cls):
+        build = _build_by_calling(cls, fields)
+    else:
+        build = _build_by_setting(cls, code.run)
+    nothing = attrs.NOTHING
 
     def content(value: Any) -> dict[str, Any]:
         return {name: inner for name in fields if (inner := getattr(value, name, nothing)) is not nothing}
 
-    nothing = attrs.NOTHING
     return Model(fields, build, content, has_code=code is not None, can_restore=True)
 
 
-def _caller(cls: type, fields: Mapping[str, Field]) -> Callable[[dict[str, Any]], Any]:
+def _build_by_calling(cls: type, fields: Mapping[str, Field]) -> Callable[[dict[str, Any]], Any]:
+    """Return a ``Model.build`` that passes the fields to the constructor."""
     renamed = {name: field.argument for name, field in fields.items() if field.argument != name}
     if not renamed:
-        return lambda found: cls(**found)
-    return lambda found: cls(**{renamed.get(name) or name: value for name, value in found.items()})
+        return lambda values: cls(**values)
+    return lambda values: cls(**{renamed.get(name) or name: value for name, value in values.items()})
 
 
-def _restorer(cls: type, run: Callable[[Any], object]) -> Callable[[dict[str, Any]], Any]:
+def _build_by_setting(cls: type, run: Callable[[Any], object]) -> Callable[[dict[str, Any]], Any]:
+    """Return a ``Model.build`` that sets the fields of an empty object, and then passes the object to ``run``."""
     new = empty_object(cls)
     fields = tuple(read_fields(cls).values())
 
-    def build(found: dict[str, Any]) -> Any:
-        made = new()
+    def build(values: dict[str, Any]) -> Any:
+        instance = new()
         for field in fields:
-            value = found[field.name] if field.name in found else field.default_for(made)
+            value = values[field.name] if field.name in values else field.default_for(instance)
             if value is not attrs.NOTHING:
-                object.__setattr__(made, field.name, value)
-        run(made)
-        return made
+                object.__setattr__(instance, field.name, value)
+        run(instance)
+        return instance
 
     return build
 
 
 def empty_object(cls: type) -> Callable[[], Any]:
     """Return a function that creates an object without fields, bypassing the constructor."""
-    made_by = (vars(base).get("__new__") for base in cls.__mro__)
-    new = functools.partial(next(each for each in made_by if isinstance(each, types.BuiltinFunctionType)), cls)
+    # A `__new__` that is written in Python is bypassed too.
+    methods = (vars(base).get("__new__") for base in cls.__mro__)
+    builtin_new = next(method for method in methods if isinstance(method, types.BuiltinFunctionType))
+    new = functools.partial(builtin_new, cls)
     if not caches_hash(cls):
         return new
 
     def make() -> Any:
-        made = new()
-        object.__setattr__(made, _HASH, None)
-        return made
+        instance = new()
+        object.__setattr__(instance, _HASH, None)
+        return instance
 
     return make
 
@@ -441,18 +449,17 @@ def _written_constructor(cls: Any, fields: Iterable[Field]) -> Callable[[Any], o
     parameters = list(signature_of(cls.__init__).parameters.values())[1:]  # without `self`
     names = {field.argument or field.name: field.name for field in fields}  # from parameters to fields
     for parameter in parameters:
-        is_required = parameter.default is parameter.empty and parameter.kind not in (
-            parameter.VAR_POSITIONAL,
-            parameter.VAR_KEYWORD,
-        )
+        is_variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+        is_required = parameter.default is parameter.empty and not is_variadic
         if is_required and (parameter.name not in names or parameter.kind is parameter.POSITIONAL_ONLY):
             raise Unsupported(f"its __init__ needs {parameter.name!r}, which is not a field, so it cannot be recreated")
     if not any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters):
         names = {parameter.name: names[parameter.name] for parameter in parameters if parameter.name in names}
-    return lambda made: made.__init__(**{argument: getattr(made, name) for argument, name in names.items()})
+    return lambda self: self.__init__(**{argument: getattr(self, name) for argument, name in names.items()})
 
 
-def _hook(cls: Any) -> Callable[[Any], object] | None:
+def _post_init_hook(cls: Any) -> Callable[[Any], object] | None:
+    """Return a function that runs ``__attrs_post_init__`` or ``__post_init__``; None if the class has neither."""
     if attrs.has(cls):
         attrs_hook: Callable[[Any], object] | None = getattr(cls, "__attrs_post_init__", None)
         return attrs_hook
@@ -468,7 +475,7 @@ def _hook(cls: Any) -> Callable[[Any], object] | None:
                     f"its __post_init__ needs {field.name!r}, an InitVar, which objects do not store; give it a default"
                 )
             arguments.append(field.default)
-    return (lambda made: hook(made, *arguments)) if arguments else hook
+    return (lambda instance: hook(instance, *arguments)) if arguments else hook
 
 
 def _generated_constructor(fields: Iterable[Field], hook: Callable[[Any], object] | None) -> Callable[[Any], object]:
@@ -478,14 +485,14 @@ def _generated_constructor(fields: Iterable[Field], hook: Callable[[Any], object
     if hook is not None and not converters and not validators:
         return hook
 
-    def run(made: Any) -> None:
+    def run(instance: Any) -> None:
         for name, convert in converters:
-            if hasattr(made, name):
-                object.__setattr__(made, name, convert(getattr(made, name), made))
+            if hasattr(instance, name):
+                object.__setattr__(instance, name, convert(getattr(instance, name), instance))
         for name, validate in validators:
-            if hasattr(made, name):
-                validate(made, getattr(made, name))
+            if hasattr(instance, name):
+                validate(instance, getattr(instance, name))
         if hook is not None:
-            hook(made)
+            hook(instance)
 
     return run

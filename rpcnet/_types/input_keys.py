@@ -128,8 +128,9 @@ class InputKeys:
             adds_aliases: whether the added keys are the aliases or the names.
         """
         replace = functools.partial(_Shape.watched, watch=watch, names=adds_aliases)
-        add: Any = functools.partial(_Shape.rename, is_by_name=False, keeps_names=False)
-        both = self.with_keys(self.with_keys(data, replace), add if adds_aliases else _Shape.by_names, adds=True)
+        to_aliases: Any = functools.partial(_Shape.rename, is_by_name=False, keeps_names=False)
+        watched = self.with_keys(data, replace)
+        both = self.with_keys(watched, to_aliases if adds_aliases else _Shape.by_names, adds=True)
         return copied_data(both)
 
     def with_keys(self, data: Any, rename: Callable[..., Any], *, is_by_name: bool = False, adds: bool = False) -> Any:
@@ -141,27 +142,34 @@ class InputKeys:
         kinds = self._kinds
 
         def visit(value: Any, schemas: Sequence[Schema]) -> Any:
-            if (kind := type(value)) not in kinds or not schemas:
+            """Rename the keys in a value that any of these schemas may read."""
+            kind = type(value)
+            if kind not in kinds or not schemas:
                 return value
             shapes = self._shapes_of(schemas)
             if kind is dict:
                 shapes = _best(shapes, value)
                 if not shapes:
                     return value
-                inner = {
-                    key: visit(one, _at(shapes, key, is_by_name=is_by_name))
-                    for key, one in value.items()
-                    if type(one) in kinds
+                visited = {
+                    key: visit(inner, _at(shapes, key, is_by_name=is_by_name))
+                    for key, inner in value.items()
+                    if type(inner) in kinds
                 }
-                moved = rename(shapes[0], value | inner)
-                return value | moved if adds else moved
+                renamed = rename(shapes[0], value | visited)
+                return value | renamed if adds else renamed
             if kind in (list, tuple) and not kinds.isdisjoint(map(type, value)):
                 # Each shape has a row of schemas for the items. The last schema also applies to all further items.
                 rows = [shape.items for shape in shapes if shape.items]
-                return kind([visit(one, [row[min(at, len(row) - 1)] for row in rows]) for at, one in enumerate(value)])
-            in_text = [shape.in_text for shape in shapes if shape.in_text]
-            if in_text and (found := visit(parsed := parsed_text(value), in_text)) != parsed:
-                return importlib.import_module("pydantic_core").to_json(found).decode()
+                return kind(
+                    [visit(item, [row[min(at, len(row) - 1)] for row in rows]) for at, item in enumerate(value)]
+                )
+            if in_text := [shape.in_text for shape in shapes if shape.in_text]:
+                # The value is the text for a `Json[...]`. It is only written again if a key has changed.
+                parsed = parsed_text(value)
+                renamed = visit(parsed, in_text)
+                if renamed != parsed:
+                    return importlib.import_module("pydantic_core").to_json(renamed).decode()
             return value
 
         return visit(data, [self._schema.root])
@@ -170,7 +178,7 @@ class InputKeys:
         """Return the shapes that a value of any of these schemas may have. A union has one for each member."""
         for schema in schemas:
             if id(schema) not in self._shapes:
-                self._shapes[id(schema)] = [_Shape(*found) for found in self._ends(schema, {}, set())]
+                self._shapes[id(schema)] = [_Shape(end, owner) for end, owner in self._ends(schema, {}, set())]
         if len(schemas) == 1:
             return self._shapes[id(schemas[0])]
         return list(dict.fromkeys(shape for schema in schemas for shape in self._shapes[id(schema)]))
@@ -183,12 +191,15 @@ class InputKeys:
         if id(schema) in seen:
             return
         seen.add(id(schema))
-        owner = schema if "config" in schema else owner
+        if "config" in schema:
+            owner = schema
+        # A `Json[...]` does not pass the value itself on, but the data in its text.
         wrapped = None if schema.get("type") == "json" else wrapped_schema(schema, self._schema.named)
         wrapped = wrapped or replaced_schema(schema)
-        for inner in (passed_to := [wrapped] if wrapped else member_schemas(schema)):
-            yield from self._ends(inner, owner, seen)
-        if not passed_to:
+        receivers = [wrapped] if wrapped else member_schemas(schema)
+        for receiver in receivers:
+            yield from self._ends(receiver, owner, seen)
+        if not receivers:
             yield schema, owner
 
 
@@ -199,69 +210,103 @@ class _Shape:
     """
 
     def __init__(self, schema: Schema, owner: Schema) -> None:
-        config = owner.get("config", {})
-        self.fields, self.items = field_schemas(schema), item_schemas(schema)
+        self.fields = field_schemas(schema)
+        self.items = item_schemas(schema)
         self.others = schema.get("values_schema") or schema.get("extras_schema")
         """The schema for the values under keys that belong to no field; None if there is none."""
         self.in_text = schema.get("schema") if schema["type"] == "json" else None
-        self._paths = paths = {name: input_paths(name, field) for name, field in self.fields.items()}
+        """For ``Json[...]``: the schema of the data in the text."""
+        self._paths = {name: input_paths(name, field) for name, field in self.fields.items()}
+        """The paths of each field, in the order in which pydantic tries them."""
         self.inner = self.fields | {
             path[0]: _around(self.fields[name], path[1:])
-            for name, own in paths.items()
-            for path in own
+            for name, paths in self._paths.items()
+            for path in paths
             if path != [name]
         }
-        """The schema for the value of each key."""
-        self._keys = {name: {path[0] for path in own} for name, own in paths.items()}
+        """The schema for the value of each key, be it a name or an alias."""
+        self._keys = {name: {path[0] for path in paths} for name, paths in self._paths.items()}
+        """For each field: the keys with which its paths begin."""
         self._known = set().union(*self._keys.values())
         self._aliases = {key for name, keys in self._keys.items() for key in keys - {name}}
-        self._targets = {name: own[0] for name, own in paths.items() if own[0] != [name]}
+        self._targets = {name: paths[0] for name, paths in self._paths.items() if paths[0] != [name]}
+        """For each key that ``rename`` moves: the path to which its value goes."""
+        # Paths with a negative index are moved to the end, so that they are filled when their lists are complete.
         from_end = [name for name, path in self._targets.items() if type(path[-1]) is int and path[-1] < 0]
-        self._targets |= {name: self._targets.pop(name) for name in from_end}  # last, when their lists are complete
-        self._accepted = {name for name, path in self._targets.items() if path[0] not in paths} - self._aliases
+        self._targets |= {name: self._targets.pop(name) for name in from_end}
+        self._accepted = {name for name, path in self._targets.items() if path[0] not in self._paths} - self._aliases
+        """The names that pydantic can be told to read, without confusing them with another field."""
+        self._follow_settings(owner)
+
+    def _follow_settings(self, owner: Schema) -> None:
+        """Adjust the renaming for a class that does not read aliases, or that has its own ``__init__``."""
+        config = owner.get("config", {})
         if config.get("validate_by_alias") is False:
             # The class only reads names, so the direction is reversed: each plain alias moves to its name.
             self._targets = {
-                key: [name] for name, own in paths.items() for key, *rest in own if not rest and key not in paths
+                key: [name]
+                for name, paths in self._paths.items()
+                for key, *rest in paths
+                if not rest and key not in self._paths
             }
             self._aliases = set()
         elif owner.get("custom_init"):
             parameters = signature_of(owner["cls"].__init__).parameters
-            self._accepted = self._accepted if config.get("validate_by_name") else set()  # it validates by itself
+            if not config.get("validate_by_name"):
+                self._accepted = (
+                    set()
+                )  # `__init__` starts a validation of its own, which rpcnet's options do not reach.
             self._targets = {name: path for name, path in self._targets.items() if name not in parameters}
 
     def fit(self, data: Mapping[Any, Any]) -> tuple[bool, int, int]:
-        """Return whether a dict may be valid, how many of its keys are known, and how many need no renaming."""
-        if not self.fields:  # pydantic prefers a dict that takes any value
-            return True, len(data) if self.others and self.others["type"] == "any" else 0, len(data)
+        """Return a score for how well a dict fits this shape; a greater score is better.
+
+        The score says whether the dict may be valid, how many of its keys are known, and how many need no renaming.
+        """
+        if not self.fields:
+            # Among the members of a union, pydantic prefers a dict that takes any value.
+            takes_any_value = self.others and self.others["type"] == "any"
+            return True, len(data) if takes_any_value else 0, len(data)
         may_be_valid = all(_allows(field, self._keys[name], data) for name, field in self.fields.items())
         return may_be_valid, len(self._known.intersection(data)), len(data.keys() - self._targets.keys())
 
     def watched(self, data: dict[Any, Any], *, watch: Callable[..., str], names: bool) -> dict[Any, Any]:
-        fields: dict[str, list[str]] = {}
+        """Return a dict in which ``watch`` has replaced the names that have an alias, or without ``names`` the aliases.
+
+        A key that is both a name and an alias is never replaced.
+        """
+        fields_by_key: dict[str, list[str]] = {}
         for name, keys in self._keys.items():
-            for key in (self._targets.keys() & {name}) - self._aliases if names else keys - self.fields.keys():
-                fields.setdefault(key, []).append(name)
-        return {watch(key, fields[key]) if key in fields else key: value for key, value in data.items()}
+            watched_keys = (self._targets.keys() & {name}) - self._aliases if names else keys - self.fields.keys()
+            for key in watched_keys:
+                fields_by_key.setdefault(key, []).append(name)
+        return {watch(key, fields_by_key[key]) if key in fields_by_key else key: value for key, value in data.items()}
 
     def by_names(self, data: dict[Any, Any]) -> dict[Any, Any]:
-        found = {key: value for key, value in data.items() if key not in self._aliases}
+        """Return a dict in which the values under aliases have moved to the names of their fields."""
+        named = {key: value for key, value in data.items() if key not in self._aliases}
         for name, paths in self._paths.items():
             for path in reversed(paths):  # The first path wins, as in pydantic.
                 if path[0] in self._aliases:
-                    with contextlib.suppress(LookupError, TypeError):
-                        found[name] = functools.reduce(operator.getitem, path, data)
-        return found
+                    with contextlib.suppress(LookupError, TypeError):  # The data has nothing at this path.
+                        named[name] = functools.reduce(operator.getitem, path, data)
+        return named
 
     def rename(self, data: dict[Any, Any], *, is_by_name: bool, keeps_names: bool) -> dict[Any, Any]:
-        moved = {
-            key: data.pop(key)
-            for key in self._targets
-            if key in data and (is_by_name or key not in self._aliases) and not (keeps_names and key in self._accepted)
-        }
+        """Move the values of a dict to their targets, in place. The options are those of ``InputKeys.renamed``."""
+        # Take all values out first, because the target of one value may be the old key of another.
+        moved = {}
+        for key in self._targets:
+            is_alias = not is_by_name and key in self._aliases
+            may_stay = keeps_names and key in self._accepted
+            if key in data and not is_alias and not may_stay:
+                moved[key] = data.pop(key)
         for key, value in moved.items():
             first, *rest = self._targets[key]
-            data[first] = _with_value(data.get(first, _gap()), rest, value) if rest or first in data else value
+            if rest or first in data:
+                data[first] = _with_value(data.get(first, _gap()), rest, value)
+            else:
+                data[first] = value
         return data
 
 
@@ -277,26 +322,32 @@ def copied_data(data: Any) -> Any:
 def _around(field: Schema, path: Sequence[Any]) -> Schema:
     """Return a schema for the containers through which an ``AliasPath`` leads to a field."""
     for step in reversed(path):
-        field = {
-            "type": "path",
-            **({"items_schema": field} if type(step) is int else {"fields": {step: {"schema": field}}}),
-        }
+        if type(step) is int:
+            field = {"type": "path", "items_schema": field}
+        else:
+            field = {"type": "path", "fields": {step: {"schema": field}}}
     return field
 
 
 def _best(shapes: Sequence[_Shape], data: Mapping[Any, Any]) -> list[_Shape]:
-    found = [shape for shape in shapes if shape.fields or shape.others]
-    if len(found) < 2:
-        return found
-    fits = [shape.fit(data) for shape in found]
+    """Return the shapes that fit a dict best. There are several if they fit equally well."""
+    candidates = [shape for shape in shapes if shape.fields or shape.others]
+    if len(candidates) < 2:
+        return candidates
+    fits = [shape.fit(data) for shape in candidates]
     best = max(fits)
-    return [shape for shape, fit in zip(found, fits, strict=True) if fit == best]
+    return [shape for shape, fit in zip(candidates, fits, strict=True) if fit == best]
 
 
 def _at(shapes: Sequence[_Shape], key: Any, *, is_by_name: bool) -> list[Schema]:
-    """Return the schemas that read the value of a key."""
-    found = ((is_by_name and one.fields.get(key)) or one.inner.get(key, one.others) for one in shapes)
-    return [schema for schema in found if schema]
+    """Return the schemas with which these shapes read the value under a key."""
+    schemas = []
+    for shape in shapes:
+        named_field = shape.fields.get(key) if is_by_name else None
+        schema = named_field or shape.inner.get(key, shape.others)
+        if schema:
+            schemas.append(schema)
+    return schemas
 
 
 def _allows(field: Schema, keys: set[Any], data: Mapping[Any, Any]) -> bool:

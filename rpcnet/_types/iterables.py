@@ -47,21 +47,24 @@ def has_raw_iterator(value: Any, *, has_serializer: bool = True) -> bool:
     ``has_serializer`` says whether a serializer of the application may apply to the value. In that case, only Python's
     own iterators count, such as generators: the serializer may write a file or a database cursor without reading it.
     """
-    left = [value]
-    seen: dict[int, object] = {}  # there may be cycles that a serializer does not follow
-    while left:
-        one = left.pop()
-        cls = type(one)
+    waiting = [value]
+    seen: dict[int, object] = {}  # There may be cycles, which a serializer does not follow.
+    while waiting:
+        part = waiting.pop()
+        cls = type(part)
         if hasattr(cls, "__next__") and not _is_data(cls):
             if cls.__module__ in ("builtins", "itertools"):
                 return True
             if not has_serializer and cls.__name__ != "ValidatorIterator":
-                has_serializer = any(map(_has_serializer, {type(each) for each in seen.values()}))
+                # The iterator may be inside an object whose class has a serializer.
+                has_serializer = any(map(_has_serializer, {type(container) for container in seen.values()}))
                 if not has_serializer:
                     return True
-        elif id(one) not in seen and not _SCALARS.issuperset(map(type, inside := _inside(one))):
-            seen[id(one)] = one
-            left += [each for each in inside if type(each) not in _SCALARS]
+        elif id(part) not in seen:
+            contents = _inside(part)
+            if not _SCALARS.issuperset(map(type, contents)):
+                seen[id(part)] = part
+                waiting += [inner for inner in contents if type(inner) not in _SCALARS]
     return False
 
 
@@ -85,9 +88,10 @@ def _inside(value: Any) -> Iterable[Any]:
         return (*map(vars(value).get, cls.__pydantic_fields__), getattr(value, "__pydantic_extra__", None))
     names: Any = getattr(cls, "__dataclass_fields__", None)
     names = names or (attrs.fields_dict(cls) if attrs.has(cls) else getattr(cls, "__struct_fields__", ()))
-    stored = getattr(value, "__dict__", {})  # reading a deprecated field would warn
-    if stored:  # what is neither there nor in a slot is lazy, and reading it may run a query
-        names = [one for one in names if one in stored or inspect.ismemberdescriptor(getattr(cls, one, None))]
+    stored = getattr(value, "__dict__", {})  # Reading a deprecated field with getattr would warn.
+    if stored:
+        # A field that is neither in the `__dict__` nor in a slot is lazy, and reading it may run a database query.
+        names = [name for name in names if name in stored or inspect.ismemberdescriptor(getattr(cls, name, None))]
     return [stored[name] if name in stored else getattr(value, name, None) for name in names]
 
 

@@ -166,13 +166,14 @@ def describe_single_type(annotation: Any) -> Annotation:
         return _describe_literal(annotation)
     if origin is tuple or annotation is tuple:
         return _describe_tuple(annotation)
-    if isinstance(origin or annotation, type) and (origin or annotation) in _CONTAINERS:
-        return _describe_container(origin or annotation, typing.get_args(annotation))
+    cls = origin or annotation
+    if isinstance(cls, type) and cls in _CONTAINERS:
+        return _describe_container(cls, typing.get_args(annotation))
     if (sent := sent_as(annotation)) is not None:
-        return Annotation(Form.CUSTOM, origin or annotation, (sent,))
-    array = read_array_type(annotation)
-    if array is not None:
-        return Annotation(Form.ARRAY, array[0], array[1:])
+        return Annotation(Form.CUSTOM, cls, (sent,))
+    if (array := read_array_type(annotation)) is not None:
+        array_class, array_type = array
+        return Annotation(Form.ARRAY, array_class, (array_type,))
     if is_stream(annotation):
         raise Unsupported(STREAM_IS_NO_VALUE)
     if isinstance(origin, type) and has_fields(origin):
@@ -201,8 +202,9 @@ def _describe_class(cls: type) -> Annotation:
     if has_fields(cls):
         parameters = getattr(cls, "__parameters__", ())
         if parameters:
-            is_checked = has_validator(cls)
-            return _describe_generic(cls, tuple(map(unspecified if is_checked else _unspecified, parameters)))
+            # A generic class without type arguments. pydantic checks the constraints of its own classes.
+            default_argument = unspecified if has_validator(cls) else _unspecified
+            return _describe_generic(cls, tuple(map(default_argument, parameters)))
         return Annotation(Form.CLASS, cls)
     raise Unsupported(
         "the only classes that can be sent are attrs classes, dataclasses, enums, named tuples, typed dicts, "
@@ -229,7 +231,9 @@ def _describe_container(cls: Any, arguments: tuple[Any, ...]) -> Annotation:
     arguments = arguments or (Any,) * count
     if cls is collections.defaultdict and _base(arguments[-1]) not in _FACTORIES:
         raise Unsupported("its factory is not sent, and only follows from values such as int or list; write dict")
-    return Annotation(form, runtime, (*arguments, int) if cls is collections.Counter else arguments)
+    if cls is collections.Counter:
+        arguments = (*arguments, int)  # Its annotation only names the type of the keys.
+    return Annotation(form, runtime, arguments)
 
 
 def collection_maker(described: Annotation) -> Callable[[Any], Any]:
@@ -274,7 +278,8 @@ def _describe_literal(annotation: Any) -> Annotation:
             _describe_enum(type(value))
         elif type(value) not in PLAIN_TYPES:
             raise Unsupported(f"a Literal holds None, bool, int, str, bytes or members of enums, not {value!r}")
-    if len({(type(sent), sent) for sent in map(sent_literal, values)}) < len(values):
+    distinct = {(type(sent), sent) for sent in map(sent_literal, values)}  # with the types, because True == 1
+    if len(distinct) < len(values):
         raise Unsupported("two of its values are sent alike, because a member of an enum is sent as its value")
     return Annotation(Form.LITERAL, annotation, values)
 
@@ -292,8 +297,12 @@ def _describe_tuple(annotation: Any) -> Annotation:
 
 
 def long_tag(annotation: Any) -> str:
-    """Return a name for a member that shares its short one. It depends neither on order nor on Python's version."""
-    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
+    """Return the tag for a member of a union whose plain name is ambiguous, such as ``dict[str, int]``.
+
+    Both sides must compute the same tag, so it depends neither on the order of members nor on the version of Python.
+    """
+    origin = typing.get_origin(annotation)
+    arguments = typing.get_args(annotation)
     if origin is typing.Annotated:
         return long_tag(arguments[0])
     if origin in (typing.Union, types.UnionType, typing.Literal):
@@ -304,8 +313,9 @@ def long_tag(annotation: Any) -> str:
     name = "..." if cls is Ellipsis else getattr(cls, "__name__", "NoneType")
     if origin is None and isinstance(cls, type) and has_fields(cls):
         return f"{cls.__module__.rpartition('.')[2]}.{name}"
-    inner = ", ".join(one.__name__ if isinstance(one, type) else long_tag(one) for one in arguments)
-    inner = inner if len(inner) <= _MAX_TAG else f"{zlib.crc32(inner.encode()):08x}"
+    inner = ", ".join(part.__name__ if isinstance(part, type) else long_tag(part) for part in arguments)
+    if len(inner) > _MAX_TAG:
+        inner = f"{zlib.crc32(inner.encode()):08x}"
     return f"{name}[{inner}]" if inner else name
 
 

@@ -126,7 +126,7 @@ def _named_tuple(cls: Any) -> Model:
             raise Unsupported(f"{cls.__name__}.{name} has no annotation")
     defaults = cls._field_defaults
     fields = {name: Field(name, hints[name], name, defaults.get(name, attrs.NOTHING)) for name in cls._fields}
-    return Model(fields, lambda found: cls(**found), cls._asdict)
+    return Model(fields, lambda values: cls(**values), cls._asdict)
 
 
 def _typed_dict(cls: Any) -> Model:
@@ -148,15 +148,16 @@ def _typed_dict(cls: Any) -> Model:
         reject_repeated(aliases, others)
         return value | {EXTRA_KEY: others} if others else value
 
-    def open_build(found: dict[str, Any]) -> dict[str, Any]:
-        reject_repeated(aliases, others := found.pop(EXTRA_KEY, {}))
-        found.update(others)
-        return found
+    def open_build(values: dict[str, Any]) -> dict[str, Any]:
+        others = values.pop(EXTRA_KEY, {})
+        reject_repeated(aliases, others)
+        values.update(others)
+        return values
 
     if (extra := _extra_items(cls)) is not None:
         aliases = _aliases_of_keys(cls, full)
         return Model(fields, open_build, open_content, extra=extra)
-    return Model(fields, lambda found: found, content)
+    return Model(fields, lambda values: values, content)
 
 
 def _aliases_of_keys(cls: Any, hints: Mapping[str, Any]) -> frozenset[str]:
@@ -165,14 +166,15 @@ def _aliases_of_keys(cls: Any, hints: Mapping[str, Any]) -> frozenset[str]:
     pieces = list(hints.values())
     for piece in pieces:
         pieces += typing.get_args(piece)
-    found = aliases_of(piece for piece in pieces if type(piece).__name__ == "FieldInfo")
-    generate = config_of(cls).get("alias_generator")
-    if generate is None:
-        return found
-    generated = (
-        one for name in hints for one in ([generate(name)] if callable(generate) else generate.generate_aliases(name))
-    )
-    return found.union(one for one in generated if isinstance(one, str))
+    declared = aliases_of(piece for piece in pieces if type(piece).__name__ == "FieldInfo")
+
+    generator = config_of(cls).get("alias_generator")
+    if generator is None:
+        return declared
+    generated = []
+    for name in hints:  # The generator is a function, or an `AliasGenerator` with several aliases for each name.
+        generated += [generator(name)] if callable(generator) else generator.generate_aliases(name)
+    return declared.union(alias for alias in generated if isinstance(alias, str))
 
 
 def _extra_items(cls: Any) -> Any:
@@ -186,10 +188,9 @@ def _extra_items(cls: Any) -> Any:
     if extra not in (typing.Never, None) and not repr(extra).endswith("NoExtraItems"):
         # Resolve forward references.
         holder = types.SimpleNamespace(__annotations__={"it": extra})
+        module_names = getattr(sys.modules.get(cls.__module__), "__dict__", {})
         try:
-            return typing.get_type_hints(
-                holder, getattr(sys.modules.get(cls.__module__), "__dict__", {}), include_extras=True
-            )["it"]
+            return typing.get_type_hints(holder, module_names, include_extras=True)["it"]
         except NameError:
             return None
     if setting := config_of(cls).get("extra"):
@@ -206,45 +207,52 @@ def _is_required(cls: Any, name: str, hint: Any) -> bool:
     return origin is typing.Required or (origin is not typing.NotRequired and name in cls.__required_keys__)
 
 
-def _struct(cls: Any) -> Model:
-    msgspec: Any = importlib.import_module("msgspec")
-    hints = type_hints(cls)
+def _struct_fields(msgspec: Any, cls: Any, hints: Mapping[str, Any]) -> dict[str, Field]:
     fields = {}
-    for each in msgspec.structs.fields(cls):
-        default: Any = attrs.NOTHING if each.default is msgspec.NODEFAULT else each.default
-        if each.default_factory is not msgspec.NODEFAULT:
-            default = attrs.Factory(each.default_factory)
-        hint = hints[each.name]
+    for info in msgspec.structs.fields(cls):
+        default: Any = attrs.NOTHING if info.default is msgspec.NODEFAULT else info.default
+        if info.default_factory is not msgspec.NODEFAULT:
+            default = attrs.Factory(info.default_factory)
+        # UNSET is never sent, so `int | UnsetType` becomes `int`.
+        hint = hints[info.name]
         others = [kind for kind in typing.get_args(hint) if kind is not msgspec.UnsetType]
         if typing.get_origin(hint) in (typing.Union, types.UnionType) and others:
             hint = typing.Union[tuple(others)]  # noqa: UP007 - computed
-        fields[each.name] = Field(each.name, hint, each.name, default, may_be_absent=default is msgspec.UNSET)
+        fields[info.name] = Field(info.name, hint, info.name, default, may_be_absent=default is msgspec.UNSET)
+    return fields
 
-    def build(found: dict[str, Any]) -> Any:
-        given = types.SimpleNamespace(**found)
-        for name, adapt in numbers.items():
-            if name in found:
-                setattr(given, name, adapt(found[name]))
-        for name, default in defaults:
-            if name in found and is_default(found[name], default):
-                delattr(given, name)  # msgspec does not validate defaults
-        if needs_dict:
-            return msgspec.convert(
-                {keys[name]: value for name, value in vars(given).items()}, cls, from_attributes=True
-            )
-        return msgspec.convert(given, cls, from_attributes=True)
 
-    def content(value: Any) -> dict[str, Any]:
-        return {name: inner for name, inner in msgspec.structs.asdict(value).items() if inner is not msgspec.UNSET}
+def _struct(cls: Any) -> Model:
+    msgspec: Any = importlib.import_module("msgspec")
+    hints = type_hints(cls)
+    fields = _struct_fields(msgspec, cls, hints)
+    encoded_names = dict(zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True))
+    enum_adapters = field_adapters(hints, _enum_number)
+    defaults = [(name, field.default) for name, field in fields.items() if field.is_optional]
 
     # Before 0.20, msgspec aborts the process if it converts an object and __post_init__ then assigns a container.
     is_old = [int(part) for part in msgspec.__version__.split(".")[:2]] < [0, 20]
     needs_dict = is_old and hasattr(cls, "__post_init__") and not cls.__struct_config__.array_like
-    keys = dict(zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True))
-    numbers = field_adapters(hints, _enum_number)
-    defaults = [(name, field.default) for name, field in fields.items() if field.is_optional]
-    if not any(field.may_be_absent for field in fields.values()):
-        content = msgspec.structs.asdict
+
+    def build(values: dict[str, Any]) -> Any:
+        # Unlike the constructor, `msgspec.convert` validates the fields. It reads them from this object's attributes.
+        source = types.SimpleNamespace(**values)
+        for name, adapt in enum_adapters.items():
+            if name in values:
+                setattr(source, name, adapt(values[name]))
+        for name, default in defaults:
+            if name in values and is_default(values[name], default):
+                delattr(source, name)  # msgspec does not validate defaults, so they may be invalid.
+        if needs_dict:
+            by_encoded_name = {encoded_names[name]: value for name, value in vars(source).items()}
+            return msgspec.convert(by_encoded_name, cls, from_attributes=True)
+        return msgspec.convert(source, cls, from_attributes=True)
+
+    def without_unset(value: Any) -> dict[str, Any]:
+        return {name: inner for name, inner in msgspec.structs.asdict(value).items() if inner is not msgspec.UNSET}
+
+    may_be_unset = any(field.may_be_absent for field in fields.values())
+    content = without_unset if may_be_unset else msgspec.structs.asdict
     return Model(fields, build, content, has_code=hasattr(cls, "__post_init__"), is_validated=True)
 
 

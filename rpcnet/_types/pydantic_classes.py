@@ -87,12 +87,11 @@ def _extra_annotation(cls: Any) -> Any:
     """Return the annotation of a model's extra fields, which is the T in ``__pydantic_extra__: dict[str, T]``."""
     for base in cls.__mro__:
         if base.__module__ != "pydantic.main" and (hint := own_annotations(base).get(EXTRA_KEY)) is not None:
-            holder, names = (
-                SimpleNamespace(__annotations__={"it": hint}),
-                getattr(sys.modules.get(base.__module__), "__dict__", {}),
-            )
+            holder = SimpleNamespace(__annotations__={"it": hint})
+            module_names = getattr(sys.modules.get(base.__module__), "__dict__", {})
             try:
-                return typing.get_args(typing.get_type_hints(holder, names, include_extras=True)["it"])[1]
+                resolved = typing.get_type_hints(holder, module_names, include_extras=True)["it"]
+                return typing.get_args(resolved)[1]
             except (NameError, IndexError):
                 break
     return Any
@@ -134,36 +133,40 @@ def read_pydantic_dataclass(cls: Any, plain: Model, as_json: Sequence[str] = ())
     pydantic = importlib.import_module("pydantic")
     pydantic.dataclasses.rebuild_dataclass(cls, raise_errors=False)
     _reject_imports(cls)
-    arguments = importlib.import_module("pydantic_core").ArgsKwargs
+    args_kwargs = importlib.import_module("pydantic_core").ArgsKwargs
     new = empty_object(cls)
-    infos, fields = cls.__pydantic_fields__, plain.fields
+    infos = cls.__pydantic_fields__
+    fields = plain.fields
     encoders = encoders_of(cls, as_json)
-    members = _adapters(infos, _member) if cls.__pydantic_config__.get("use_enum_values") else {}
+    enum_members = _adapters(infos, _member) if cls.__pydantic_config__.get("use_enum_values") else {}
     is_lazy = has_iterators(cls)
     by_alias = bool(as_json) and _accepts_aliases(infos)
     has_code = bool(encoders) or is_lazy or runs_code(cls)
 
-    def as_arguments(given: _Fields, **options: Any) -> Any:
-        validator_of(cls)(arguments((), given), self_instance=(made := new()), **options)
-        return made
+    def construct(arguments: _Fields, **options: Any) -> Any:
+        """Do what the generated constructor does, but with options for the validator."""
+        instance = new()
+        validator_of(cls)(args_kwargs((), arguments), self_instance=instance, **options)
+        return instance
 
     by_name = validates_by_name()
-    validate = _named_validator(cls, as_arguments, by_alias=by_alias) if by_name else as_arguments
+    validate = _named_validator(cls, construct, by_alias=by_alias) if by_name else construct
 
-    def build(found: _Fields) -> Any:
-        given = {
+    def build(values: _Fields) -> Any:
+        arguments = {
             name if by_name else argument: value
-            for name, value in _adapted(found, encoders).items()
-            if (argument := fields[name].argument) is not None and not is_default(found[name], fields[name].default)
+            for name, value in _adapted(values, encoders).items()
+            if (argument := fields[name].argument) is not None and not is_default(values[name], fields[name].default)
         }
-        made = validate(given)
-        for name, value in found.items():
-            if fields[name].argument is None and not (has_code and hasattr(made, name)):
-                object.__setattr__(made, name, value)
-        return with_lists(made) if is_lazy else made
+        instance = validate(arguments)
+        # Set the fields that the constructor does not take, unless the class's own code has computed them.
+        for name, value in values.items():
+            if fields[name].argument is None and not (has_code and hasattr(instance, name)):
+                object.__setattr__(instance, name, value)
+        return with_lists(instance) if is_lazy else instance
 
     def content(value: Any) -> _Fields:
-        return _adapted(plain.content(with_limited_lists(value) if is_lazy else value), members)
+        return _adapted(plain.content(with_limited_lists(value) if is_lazy else value), enum_members)
 
     model = Model(fields, build, content, has_code=has_code, can_restore=True, is_validated=True)
     if cls.__pydantic_config__.get("extra") == "allow":
@@ -205,11 +208,15 @@ class _Models:
         """The fields whose default is an empty container. Other factories may count or read a clock, so rpcnet does
         not call them to find out their result."""
         self._encoders = encoders_of(cls, as_json)
-        self._is_lazy, self._is_open = has_iterators(cls), cls.model_config.get("extra") == "allow"
+        self._is_lazy = has_iterators(cls)
+        """Whether objects may contain iterators."""
+        self._is_open = cls.model_config.get("extra") == "allow"
+        """Whether objects may have extra fields."""
         self._by_alias = bool(as_json) and _accepts_aliases(infos)
         """Whether pydantic is told to read aliases too, which the JSON data of a delegated field may have."""
         self._alias_keys = frozenset(key for info in infos.values() for key in _alias_keys(info))
-        self._aliases = self._alias_keys if self._by_alias or cls.__pydantic_custom_init__ else frozenset()
+        self._read_aliases = self._alias_keys if self._by_alias or cls.__pydantic_custom_init__ else frozenset()
+        """The aliases that pydantic would read as fields if they were in the input."""
         self._names_by_alias = {
             alias: name
             for name, info in infos.items()
@@ -239,79 +246,86 @@ class _Models:
         if self._is_lazy:
             with_limited_lists(value)
         stored = value.__dict__
-        given = value.__pydantic_fields_set__
-        found = {}
+        set_names = value.__pydantic_fields_set__
+        values = {}
         unset = []
         for name, field in self.fields.items():
             if name in stored:
-                if name in given or name not in self._optional:
-                    found[name] = stored[name]
+                if name in set_names or name not in self._optional:
+                    values[name] = stored[name]
                 elif stored[name] is not field.default and not is_default(stored[name], field.default):
-                    found[name] = stored[name]
+                    values[name] = stored[name]
                     unset.append(name)
             elif field.may_be_absent:
                 raise ValueError(f"its field {name!r} has no value, and would arrive as its default; set it")
         if extra := value.__pydantic_extra__:
             if not self._is_open:
                 raise ValueError(f'its extra field {next(iter(extra))!r:.40} would be lost; declare extra="allow"')
-            found[EXTRA_KEY] = extra
+            values[EXTRA_KEY] = extra
         if unset:
-            found[UNSET_KEY] = unset
-        return _adapted(found, self._members) if self._members else found
+            values[UNSET_KEY] = unset
+        return _adapted(values, self._members) if self._members else values
 
-    def build(self, found: _Fields) -> Any:
-        """Return the object with these fields."""
-        if UNSET_KEY not in found:
-            return self._validated(found)
-        given = found.copy()
-        unset = {name: found[name] for name in given.pop(UNSET_KEY) if name in found and name in self._optional}
+    def build(self, values: _Fields) -> Any:
+        """Return the object with these fields, as ``content`` has returned them."""
+        if UNSET_KEY not in values:
+            return self._validated(values)
+        inputs = values.copy()
+        unset = {name: values[name] for name in inputs.pop(UNSET_KEY) if name in values and name in self._optional}
         for name, value in unset.items():
             if type(value) is self._empty.get(name) and not value:
-                del given[name]
+                del inputs[name]  # The default factory creates the same value.
         try:
-            made = self._validated(given)
+            instance = self._validated(inputs)
         except ValueError:
             # Defaults may be invalid. They are accepted if the class creates the same ones itself.
-            made = self._without(unset, given)
-            if made is None or not all(is_default(value, vars(made)[name]) for name, value in unset.items()):
+            instance = self._without(unset, inputs)
+            if instance is None or not all(is_default(value, vars(instance)[name]) for name, value in unset.items()):
                 raise
         else:
-            if self._sees_unset and not given.keys().isdisjoint(unset) and self._without(unset, given) is None:
-                return made
-        made.__pydantic_fields_set__.difference_update(unset)
-        return made
+            if self._sees_unset and not inputs.keys().isdisjoint(unset) and self._without(unset, inputs) is None:
+                return instance  # The validators demand these fields, so they stay marked as set.
+        instance.__pydantic_fields_set__.difference_update(unset)
+        return instance
 
-    def _without(self, unset: _Fields, given: _Fields) -> Any:
-        """Return the object with only the fields that were set; None if it is invalid."""
+    def _without(self, unset: _Fields, inputs: _Fields) -> Any:
+        """Return the object with only the fields that were set; None if that object is invalid."""
         try:
-            return self._validated({name: value for name, value in given.items() if name not in unset})
+            return self._validated({name: value for name, value in inputs.items() if name not in unset})
         except ValueError:
             return None
 
-    def _validated(self, found: _Fields) -> Any:
-        given: Any = _adapted(found, self._encoders) if self.has_code else found
+    def _validated(self, values: _Fields) -> Any:
+        inputs: Any = _adapted(values, self._encoders) if self.has_code else values
         if self._is_root:
-            given = given["root"]
-        made = self._with_extra(given) if self._is_open and EXTRA_KEY in found else self._validate(given)
-        return with_lists(made) if self._is_lazy else made
+            inputs = inputs["root"]
+        instance = self._with_extra(inputs) if self._is_open and EXTRA_KEY in values else self._validate(inputs)
+        return with_lists(instance) if self._is_lazy else instance
 
-    def _with_extra(self, found: _Fields) -> Any:
-        given = found.copy()
-        given.update(extra := given.pop(EXTRA_KEY))
-        # It would stand in for a missing field, neither validated nor hidden. SDKs do repeat the fields that they have.
-        missing = (alias for alias, name in self._names_by_alias.items() if name not in found)
-        if taken := self._aliases.union(missing).intersection(extra):
+    def _with_extra(self, values: _Fields) -> Any:
+        """Validate fields among which there are extra fields. The key of an extra field may clash with an alias."""
+        inputs = values.copy()
+        extra = inputs.pop(EXTRA_KEY)
+        inputs.update(extra)
+
+        # Under the alias of a missing field, an extra field would stand in for that field, neither validated nor
+        # hidden. The alias of a field that is present is allowed, because SDKs do repeat their fields in this way.
+        aliases_of_missing = (alias for alias, name in self._names_by_alias.items() if name not in values)
+        if taken := self._read_aliases.union(aliases_of_missing).intersection(extra):
             raise ValueError(f"its extra field {min(taken)!r} is the alias of a field; use the name of that field")
         reject_repeated(self._hidden_aliases, extra)
         if self._alias_keys.isdisjoint(extra) or _keys_of(self._cls) is None:
-            return self._validate(given)
-        if _extra_annotation(self._cls) is not Any:  # it could not be validated
+            return self._validate(inputs)
+
+        # The fields are about to be renamed to their aliases, and need those keys. So the clashing extra fields are
+        # only added after the validation, which is not acceptable if they have a type to check.
+        if _extra_annotation(self._cls) is not Any:
             reject_repeated(self._alias_keys, extra)
-        repeated = {key: given.pop(key) for key in extra if key in self._alias_keys}  # the field needs that key
-        made = self._validate(given)
-        made.__pydantic_extra__.update(repeated)
-        made.__pydantic_fields_set__.update(repeated)
-        return made
+        repeated = {key: inputs.pop(key) for key in extra if key in self._alias_keys}
+        instance = self._validate(inputs)
+        instance.__pydantic_extra__.update(repeated)
+        instance.__pydantic_fields_set__.update(repeated)
+        return instance
 
 
 def _field(name: str, info: Any, *, is_root: bool) -> Field:
@@ -324,19 +338,23 @@ def _field(name: str, info: Any, *, is_root: bool) -> Field:
 
 
 def _named_validator(cls: Any, validate: Callable[..., Any], *, by_alias: bool) -> Callable[..., Any]:
-    """Return a function that validates fields by name."""
-    if (keys := _keys_of(cls)) is None:
+    """Wrap the validator of a class, so that it takes a dict with the names of fields."""
+    keys = _keys_of(cls)
+    if keys is None:
         return functools.partial(validate, by_name=True, by_alias=by_alias)
-    takes_names = not has_ambiguous_keys(parts := class_parts(cls)) and all(map(_takes_names, parts))
+    parts = class_parts(cls)
+    takes_names = not has_ambiguous_keys(parts) and all(map(_takes_names, parts))
     works_on_objects = any(map(_gets_objects, parts))
 
-    def with_keys(given: Any) -> Any:
-        run = isolated(validate, given) if works_on_objects else validate  # copies are expensive
-        if takes_names:  # as in a call of the constructor, one run is enough if it keeps every value
-            made = outcome(run, copied_data(given), by_name=True)
-            if all(each.one is ABSENT for each in differences(given, made)):
-                return made
-        return Spellings(keys, run, given, is_by_name=True).validated(prefers_names=takes_names)
+    def with_keys(inputs: Any) -> Any:
+        run = isolated(validate, inputs) if works_on_objects else validate  # Copies are expensive.
+        if takes_names:
+            # The constructor takes names too. As in a call of the constructor, one run is enough if it keeps every
+            # value.
+            result = outcome(run, copied_data(inputs), by_name=True)
+            if all(difference.first is ABSENT for difference in differences(inputs, result)):
+                return result
+        return Spellings(keys, run, inputs, is_by_name=True).validated(prefers_names=takes_names)
 
     return with_keys
 
@@ -402,12 +420,12 @@ def _reject_imports(cls: Any) -> None:
 # --- values that differ between the object, the validator and the message
 
 
-def _adapted(found: _Fields, adapters: Mapping[str, _Adapter]) -> _Fields:
-    """Return a new dict with the converted values; validators may modify it."""
-    adapted = found.copy()
+def _adapted(values: _Fields, adapters: Mapping[str, _Adapter]) -> _Fields:
+    """Return a copy of the fields in which the adapters have converted their values. Validators may modify it."""
+    adapted = values.copy()
     for name, adapt in adapters.items():
-        if name in found:
-            adapted[name] = adapt(found[name])
+        if name in values:
+            adapted[name] = adapt(values[name])
     return adapted
 
 
@@ -459,8 +477,14 @@ def _unchanged(value: Any) -> Any:
 
 
 def _adapt_member(others: Sequence[Any], adapters: Sequence[_Adapter], value: Any) -> Any:
-    results = () if type(value) in others else (adapt(value) for adapt in adapters)
-    return next((result for result in results if result is not value), value)
+    """Adapt the value of a union with the first adapter that changes it. ``others`` are the members without one."""
+    if type(value) in others:
+        return value
+    for adapt in adapters:
+        adapted = adapt(value)
+        if adapted is not value:
+            return adapted
+    return value
 
 
 def _adapt_elements(adapters: Sequence[_Adapter], value: Any) -> Any:
@@ -483,8 +507,10 @@ def _adapt_elements(adapters: Sequence[_Adapter], value: Any) -> Any:
 def _member(annotation: Any) -> _Adapter | None:
     """Return a function that finds the member of an enum, of which ``use_enum_values`` has only stored the value."""
     if typing.get_origin(annotation) is typing.Literal:
-        members = [each for each in typing.get_args(annotation) if isinstance(each, Enum)]
-        return (lambda value: next((each for each in members if each.value == value), value)) if members else None
+        members = [literal for literal in typing.get_args(annotation) if isinstance(literal, Enum)]
+        if not members:
+            return None
+        return lambda value: next((literal for literal in members if literal.value == value), value)
     if not isinstance(annotation, type) or not issubclass(annotation, Enum):
         return None
 

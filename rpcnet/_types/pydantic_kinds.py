@@ -43,4 +43,6 @@ def has_deprecated_fields(cls: Any) -> bool:
 
 def field_reader(cls: Any) -> Callable[..., Any]:
     """Return a function like ``getattr`` for the fields of a class, which does not warn about deprecated ones."""
-    return (lambda value, *name: vars(value).get(*name)) if has_deprecated_fields(cls) else getattr
+    if has_deprecated_fields(cls):
+        return lambda value, *name_and_default: vars(value).get(*name_and_default)
+    return getattr

@@ -44,8 +44,9 @@ def is_related_rows(value: object) -> bool:
 
 
 def row_problem(row: Any, fields: Collection[str]) -> tuple[str, str] | None:
-    """Return the first attribute that would arrive with another value, and the reason; None if there is none."""
-    stored, mapped = vars(row), row._sa_class_manager  # noqa: SLF001 - as above
+    """Return the name of the first attribute that would not arrive intact, and the reason; None if all would."""
+    stored = vars(row)
+    mapped = row._sa_class_manager  # noqa: SLF001 - it has no public name
     is_model = is_pydantic_model(type(row))  # pydantic reads the __dict__, which loads nothing
     for name in mapped:
         if name in fields and name not in stored and (is_model or not _can_load(row, name)):

@@ -82,7 +82,9 @@ class _WatchedKey(str):  # noqa: SLOT000 - a subclass of str cannot have slots
         return is_found
 
     def _convert(self, method: Callable[..., str], *rest: Any) -> str:
-        if (text := method(self, *rest)) != str.__str__(self):
+        """Call a method of ``str`` that converts the key, and return a result that is watched too."""
+        text = method(self, *rest)
+        if text != str.__str__(self):
             self.probe.rewritten.update(self.fields)
         return self.probe.watched(text, self.fields)
 
@@ -107,28 +109,42 @@ class _Probe:
     """
 
     def __init__(self, keys: InputKeys, validate: Callable[..., Any], data: Any, *, by_alias: bool) -> None:
-        self.asked, self.repeated, self.rewritten = set[str](), set[str](), set[str]()
-        self._found = set[int]()
+        self.asked = set[str]()
+        """The fields whose watched key was looked up."""
+        self.repeated = set[str]()
+        """The fields whose watched key was looked up more than once."""
+        self.rewritten = set[str]()
+        """The fields whose watched key was converted to a different text, for example by ``lower()``."""
+        self._looked_up = set[int]()
+        """The id of ``_WatchedKey.fields`` for each key that was looked up."""
         both = keys.with_both(data, self.watched, adds_aliases=by_alias)
-        self.asked, self.repeated, self._found = set(), set(), set()
-        options = {} if _is_old_pydantic() else {"extra": "ignore"}
-        self.made = outcome(validate, both, by_alias=by_alias, by_name=not by_alias, **options)
+        # Preparing the data has looked up keys too, which does not count.
+        self.asked.clear()
+        self.repeated.clear()
+        self._looked_up.clear()
+        options = {} if _is_old_pydantic() else {"extra": "ignore"}  # The second key of a field is not an extra field.
+        self.outcome = outcome(validate, both, by_alias=by_alias, by_name=not by_alias, **options)
 
     def watched(self, text: str, fields: list[str]) -> str:
         key = _WatchedKey(text)
-        key.probe, key.fields = self, fields
+        key.probe = self
+        key.fields = fields
         return key
 
     def record(self, fields: list[str]) -> None:
-        """Note a lookup of the key that has this list, which its converted copies share."""
-        (self.repeated if id(fields) in self._found else self.asked).update(fields)
-        self._found.add(id(fields))
+        """Record a lookup of a key. A key and its converted copies share one list of fields, which identifies them."""
+        if id(fields) in self._looked_up:
+            self.repeated.update(fields)
+        else:
+            self.asked.update(fields)
+        self._looked_up.add(id(fields))
 
 
 class _Run(NamedTuple):
     """What the runs and the probes have shown about one spelling."""
 
-    made: Any
+    outcome: Any
+    """The object or the exception from the run in this spelling."""
     probed: Any
     """The outcome of the probe in which pydantic reads this spelling, while validators get both."""
     asked: set[str]
@@ -141,7 +157,8 @@ class _Run(NamedTuple):
 
     @property
     def result(self) -> Any:
-        return self.probed if _failed(self.made) else self.made
+        """The outcome to compare with the other spelling. If the run has failed, the probe stands in for it."""
+        return self.probed if _failed(self.outcome) else self.outcome
 
 
 class Spellings:
@@ -181,32 +198,25 @@ class Spellings:
         """
         if self._aliased == self._named:
             return self.with_aliases()
-        first = outcome(self.with_aliases)
-        second = outcome(self._validate, copied_data(self._named), by_name=True)
-        if not _failed(first) and not _failed(second) and not differing_paths(first, second):
-            return first
-        by_alias = _Probe(self._keys, self._validate, self._named, by_alias=True)
-        by_name = _Probe(self._keys, self._validate, self._aliased, by_alias=False)
-        aliases = _Run(first, by_alias.made, by_name.asked | (by_alias.rewritten - by_alias.asked), by_name.repeated)
-        names = _Run(second, by_name.made, by_alias.asked | (by_name.rewritten - by_name.asked), by_alias.repeated)
-        if not _failed(first) and not names.asked and not self._keys.takes_names and self._ignores(names, aliases):
-            return first
-        if _failed(first) and _failed(second):
-            raise second if names.asked and not aliases.asked else first
-        if _failed(first):
-            if prefers_names and self._is_intact(second, aliases.asked):
-                return second
-            is_invalid = error_types(aliases.probed) - _KEY_ERRORS and not names.asked
-            if is_invalid or (error_types(first) & _KEY_ERRORS and (self._strays or not names.asked)):
-                raise first
-            _excuse(aliases, names, knows_keys=names.asked >= self._names_in(self._named))
-            for field in sorted(names.asked & aliases.asked) if self._reads_both else ():
-                self._check_alias(field, second)
-        elif _failed(second):
-            # Validators that also refuse a made-up key do not check a name: they refuse every key but the aliases.
-            odd = self._keys.with_keys(self._aliased, lambda shape, it: it | {"made_up": 0} if shape.fields else it)
-            errors = error_types(outcome(self._validate, copied_data(odd))) - _KEY_ERRORS
-            _excuse(names, aliases, knows_keys=bool(errors & error_types(aliases.probed)))
+        aliased_outcome = outcome(self.with_aliases)
+        named_outcome = outcome(self._validate, copied_data(self._named), by_name=True)
+        aliases_failed = _failed(aliased_outcome)
+        names_failed = _failed(named_outcome)
+        if not aliases_failed and not names_failed and not differing_paths(aliased_outcome, named_outcome):
+            return aliased_outcome
+
+        aliases, names = self._probed(aliased_outcome, named_outcome)
+        if not aliases_failed and not names.asked and not self._keys.takes_names and self._ignores(names, aliases):
+            return aliased_outcome  # The class and its validators only know aliases, as is usual with FastAPI.
+        if aliases_failed and names_failed:
+            # Report the error from the spelling that the validators know.
+            raise named_outcome if names.asked and not aliases.asked else aliased_outcome
+        if aliases_failed:
+            if prefers_names and self._is_intact(named_outcome, aliases.asked):
+                return named_outcome
+            self._excuse_aliases(aliases, names)
+        elif names_failed:
+            self._excuse_names(aliases, names)
         return self._chosen(aliases, names, prefers_names=prefers_names)
 
     def with_aliases(self) -> Any:
@@ -215,32 +225,86 @@ class Spellings:
         may_add_names = self._is_by_name and not self._strays
         return self._validate(copied_data(self._aliased), by_name=may_add_names or None)
 
+    def _probed(self, aliased_outcome: Any, named_outcome: Any) -> tuple[_Run, _Run]:
+        """Make both probes, and return what is then known about the aliases and about the names."""
+        watches_names = _Probe(self._keys, self._validate, self._named, by_alias=True)
+        watches_aliases = _Probe(self._keys, self._validate, self._aliased, by_alias=False)
+        # A key is spoiled if validators convert it, and do not look up the result.
+        spoiled_names = watches_names.rewritten - watches_names.asked
+        spoiled_aliases = watches_aliases.rewritten - watches_aliases.asked
+        aliases = _Run(
+            aliased_outcome, watches_names.outcome, watches_aliases.asked | spoiled_names, watches_aliases.repeated
+        )
+        names = _Run(
+            named_outcome, watches_aliases.outcome, watches_names.asked | spoiled_aliases, watches_names.repeated
+        )
+        return aliases, names
+
+    def _excuse_aliases(self, aliases: _Run, names: _Run) -> None:
+        """Refuse the data, unless the run with aliases has failed only because the validators need names."""
+        has_invalid_value = error_types(aliases.probed) - _KEY_ERRORS
+        if has_invalid_value and not names.asked:
+            raise aliases.outcome
+        has_wrong_keys = error_types(aliases.outcome) & _KEY_ERRORS
+        if has_wrong_keys and (self._strays or not names.asked):
+            raise aliases.outcome
+        _excuse(aliases, names, knows_keys=names.asked >= self._names_in(self._named))
+        if self._reads_both:
+            # The probes cannot tell whether it was pydantic or a validator that has looked up these aliases.
+            for field in sorted(names.asked & aliases.asked):
+                self._check_alias(field, names.outcome)
+
+    def _excuse_names(self, aliases: _Run, names: _Run) -> None:
+        """Refuse the data, unless the run with names has failed only because the validators need aliases."""
+        # Validators that also refuse a made-up key do not check a name: they refuse every key but the aliases.
+        data = self._keys.with_keys(self._aliased, lambda shape, it: it | {"made_up": 0} if shape.fields else it)
+        errors = error_types(outcome(self._validate, copied_data(data))) - _KEY_ERRORS
+        _excuse(names, aliases, knows_keys=bool(errors & error_types(aliases.probed)))
+
     def _ignores(self, names: _Run, aliases: _Run) -> bool:
-        """Return whether validators in which no probe has seen a name also leave the values of names alone."""
-        if _failed(names.made):
-            return _failed(outcome(self.with_aliases))  # a token may only be valid once
+        """Return whether the run with names can be ignored, given that no probe has seen validators ask for a name.
+
+        Validators may still find names in a way that probes miss. So the run with names must show no sign of a check.
+        """
+        if _failed(names.outcome):
+            # If a second run with aliases fails too, repetition is the cause: a token may only be valid once.
+            return _failed(outcome(self.with_aliases))
         judge = self._judge(aliases, names)
-        for each in differences(aliases.made, names.made, judge.sent):
-            if each.was_sent and each.field in judge.respelled and each.field not in aliases.asked:
-                needed = judge.needed_for(each)
-                # The run with names reads an ambiguous key for two fields, which probes cannot show in pydantic 2.11.
-                is_lost = each.one is ABSENT and not (_is_old_pydantic() and each.field in self._keys.ambiguous_names)
+        for difference in differences(aliases.outcome, names.outcome, judge.sent):
+            field = difference.field
+            if difference.was_sent and field in judge.respelled and field not in aliases.asked:
+                needed = judge.needed_for(difference)
+                is_lost = difference.first is ABSENT  # The run with aliases lacks the field.
+                if is_lost and _is_old_pydantic() and field in self._keys.ambiguous_names:
+                    # It only seems so. The run with names has read one key for two fields, which probes cannot show
+                    # in pydantic 2.11.
+                    is_lost = False
                 if needed is names or (needed is None and is_lost):
                     return False
         return True
 
-    def _check_alias(self, field: str, made: Any) -> None:
-        """Refuse the data if validators that need names change a field when only that has its alias."""
+    def _check_alias(self, field: str, named_outcome: Any) -> None:
+        """Refuse the data if validators that need names also check the alias of a field.
+
+        They do if they change the field's value in a run in which that field alone has its alias.
+        """
         mixed = outcome(self._validate, copied_data(self._keys.with_alias(self._named, field)), by_name=True)
-        found = () if _failed(mixed) else differences(mixed, made, self._keys.by_names(self._named))
-        if any(each.field == field and each.was_sent and each.changes() == (True, False) for each in found):
-            raise _refusal(field)
+        if _failed(mixed):
+            return
+        for difference in differences(mixed, named_outcome, self._keys.by_names(self._named)):
+            if difference.field == field and difference.was_sent and difference.changes() == (True, False):
+                raise _refusal(field)
 
     def _keeps_unknown_keys(self, field: str) -> bool:
-        """Return whether a made-up key beside a field reaches pydantic."""
-        odd = self._keys.with_keys(self._aliased, lambda shape, it: it | {_MADE_UP: 0} if field in shape.fields else it)
-        made = outcome(self._validate, copied_data(odd), by_name=True, extra="forbid")  # unknown to pydantic 2.11
-        return any(one["loc"][-1:] == (_MADE_UP,) for one in error_details(made))
+        """Return whether the validators let a made-up key beside a field through to pydantic."""
+
+        def add_key(shape: Any, fields: dict[Any, Any]) -> dict[Any, Any]:
+            return fields | {_MADE_UP: 0} if field in shape.fields else fields
+
+        # With "forbid", pydantic reports the key if it arrives. pydantic 2.11 lacks the option, so the answer is no.
+        data = self._keys.with_keys(self._aliased, add_key)
+        result = outcome(self._validate, copied_data(data), by_name=True, extra="forbid")
+        return any(error["loc"][-1:] == (_MADE_UP,) for error in error_details(result))
 
     def _judge(self, aliases: _Run, names: _Run) -> _Judge:
         sent = self._keys.by_names(self._named)
@@ -248,36 +312,38 @@ class Spellings:
         keeps_unknown = functools.cache(self._keeps_unknown_keys)
         return _Judge((aliases, names), sent, respelled, keeps_unknown, reads_both=self._reads_both)
 
-    def _is_intact(self, made: Any, fields: set[str]) -> bool:
-        """Return whether an object has everything that was sent, and these fields unchanged."""
-        changes = (each for each in differences(self._named, made) if each.one is not ABSENT)
-        return not any(each.other is ABSENT or each.field in fields for each in changes)
+    def _is_intact(self, result: Any, fields: set[str]) -> bool:
+        """Return whether an object has every value that was sent, and has the values of these fields unchanged."""
+        changes = (change for change in differences(self._named, result) if change.first is not ABSENT)
+        return not any(change.second is ABSENT or change.field in fields for change in changes)
 
     def _names_in(self, data: Any) -> set[str]:
         """Return the keys in some data, at any depth, that are the names of fields with an alias."""
         return self._keys.aliased_names.intersection(_keys_in(data))
 
     def _chosen(self, aliases: _Run, names: _Run, *, prefers_names: bool) -> Any:
-        first = aliases.result
-        second = names.result
-        valid = [run for run in (aliases, names) if not _failed(run.made)]
-        if _failed(first) or _failed(second):
-            return valid[0].made
-        unstable = functools.cache(lambda: differing_paths(first, outcome(self.with_aliases)))  # such as a salt
+        """Return the object from the run that is right about every difference; refuse the data if neither run is."""
+        candidates = [run for run in (aliases, names) if not _failed(run.outcome)]
+        if _failed(aliases.result) or _failed(names.result):
+            return candidates[0].outcome  # There is nothing to compare it with.
+        # The places that differ even between two runs in one spelling, such as a hash with a random salt.
+        unstable = functools.cache(lambda: differing_paths(aliases.result, outcome(self.with_aliases)))
         judge = self._judge(aliases, names)
-        for each in differences(first, second, judge.sent):
-            if each.is_extra and (_failed(aliases.made) or _failed(names.made)):  # a probe does not have the right ones
-                continue
-            needed = names if prefers_names and not differing_paths(each.other, each.sent) else judge.needed_for(each)
+        for difference in differences(aliases.result, names.result, judge.sent):
+            if difference.is_extra and (_failed(aliases.outcome) or _failed(names.outcome)):
+                continue  # One of the results is from a probe, which does not have the right extra fields.
+            keeps_name_run = prefers_names and not differing_paths(difference.second, difference.sent)
+            needed = names if keeps_name_run else judge.needed_for(difference)
             if needed is not None:
-                valid = [run for run in valid if run is needed]
-            elif each.was_sent and not _failed(aliases.made) and each.path not in unstable():
-                valid = []
-            if each.one is ABSENT and each.field in self._strays:
-                valid = [run for run in valid if run is aliases]
-            if not valid:
-                raise _refusal(each.field)
-        return valid[0].made
+                candidates = [run for run in candidates if run is needed]
+            elif difference.was_sent and not _failed(aliases.outcome) and difference.path not in unstable():
+                candidates = []  # A value of the caller depends on the spelling, and nothing explains why.
+            if difference.first is ABSENT and difference.field in self._strays:
+                # The run with names may have the field only because a stray name got past the check of its alias.
+                candidates = [run for run in candidates if run is aliases]
+            if not candidates:
+                raise _refusal(difference.field)
+        return candidates[0].outcome
 
 
 class _Judge:
@@ -302,7 +368,9 @@ class _Judge:
         *,
         reads_both: bool,
     ) -> None:
-        self._runs, self.sent, self.respelled = runs, sent, respelled
+        self._runs = runs
+        self.sent = sent
+        self.respelled = respelled
         self._keeps_unknown_keys = keeps_unknown_keys
         self._reads_both = reads_both
         self._unconfirmed = [
@@ -310,75 +378,104 @@ class _Judge:
         ]
         """For each run: where its result differs from a probe, in which validators had every key that they wanted."""
         self._lost = functools.cache(
-            lambda at: {each.path for each in differences(sent, runs[at].result) if each.other is ABSENT}
+            lambda index: {change.path for change in differences(sent, runs[index].result) if change.second is ABSENT}
         )
-        probed = [differences(run.result, run.probed, sent) for run in runs]
-        self._missed = [{each.path for each in found if each.other is ABSENT or each.changes()[0]} for found in probed]
-        """Where a run has only changed a value because validators missed the other key."""
+        """Takes the index of a run, and returns the paths of the values that were sent but are not in its result."""
+        self._missed = [_missed_paths(run, sent) for run in runs]
 
-    def needed_for(self, found: Difference) -> _Run | None:
+    def needed_for(self, difference: Difference) -> _Run | None:
         """Return the run that is right about a difference; None if that is not evident."""
-        places = [found.path[:length] for length in range(len(found.path) + 1)]
-        is_derived = found.field not in self.respelled
-        can_confirm = not found.is_extra and (is_derived or not self._reads_both)
-        is_confirmed = [can_confirm and paths.isdisjoint(places) for paths in self._unconfirmed]
-        was_asked = [bool(run.asked) if is_derived else found.field in run.asked for run in self._runs]
-        has_seen = [can_confirm and found.was_sent and found.path not in paths for paths in self._missed]
-        has_changed = found.changes() if found.was_sent else (False, False)
-        if found.was_sent and not is_derived and not any(is_confirmed) and (without := self._drops_unseen(found)):
-            return without if self._keeps_others(without, found) else None
+        # A "derived" field has the same key in both runs, so validators must have computed it from other fields.
+        is_derived = difference.field not in self.respelled
+        can_confirm = not difference.is_extra and (is_derived or not self._reads_both)
+        enclosing_paths = [difference.path[:length] for length in range(len(difference.path) + 1)]
+
+        # There are four kinds of evidence for a run, from the strongest to the weakest.
+        # 1. Both probes agree with the run.
+        is_confirmed = [can_confirm and paths.isdisjoint(enclosing_paths) for paths in self._unconfirmed]
+        # 2. The validators ask for the field in the run's spelling. For a derived field, any field counts.
+        was_asked = [bool(run.asked) if is_derived else difference.field in run.asked for run in self._runs]
+        # 3. The run's value is not the effect of a missed key.
+        has_seen = [can_confirm and difference.was_sent and difference.path not in paths for paths in self._missed]
+        # 4. The run has changed the value that was sent, as a check would.
+        has_changed = difference.changes() if difference.was_sent else (False, False)
+
+        if difference.was_sent and not is_derived and not any(is_confirmed):
+            dropping_run = self._drops_unseen(difference)
+            if dropping_run is not None:  # See the last rule at the top of the file.
+                return dropping_run if self._keeps_others(dropping_run, difference) else None
+        aliases, names = self._runs
         for for_aliases, for_names in (is_confirmed, was_asked, has_seen, has_changed):
             if for_aliases != for_names:
-                return self._runs[for_names]
+                return names if for_names else aliases
         return None
 
-    def _drops_unseen(self, found: Difference) -> _Run | None:
-        """Return the run that has lost a field, if validators are not known to look it up."""
-        if found.one is not ABSENT and found.other is not ABSENT:
+    def _drops_unseen(self, difference: Difference) -> _Run | None:
+        """Return the run that has lost a field although no probe saw validators look it up; None if there is none."""
+        if difference.first is not ABSENT and difference.second is not ABSENT:
             return None
-        without, other = self._runs if found.one is ABSENT else reversed(self._runs)
-        is_seen = found.field in without.asked or found.field in (other.repeated if self._reads_both else other.asked)
-        return None if is_seen else without
+        dropping, keeping = self._runs if difference.first is ABSENT else reversed(self._runs)
+        asked_when_kept = keeping.repeated if self._reads_both else keeping.asked
+        is_seen = difference.field in dropping.asked or difference.field in asked_when_kept
+        return None if is_seen else dropping
 
     def _keeps_others(self, run: _Run, lost: Difference) -> bool:
-        """Return whether another key of its spelling, or a made-up one, gets past the validators that drop a field."""
-        with contextlib.suppress(LookupError, TypeError):  # a validator has reshaped the data
-            around = functools.reduce(operator.getitem, lost.path[:-1], self.sent)
-            beside = self.respelled.intersection(around)
-            if any((*lost.path[:-1], name) not in self._lost(run is self._runs[1]) for name in beside):
+        """Return whether the validators that drop a field keep another key of the run's spelling, or a made-up key."""
+        parent_path = lost.path[:-1]
+        with contextlib.suppress(LookupError, TypeError):  # A validator may have reshaped the data.
+            parent = functools.reduce(operator.getitem, parent_path, self.sent)
+            siblings = self.respelled.intersection(parent)
+            index = 1 if run is self._runs[1] else 0
+            if any((*parent_path, name) not in self._lost(index) for name in siblings):
                 return True
         return self._keeps_unknown_keys(lost.field)
 
 
-def _excuse(failed: _Run, other: _Run, *, knows_keys: bool) -> None:
-    """Raise an error, unless the validators of a failed run have only missed the other spelling."""
-    if knows_keys and not failed.asked:  # they may refuse every other key, also in the probes
-        return
-    if not error_types(other.probed) <= _KEY_ERRORS:
-        raise other.probed if isinstance(failed.made, LOOKUP_ERRORS) else failed.made
+def _missed_paths(run: _Run, sent: Any) -> set[tuple[Any, ...]]:
+    """Return where a run has changed or added a value only because validators missed the key of the other spelling."""
+    paths = set()
+    for difference in differences(run.result, run.probed, sent):
+        if difference.second is ABSENT or difference.changes()[0]:
+            paths.add(difference.path)
+    return paths
+
+
+def _excuse(failed: _Run, succeeded: _Run, *, knows_keys: bool) -> None:
+    """Raise an error, unless a run has failed only because the validators missed the other spelling.
+
+    ``knows_keys`` says whether the validators seem to have a list of all keys of the spelling that succeeded.
+    """
+    if knows_keys and not failed.asked:
+        return  # They may refuse every other key. The probes then fail too, and prove nothing.
+    if not error_types(succeeded.probed) <= _KEY_ERRORS:
+        # The good spelling fails too once validators see both keys, so they really reject a value. An error such as
+        # KeyError would not tell the caller why.
+        raise succeeded.probed if isinstance(failed.outcome, LOOKUP_ERRORS) else failed.outcome
     if failed.asked and _failed(failed.probed):
-        raise _refusal(min(failed.asked)) if other.asked else failed.made
+        # The validators know the spelling that has failed, and having both keys does not help.
+        raise _refusal(min(failed.asked)) if succeeded.asked else failed.outcome
 
 
 def _keys_in(data: Any) -> Iterator[Any]:
     """Yield the keys of some data at every depth, including the keys in JSON text."""
     waiting = [data]
     while waiting:
-        if type(found := waiting.pop()) is dict:
-            yield from found
-            waiting += found.values()
-        elif type(found) in (list, tuple):
-            waiting += found
-        elif type(found) is bytes or (type(found) is str and "{" in found):
-            waiting.append(parsed_text(found))
+        value = waiting.pop()
+        if type(value) is dict:
+            yield from value
+            waiting += value.values()
+        elif type(value) in (list, tuple):
+            waiting += value
+        elif type(value) is bytes or (type(value) is str and "{" in value):
+            waiting.append(parsed_text(value))
 
 
 def _is_old_pydantic() -> bool:
     return bool(importlib.import_module("pydantic").VERSION.startswith("2.11."))
 
 
-def _failed(made: Any) -> bool:
-    return isinstance(made, Exception)
+def _failed(result: Any) -> bool:
+    return isinstance(result, Exception)
 
 
 def _refusal(field: Any) -> ValueError:

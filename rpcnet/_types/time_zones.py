@@ -49,7 +49,8 @@ def read_zoned(text: str, sent: Zone) -> dt.datetime:
     Raises:
         ValueError: the text is not a datetime in ISO 8601.
     """
-    moment, (key, fold) = _parse(text), sent
+    moment = _parse(text)
+    key, fold = sent
     if key not in zone_keys():
         return _without_zone(moment, key, None, "this machine lacks the zone; install or update the package tzdata")
     try:

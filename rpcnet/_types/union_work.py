@@ -74,10 +74,11 @@ def with_work_limit(validate: Callable[..., Any], parts: Sequence[Schema]) -> Ca
     parses_text = any(part["type"] == "json" for part in parts)
 
     def limited(data: Any, **options: Any) -> Any:
-        given = (data.kwargs or {}) if "self_instance" in options else data  # the arguments of a dataclass
-        if parses_text or not _spend(*estimate(given)):
+        value = (data.kwargs or {}) if "self_instance" in options else data  # A dataclass gets an ArgsKwargs.
+        # The estimate does not look into JSON text.
+        if parses_text or not _spend(*estimate(value)):
             counter = _StepCounter(branches.named)
-            if not _spend(counter.steps(parts[0], _Place(given)), counter.distinct):
+            if not _spend(counter.steps(parts[0], _Place(value)), counter.distinct):
                 raise ValueError(TOO_DEEP)
         return validate(data, **options)
 
@@ -130,29 +131,34 @@ class _Branches:
         """The definitions that contain a union that branches. If there is none, the schema is harmless."""
 
     def estimate(self, value: Any) -> tuple[int, int]:
-        """Return the steps for a value if each key belonged to the worst union, and how many of them are distinct."""
-        if (found := self._readers_of(type(value))) is None:
+        """Return the number of all steps for a value, and the number of distinct steps.
+
+        The estimate does not find out which schema applies where. It assumes the most readers for every key.
+        """
+        counts = self._readers_of(type(value))
+        if counts is None:
             return 1, 1
-        readers, others, most = found
+        readers_by_key, other_readers, most_readers = counts
         items = value.items() if isinstance(value, dict) else self._items_of(value)
-        own = 1
+        own_steps = 1  # the steps at this level, for one reader
         steps = 0
         distinct = 0
         for key, inner in items:
-            own += 1
-            if (kind := type(inner)) is str or kind is bytes:
-                own += len(inner) // _STEP_CHARACTERS
+            own_steps += 1
+            kind = type(inner)
+            if kind is str or kind is bytes:
+                own_steps += len(inner) // _STEP_CHARACTERS
             elif kind not in _SCALARS and self._readers_of(kind):
                 inner_steps, inner_distinct = self.estimate(inner)
-                steps += inner_steps * readers.get(key, others)
+                steps += inner_steps * readers_by_key.get(key, other_readers)
                 distinct += inner_distinct
-        return steps + own * most, distinct + own * most
+        return steps + own_steps * most_readers, distinct + own_steps * most_readers
 
     def _items_of(self, value: Any) -> Iterable[tuple[Any, Any]]:
         """Return the indices and items of a sequence, or the names and attributes of an object."""
         if isinstance(value, _SEQUENCES):
             return enumerate(value)
-        return [item for item in getattr(value, "__dict__", {}).items() if item[0] in self._keys]
+        return [(name, inner) for name, inner in getattr(value, "__dict__", {}).items() if name in self._keys]
 
     @functools.cached_property
     def _keys(self) -> set[str]:
@@ -162,31 +168,45 @@ class _Branches:
         }
 
     def _most_readers(self, kind: type) -> tuple[dict[Any, int], int, int] | None:
-        """Return how many members may read each key of a type, any other key, and the maximum; None if none does."""
-        places = [one for part in self._parts for one in (*field_schemas(part).values(), *_elements(part))]
-        found = collections.Counter[Any]()
+        """Return the highest numbers of readers that the keys of a type of value have, anywhere in the schema.
+
+        The result has the number for each key that a field names, the number for all other keys, and the maximum of
+        these numbers. It is None if pydantic does not look inside values of this type.
+        """
+        places = [inner for part in self._parts for inner in (*field_schemas(part).values(), *_elements(part))]
+        most = collections.Counter[Any]()
         for place in places:
-            found |= self._readers(place, kind, self.refs)
-        if not found and not issubclass(kind, _CONTAINERS):
+            most |= self._readers(place, kind, self.refs)  # `|` keeps the maximum for each key.
+        if not most and not issubclass(kind, _CONTAINERS):
             return None
-        others = found.pop(_EVERY_KEY, 0)
-        readers = {key: count + others for key, count in found.items()}
+        others = most.pop(_EVERY_KEY, 0)
+        readers = {key: count + others for key, count in most.items()}
         return readers, others or 1, max(readers.values(), default=others or 1)
 
     def _branches(self, part: Schema, ref: str) -> bool:
-        found = (self._readers(part, kind, {ref}) for kind in (dict, list) if part["type"] == "union")
-        return any(readers.pop(_EVERY_KEY, 0) + max(readers.values(), default=0) > 1 for readers in found)
+        """Return whether a part is a union in which several readers of one key lead to the definition ``ref``."""
+        if part["type"] != "union":
+            return False
+        counts = (self._readers(part, kind, {ref}) for kind in (dict, list))
+        return any(readers.pop(_EVERY_KEY, 0) + max(readers.values(), default=0) > 1 for readers in counts)
 
     def _readers(
         self, schema: Schema, kind: type, refs: set[str], above: tuple[int, ...] = ()
     ) -> collections.Counter[Any]:
-        """Count how often a schema passes each key of a value to one that leads to some definitions."""
-        found = collections.Counter[Any]()
+        """Count for each key how many times a schema passes its value on to a schema that leads to one of ``refs``.
+
+        ``kind`` is the type of the value that has the keys. ``above`` has the ids of the schemas that have passed this
+        same value on, which ends the recursion for a union that is its own member.
+        """
+        readers = collections.Counter[Any]()
         if id(schema) in above or not _enters(schema, kind):
-            return found
+            return readers
+
+        # A wrapper or a union passes the whole value on. A tagged union tries only one member, so the maximum counts.
         wrapped = wrapped_schema(schema, self.named)
-        if inner := [wrapped] if wrapped else list(_tried(schema, kind, self.named)):
-            counts = (self._readers(one, kind, refs, (*above, id(schema))) for one in inner)
+        receivers = [wrapped] if wrapped else list(_tried(schema, kind, self.named))
+        if receivers:
+            counts = (self._readers(receiver, kind, refs, (*above, id(schema))) for receiver in receivers)
             return functools.reduce(operator.or_ if schema.get("type") == "tagged-union" else operator.add, counts)
 
         # Any other schema reads the keys itself.
@@ -196,17 +216,19 @@ class _Branches:
             others = [schema.get("values_schema"), schema.get("extras_schema")] if issubclass(kind, dict) else []
             for name, field in field_schemas(schema).items():
                 if self._leads_to(refs, field):
-                    found.update({path[0] for path in input_paths(name, field)})
+                    readers.update({path[0] for path in input_paths(name, field)})
         if self._leads_to(refs, others):
-            found[_EVERY_KEY] = 1
-        return found
+            readers[_EVERY_KEY] = 1
+        return readers
 
     def _leads_to(self, refs: set[str], schema: Any) -> bool:
-        new = found = _refs(list(schema_parts(schema)))
-        while new and refs.isdisjoint(found):
-            new = set().union(*map(self._refs_in, new)) - found
-            found = found | new
-        return not refs.isdisjoint(found)
+        """Return whether a schema refers to one of the definitions ``refs``, directly or through other definitions."""
+        reached = _refs(list(schema_parts(schema)))
+        newest = reached
+        while newest and refs.isdisjoint(reached):
+            newest = set().union(*map(self._refs_in, newest)) - reached
+            reached = reached | newest
+        return not refs.isdisjoint(reached)
 
 
 def _refs(parts: Sequence[Schema]) -> set[str]:
@@ -263,9 +285,12 @@ class _Place:
         return _Place(parsed_text(self.value))
 
     def at(self, path: Sequence[Any]) -> _Place | None:
-        step, *rest = path
-        found = self.inner.get(step + len(self.inner) if type(step) is int and step < 0 else step)
-        return found.at(rest) if rest and found is not None else found
+        """Return the place at the end of a path of keys and indices; None if the data has nothing there."""
+        key, *rest = path
+        if type(key) is int and key < 0:
+            key += len(self.inner)
+        place = self.inner.get(key)
+        return place.at(rest) if rest and place is not None else place
 
 
 class _StepCounter:
@@ -280,7 +305,9 @@ class _StepCounter:
         """Return the steps of validating a place, including the repeated ones."""
         # Wrappers cost no steps.
         while (wrapped := wrapped_schema(schema, self._named)) is not None and _enters(schema, type(place.value)):
-            schema, place = wrapped, place.parsed if schema.get("type") == "json" else place
+            if schema.get("type") == "json":
+                place = place.parsed
+            schema = wrapped
         if id(schema) not in place.steps:
             value = place.value
             own_steps = 1 + (len(value) // _STEP_CHARACTERS if isinstance(value, (str, bytes)) else 0)
@@ -314,13 +341,19 @@ _ANY: Schema = {"type": "any"}
 
 
 def _inner_steps(schema: Schema, place: _Place) -> Iterator[tuple[Schema, _Place]]:
-    kind, value = schema.get("type"), place.value
+    """Yield the places of a value's items or fields, each after the schema that validates it."""
+    value = place.value
     if isinstance(value, _SEQUENCES):
-        items = item_schemas(schema)
-        yield from ((items[min(at, len(items) - 1)], one) for at, one in (place.inner.items() if items else ()))
-    elif isinstance(value, dict) or kind in ("model-fields", "dataclass-args"):
+        if items := item_schemas(schema):
+            for index, inner in place.inner.items():
+                yield items[min(index, len(items) - 1)], inner
+    elif isinstance(value, dict) or schema.get("type") in ("model-fields", "dataclass-args"):
         fields = field_schemas(schema)
         for name, field in fields.items():
-            yield from ((field, one) for path in input_paths(name, field) if (one := place.at(path)) is not None)
-        if others := schema.get("values_schema") or schema.get("extras_schema") or (fields and _ANY):
-            yield from ((others, one) for key, one in place.inner.items() if key not in fields)
+            for path in input_paths(name, field):
+                if (at_path := place.at(path)) is not None:
+                    yield field, at_path
+        # Even a class that ignores unknown keys takes a step for each.
+        others = schema.get("values_schema") or schema.get("extras_schema") or (_ANY if fields else None)
+        if others:
+            yield from ((others, inner) for key, inner in place.inner.items() if key not in fields)

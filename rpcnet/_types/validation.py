@@ -40,10 +40,10 @@ def validation_of(cls: Any) -> Validation:
     """Return what validation amounts to for a class of pydantic or msgspec. The class must not have validators."""
     if hasattr(cls, "__struct_fields__"):
         return Validation.TYPES if _is_plain_struct(cls) else Validation.CONSTRAINTS
-    found = class_parts(cls)
-    if any(map(_has_callback, found)):
+    parts = class_parts(cls)
+    if any(map(_has_callback, parts)):
         return Validation.CODE
-    is_plain = is_pydantic_model(cls) and all(map(_is_plain_schema, found)) and not _has_own_schema(cls, [])
+    is_plain = is_pydantic_model(cls) and all(map(_is_plain_schema, parts)) and not _has_own_schema(cls, [])
     return Validation.TYPES if is_plain else Validation.CONSTRAINTS
 
 
@@ -113,8 +113,11 @@ def _is_plain_schema(part: Mapping[str, Any]) -> bool:
 
 
 def _has_own_schema(annotation: Any, seen: list[Any]) -> bool:
-    """Return whether the application has replaced the schema of a part, which may then accept less than its type."""
-    if any(annotation is one for one in seen):
+    """Return whether the application has replaced pydantic's schema for a part of an annotation.
+
+    Such a schema may accept less than the type does. ``seen`` collects the parts that have been examined.
+    """
+    if any(annotation is earlier for earlier in seen):
         return False
     seen.append(annotation)
     hook = getattr(annotation, "__get_pydantic_core_schema__", None)
@@ -127,7 +130,7 @@ def _has_own_schema(annotation: Any, seen: list[Any]) -> bool:
         inner += [annotation.annotation, *annotation.metadata]
     elif has_validator(annotation):
         inner += annotation.__pydantic_fields__.values()
-    return any(_has_own_schema(one, seen) for one in inner if one is not None)
+    return any(_has_own_schema(part, seen) for part in inner if part is not None)
 
 
 def _has_callback(part: Mapping[str, Any]) -> bool:
@@ -161,9 +164,10 @@ _DESCRIPTIVE = (
 def _is_plain_struct(cls: type) -> bool:
     msgspec: Any = importlib.import_module("msgspec")
     try:
-        waiting, seen = [msgspec.inspect.type_info(cls)], set()
+        waiting = [msgspec.inspect.type_info(cls)]
     except TypeError:  # msgspec cannot validate it
         return False
+    seen = set()
     while waiting:
         info = waiting.pop()
         if type(info).__name__ not in _PLAIN_INFOS:

@@ -42,8 +42,11 @@ class Difference(NamedTuple):
     """A place at which two results have different data."""
 
     path: tuple[Any, ...]
-    one: Any
-    other: Any
+    """The names of fields, the keys and the indices that lead to the place."""
+    first: Any
+    """The value in the first result, or ``ABSENT``."""
+    second: Any
+    """The value in the second result, or ``ABSENT``."""
     sent: Any
     """The value in the data that was sent, ``ABSENT``, or ``_UNKNOWN``."""
     is_extra: bool = False
@@ -60,8 +63,8 @@ class Difference(NamedTuple):
         return self.sent is not ABSENT and self.sent is not _UNKNOWN
 
     def changes(self) -> tuple[bool, bool]:
-        """Return for each result whether it shows that a validator has changed what was sent."""
-        return _has_changed(self.one, self.other, self.sent), _has_changed(self.other, self.one, self.sent)
+        """Return whether a validator has changed the sent value in the first run, and whether in the second run."""
+        return _has_changed(self.first, self.second, self.sent), _has_changed(self.second, self.first, self.sent)
 
 
 def outcome(validate: Callable[..., Any], *data: Any, **options: Any) -> Any:
@@ -73,63 +76,84 @@ def outcome(validate: Callable[..., Any], *data: Any, **options: Any) -> Any:
 
 
 def isolated(validate: Callable[..., Any], data: Any) -> Callable[..., Any]:
-    """Give each run after the first its own copies of the objects in the data, because validators may modify those."""
-    saved = dict[int, Any]()
+    """Wrap a validator so that each run after the first gets its own copies of the objects in ``data``.
+
+    Validators may modify the objects in their input, and a later run must not see those changes.
+    """
+    originals = dict[int, Any]()
     runs = itertools.count()
-    _cloned(data, saved)
-    return lambda it, **options: validate(_cloned(_cloned(it, saved), {}) if next(runs) and saved else it, **options)
+    _cloned(data, originals)  # This saves a copy of each object, before any validator has touched it.
+
+    def validate_copy(run_data: Any, **options: Any) -> Any:
+        is_first_run = next(runs) == 0
+        if not is_first_run and originals:
+            # Replace the objects by their saved copies, and copy those again to keep them for further runs.
+            run_data = _cloned(_cloned(run_data, originals), {})
+        return validate(run_data, **options)
+
+    return validate_copy
 
 
 def _cloned(value: Any, copies: dict[int, Any]) -> Any:
-    """Copy objects and their fields. Unlike ``deepcopy``, leave private attributes alone: they may hold resources."""
-    if (kind := type(value)) in (str, int, float, bool) or value is None:
+    """Copy objects and their fields. Unlike ``deepcopy``, leave private attributes alone: they may hold resources.
+
+    ``copies`` has a pair of original and copy for each object that has been copied, by the id of the original.
+    """
+    kind = type(value)
+    if kind in (str, int, float, bool) or value is None:
         return value
-    if kind in (dict, list, tuple):
-        items = [_cloned(one, copies) for one in (value.values() if kind is dict else value)]
-        return kind(zip(value, items, strict=True) if kind is dict else items)
+    if kind is dict:
+        return {key: _cloned(inner, copies) for key, inner in value.items()}
+    if kind in (list, tuple):
+        return kind([_cloned(inner, copies) for inner in value])
     stored = getattr(value, "__dict__", {})
     if id(value) not in copies and ROW_STATE not in stored:  # A copy of a database row would share its state.
         names = getattr(kind, "__pydantic_fields__", None) or getattr(kind, "__dataclass_fields__", None)
         names = names or (attrs.fields_dict(kind) if attrs.has(kind) else ())
         if names or isinstance(value, (dict, set, collections.deque)) or is_array(value):
-            if isinstance(made := outcome(copy.copy, value), Exception):  # such as a dict that forbids changes
+            clone = outcome(copy.copy, value)
+            if isinstance(clone, Exception):  # For example, it is a dict that forbids changes.
                 return value
-            copies[id(value)] = value, made  # the original keeps its id taken
-            for name, inner in (stored or {name: getattr(value, name, None) for name in names}).items():
-                if name in names and (own := _cloned(inner, copies)) is not inner:
-                    object.__setattr__(made, name, own)
-    return copies.get(id(value), [value])[-1]
+            copies[id(value)] = value, clone  # The original stays alive, so that no other object gets its id.
+            attributes = stored or {name: getattr(value, name, None) for name in names}
+            for name, inner in attributes.items():
+                if name in names and (inner_clone := _cloned(inner, copies)) is not inner:
+                    object.__setattr__(clone, name, inner_clone)
+    return copies[id(value)][1] if id(value) in copies else value
 
 
-def error_details(made: Any) -> list[Any]:
-    """Return pydantic's errors in an outcome."""
-    is_invalid = isinstance(made, importlib.import_module("pydantic_core").ValidationError)
-    return made.errors(include_url=False) if is_invalid else []
+def error_details(result: Any) -> list[Any]:
+    """Return the list of errors if an outcome is pydantic's ``ValidationError``; otherwise an empty list."""
+    is_invalid = isinstance(result, importlib.import_module("pydantic_core").ValidationError)
+    return result.errors(include_url=False) if is_invalid else []
 
 
-def error_types(made: Any) -> set[str]:
-    """Return the kinds of errors in an outcome."""
-    if not isinstance(made, Exception):
+def error_types(result: Any) -> set[str]:
+    """Return the kinds of errors in an outcome: pydantic's names, such as ``missing``, or else the name of its class."""
+    if not isinstance(result, Exception):
         return set()
-    return {one["type"] for one in error_details(made)} or {type(made).__name__}
+    return {error["type"] for error in error_details(result)} or {type(result).__name__}
 
 
 def checked_result(usual: Any, other: Any, sent: Any) -> Any:
-    """Return the usual result, unless only the other one shows that a validator has changed the data that was sent."""
-    found = [each.changes() for each in differences(usual, other, sent)]
-    return other if not any(first for first, _ in found) and any(second for _, second in found) else usual
+    """Return the result ``other`` if validators have changed the sent data only there; otherwise ``usual``."""
+    changes = [difference.changes() for difference in differences(usual, other, sent)]
+    usual_has_changed = any(in_usual for in_usual, _ in changes)
+    other_has_changed = any(in_other for _, in_other in changes)
+    return other if other_has_changed and not usual_has_changed else usual
 
 
-def differing_paths(one: Any, other: Any) -> set[tuple[Any, ...]]:
-    """Return where two results have different data, whatever its classes are."""
-    return {each.path for each in differences(one, other)}
+def differing_paths(first: Any, second: Any) -> set[tuple[Any, ...]]:
+    """Return the paths at which two results have different data. An object and a dict with its fields are alike."""
+    return {difference.path for difference in differences(first, second)}
 
 
 def _has_changed(value: Any, other: Any, sent: Any) -> bool:
     """Return whether a validator has produced ``value`` from ``sent``, given the different value of the other run."""
     if type(value) is type(other) is type(sent) is str and _folded(value) != _folded(sent) == _folded(other):
-        return True
-    return (value is ABSENT and sent is not ABSENT) or not differing_paths(other, sent)
+        return True  # The other run has at most normalized the text.
+    was_removed = value is ABSENT and sent is not ABSENT
+    return was_removed or not differing_paths(other, sent)
 
 
 def _folded(text: str) -> str:
@@ -138,43 +162,65 @@ def _folded(text: str) -> str:
 
 
 def differences(
-    one: Any, other: Any, sent: Any = ABSENT, path: tuple[Any, ...] = (), seen: set[tuple[int, int]] | None = None
+    first: Any, second: Any, sent: Any = ABSENT, path: tuple[Any, ...] = (), seen: set[tuple[int, int]] | None = None
 ) -> Iterator[Difference]:
-    """Yield the differences between two results, given the data that was sent, by name."""
-    if type(one) is type(other) is list and len(one) == len(other) and all(map(operator.is_, one, other)):
-        return  # much quicker for vectors
-    one, other = (value.root if is_root_model(type(value)) else value for value in (one, other))
-    first = _parts(one)
-    second = _parts(other)
-    if first is not None and second is not None:
-        if (pair := (id(one), id(other))) in (seen := seen or set()):  # a validator may link a child to its parent
-            return
-        seen.add(pair)
-        keys = {**first, **second}.keys()
-        given = _with_keys_like(keys, sent) if type(sent) is dict else _parts(sent)
-        missing = ABSENT if sent is ABSENT or (given is not None and given.keys() <= keys) else _UNKNOWN
-        for key in keys:
-            a = first.get(key, ABSENT)
-            b = second.get(key, ABSENT)
-            c = (given or {}).get(key, missing)
-            if a is not b:
-                for each in differences(a, b, c, (*path, key), seen):
-                    is_extra = is_pydantic_model(type(one)) and key not in type(one).model_fields
-                    yield each._replace(is_extra=True) if is_extra else each
-    elif not _are_equal(one, other) and not _is_read_as(one, other) and not _is_read_as(other, one):
-        yield Difference(path, one, other, sent)
+    """Yield the innermost places at which two results differ.
+
+    Args:
+        first: one result, or a part of it.
+        second: the same part of the other result.
+        sent: the same part of the data that was sent, with fields under their names.
+        path: the path to this part.
+        seen: the ids of the pairs of containers and objects that have been compared already.
+    """
+    if type(first) is type(second) is list and len(first) == len(second) and all(map(operator.is_, first, second)):
+        return  # This is much quicker for long vectors.
+    if is_root_model(type(first)):
+        first = first.root
+    if is_root_model(type(second)):
+        second = second.root
+    first_parts = _parts(first)
+    second_parts = _parts(second)
+    if first_parts is None or second_parts is None:
+        if not _are_equal(first, second) and not _is_read_as(first, second) and not _is_read_as(second, first):
+            yield Difference(path, first, second, sent)
+        return
+
+    seen = seen or set()
+    pair = id(first), id(second)
+    if pair in seen:  # There may be cycles, because a validator may link a child to its parent.
+        return
+    seen.add(pair)
+
+    keys = {**first_parts, **second_parts}.keys()
+    sent_parts = _with_keys_like(keys, sent) if type(sent) is dict else _parts(sent)
+    # If the sent data has keys that no result has, a value that seems absent may have been sent under one of those.
+    is_complete = sent is ABSENT or (sent_parts is not None and sent_parts.keys() <= keys)
+    not_found = ABSENT if is_complete else _UNKNOWN
+    for key in keys:
+        in_first = first_parts.get(key, ABSENT)
+        in_second = second_parts.get(key, ABSENT)
+        in_sent = (sent_parts or {}).get(key, not_found)
+        if in_first is not in_second:
+            for difference in differences(in_first, in_second, in_sent, (*path, key), seen):
+                is_extra = is_pydantic_model(type(first)) and key not in type(first).model_fields
+                yield difference._replace(is_extra=True) if is_extra else difference
 
 
-def _are_equal(one: Any, other: Any) -> bool:
-    with contextlib.suppress(Exception):  # classes of the application
-        if is_array(one):
-            first = pack_array(one)
-            second = pack_array(other)
-            return first == second and bytes(first.data) == bytes(second.data)
-        kind: Any = type(one)
-        if kind.__eq__ is object.__eq__ and kind is type(other) and one is not other:
-            return not differing_paths(one.__reduce_ex__(4)[1:3], other.__reduce_ex__(4)[1:3])  # what copy would use
-        return bool(one == other) and (not isinstance(one, dt.datetime) or one.utcoffset() == other.utcoffset())
+def _are_equal(first: Any, second: Any) -> bool:
+    """Return whether two values have the same data, even if they are arrays, or objects that compare by identity."""
+    with contextlib.suppress(Exception):  # The classes of the application may raise anything.
+        if is_array(first):
+            packed_first = pack_array(first)
+            packed_second = pack_array(second)
+            return packed_first == packed_second and bytes(packed_first.data) == bytes(packed_second.data)
+        kind: Any = type(first)
+        if kind.__eq__ is object.__eq__ and kind is type(second) and first is not second:
+            # Compare what `copy` would use: the arguments of the constructor, and the state.
+            return not differing_paths(first.__reduce_ex__(4)[1:3], second.__reduce_ex__(4)[1:3])
+        if not bool(first == second):
+            return False
+        return not isinstance(first, dt.datetime) or first.utcoffset() == second.utcoffset()
     return False
 
 
