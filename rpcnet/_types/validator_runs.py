@@ -129,7 +129,7 @@ def error_details(result: Any) -> list[Any]:
 
 
 def error_types(result: Any) -> set[str]:
-    """Return the kinds of errors in an outcome: pydantic's names, such as ``missing``, or else the name of its class."""
+    """Return the kinds of errors in an outcome: pydantic's names, such as ``missing``, or the exception's class."""
     if not isinstance(result, Exception):
         return set()
     return {error["type"] for error in error_details(result)} or {type(result).__name__}

@@ -1,11 +1,14 @@
-"""The functions with which the native codec writes and reads short arrays.
+"""The functions that the native codec calls to write and read short arrays.
+
+In CBOR, an array consists of a *head*, which has the tags for its element type and its shape, and a string of bytes
+with its elements; see ``typed_arrays.py``. The native codec only handles the string, and leaves the head to this file.
 
 The rules of this file:
 
-* An array is a head, which has its tags, shape and name, and a string of bytes with its elements.
 * The Python codec checks and converts the first array with each head. For numpy's integers and floats, its answer is
-  remembered. The head of a vector is the same for any length.
-* Long arrays are declined, because the Python codec sends them without a copy.
+  cached, so that further arrays of that type and shape skip the checks.
+* The head of a one-dimensional array is the same for any length, so all lengths share one entry in the cache.
+* Long arrays are declined, because the Python codec can send them without a copy.
 """
 
 from __future__ import annotations
@@ -26,11 +29,12 @@ from .typed_arrays import LONG_STRING, head_of
 _MAX_HEADS = 256
 """How many heads are remembered for one annotation."""
 _NUMBERS = "iuf"
-"""The kinds of dtypes whose elements arrive as they are, and whose heads have no name."""
+"""The kinds of dtypes whose elements need no check or conversion: signed and unsigned integers, and floats."""
 _VECTOR_HEAD_BYTES = 2
+"""The length of the head of a one-dimensional array of such numbers, which is a single tag."""
 _ANY_LENGTH = (-1,)
 _load = reader(max_depth=5, other_keys=False, arrays=True)
-"""The native codec leaves room for as many levels; see ``ARRAY_DEPTH`` in ``decode.rs``."""
+"""Reads one array. The native codec reserves the same five levels for it; see ``ARRAY_DEPTH`` in ``decode.rs``."""
 
 
 def read_packed(head: bytes, data: bytes) -> Any:
@@ -43,8 +47,8 @@ def array_plan(described: Annotation, conversion: Conversion) -> plans.Array:
     cls, (wanted,) = described.type, described.arguments
     is_numpy = cls is not array.array
     takes_any_length = wanted.shape in (None, (None,))
-    heads: dict[object, bytes] = {}
-    layouts: dict[bytes, tuple[Any, tuple[int, ...], str]] = {}
+    heads: dict[object, bytes] = {}  # for writing: the head for each dtype, shape and order
+    layouts: dict[bytes, tuple[Any, tuple[int, ...], str]] = {}  # for reading: the dtype, shape and order of each head
     numpy: Any = sys.modules.get("numpy")
 
     def write(value: Any) -> tuple[bytes, bytes]:
@@ -62,11 +66,11 @@ def array_plan(described: Annotation, conversion: Conversion) -> plans.Array:
         if (layout := layouts.get(head)) is not None:
             dtype, shape, order = layout
             return numpy.frombuffer(data, dtype).reshape(shape, order=order).copy(order)
-        found = conversion.unpack(read_packed(head, data), None)
-        if is_numpy and found.dtype.kind in _NUMBERS:
-            shape = _ANY_LENGTH if takes_any_length and len(head) == _VECTOR_HEAD_BYTES else found.shape
-            _remember(layouts, head, (found.dtype, shape, "F" if found.flags.fnc else "C"))
-        return found
+        unpacked = conversion.unpack(read_packed(head, data), None)
+        if is_numpy and unpacked.dtype.kind in _NUMBERS:
+            shape = _ANY_LENGTH if takes_any_length and len(head) == _VECTOR_HEAD_BYTES else unpacked.shape
+            _remember(layouts, head, (unpacked.dtype, shape, "F" if unpacked.flags.fnc else "C"))
+        return unpacked
 
     return plans.Array(cls, write, read)
 

@@ -1,10 +1,10 @@
-"""Copies of arrays and buffers, for calls that send them later.
+"""Copies the arrays and buffers of calls that are sent later, because the caller may change them in the meantime.
 
 The rules of this file:
 
 * Any number of calls may wait to send the same long array. They share one copy for as long as its content is the same,
-  so copies take no more memory than the different values that were passed.
-* A shared copy is read-only. Memory that is read-only already, such as a file that is mapped so, is not copied.
+  so the copies take no more memory than the distinct values that were passed.
+* A shared copy is read-only. Memory that is read-only already, such as a file that is mapped read-only, is not copied.
 """
 
 from __future__ import annotations
@@ -17,10 +17,11 @@ from typing import Any
 from rpcnet._types.arrays import pack_array
 
 LONG_BUFFER = 1 << 20
-"""Above this size, avoiding a copy takes less time than making it."""
+"""Above this size in bytes, avoiding a copy takes less time than making it."""
 _SAMPLES = 64
+"""How many bytes of a buffer are used to look up an earlier copy."""
 _MAX_VIEWS = 32
-"""Between an array and its memory. The chain may be endless: an array of Cython is its own ``base``."""
+"""How many views may lie between an array and its memory. The chain may be endless for the arrays of Cython."""
 
 
 class _SharedCopy(bytearray):
@@ -34,20 +35,23 @@ _copies: weakref.WeakValueDictionary[tuple[int, bytes], _SharedCopy] = weakref.W
 
 
 def unchanging(memory: memoryview, shared_above: int = LONG_BUFFER) -> memoryview:
-    """Return the present content of contiguous bytes, in memory that cannot change; long ones share their copy."""
+    """Return the present content of contiguous bytes, in memory that cannot change.
+
+    If the bytes are longer than ``shared_above``, they share their copy with earlier equal bytes that are still in use.
+    """
     if _is_read_only(memory):
         return memory
     if len(memory) <= shared_above:
         return memoryview(memory.tobytes())
     key = len(memory), memory[:: len(memory) // _SAMPLES].tobytes()
-    found = _copies.get(key)
-    if found is None or not found.startswith(memory):  # as ==, but as fast as the memory
-        found = _copies[key] = _SharedCopy(memory)
-    return memoryview(found).toreadonly()
+    shared = _copies.get(key)
+    if shared is None or not shared.startswith(memory):  # The lengths are equal, so this is a fast `==`.
+        shared = _copies[key] = _SharedCopy(memory)
+    return memoryview(shared).toreadonly()
 
 
 def immutable_owner(memory: memoryview) -> bytes | bytearray | None:
-    """Return the object that has exactly these contiguous bytes, if nothing can change it."""
+    """Return the object behind a memoryview if it has exactly the view's bytes and cannot change; otherwise None."""
     owner = memory.obj
     return owner if isinstance(owner, (bytes, _SharedCopy)) and len(owner) == len(memory) else None
 
@@ -80,13 +84,14 @@ def own_copy(buffer: Any) -> Any:
 
 
 def _shaped(memory: memoryview, original: memoryview) -> Any:
-    """Return bytes with the format and shape of their original. ctypes names a byte order, which ``cast`` refuses."""
+    """Return plain bytes as a view with the format and shape of their original."""
+    # ctypes puts a byte order into the format, which `cast` refuses. For single bytes, the order does not matter.
     form = original.format.lstrip("<>=!") if original.itemsize == 1 else original.format
     return memory.cast(form, original.shape)  # type: ignore[call-overload]
 
 
 def shared_copy(buffer: Any) -> Any:
-    """Return a copy of an array or a buffer; that of a long ndarray or ``memoryview`` is shared, and read-only.
+    """Return a copy of an array or a buffer. The copy of a long ndarray or ``memoryview`` is shared and read-only.
 
     Raises:
         ValueError: it is an array that cannot be sent.
@@ -96,7 +101,7 @@ def shared_copy(buffer: Any) -> Any:
     if isinstance(buffer, memoryview):
         memory = buffer.cast("B") if buffer.c_contiguous else memoryview(buffer.tobytes())
         return _shaped(unchanging(memory), buffer)
-    if buffer.dtype.hasobject:  # its text is not in its own memory
+    if buffer.dtype.hasobject:  # The array's memory only has references to its strings.
         return own_copy(buffer)
     packed = pack_array(buffer)
     flat = sys.modules["numpy"].frombuffer(unchanging(memoryview(packed.data)).toreadonly(), buffer.dtype)

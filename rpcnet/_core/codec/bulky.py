@@ -1,12 +1,15 @@
-"""Bulky messages: those with so many values that converting them would block the event loop.
+"""Recognizes *bulky* messages, which have so many values that converting them would block the event loop.
+
+Bulky messages are converted in a thread instead; see ``_net/rpc/codec_threads.py``.
 
 The rules of this file:
 
 * The work on a message depends on the number of its values, not on its length: a long string or array is not bulky.
-* Values are counted without being decoded, so a message with too many is refused before it takes memory.
-* Bulky messages are converted in a thread; see ``_net/rpc/codec_threads.py``. A loop in C would keep the interpreter
-  lock, so long loops run through :func:`paced`, and cbor2 reads and writes through Python.
-* Those loops call :func:`checkpoint`, which ends the work if nobody waits for it or memory runs out.
+* The values of a received message are counted without being decoded, so a message with too many is refused before it
+  takes memory.
+* In the thread, a long loop in C would hold the GIL, and still block the event loop. So long loops run through
+  :func:`paced`, and cbor2 reads and writes through Python functions.
+* Those loops call :func:`checkpoint`, which ends the work if nobody waits for it any more, or if memory runs out.
 """
 
 from __future__ import annotations
@@ -28,16 +31,20 @@ BULKY_BYTES = 256 << 10
 BULKY_ELEMENTS = 100_000
 """A value whose containers have more elements is encoded in a thread. A smaller one takes about a tenth of a second."""
 BULKY_PART_BYTES = 4 << 20
-"""So is a value with a long container that takes more bytes than this: its elements may have many fields."""
+"""A value is also encoded in a thread if one long container in it takes more bytes, as with large objects."""
 MAX_VALUES = 1 << 25
-"""The default limit on the values of a message, which bounds its memory: one byte can become a list of 88."""
+"""The default limit on the values of a message. It bounds the memory: one byte can become a list of 88 bytes."""
 
 _WITH_JSON = (b"\x42", b"\xd9\x01\x06")
-"""How messages start that may have JSON, whose many values look like one string; see ``_json/bodies.py``."""
+"""The first bytes of messages that may hold JSON, whose many values look like one string; see ``_json/bodies.py``."""
 _FEW_VALUES = 2048
+"""A long message with no more values than this is not bulky."""
 _STEP = 512
+"""How many values one match of a regular expression counts."""
 _PACE = 4096
+"""How many values a paced loop yields between two checkpoints."""
 _SPARE_BYTES = 64 << 20
+"""A checkpoint fails unless this much memory can still be allocated."""
 _LENGTH_BYTES = {0x59: 2, 0x5A: 4, 0x5B: 8, 0x79: 2, 0x7A: 4, 0x7B: 8}
 """The size of the length of a long string, by its first byte (RFC 8949, 3.1)."""
 
@@ -61,7 +68,7 @@ def checkpoint() -> None:
     """Check that a long conversion should go on.
 
     Raises:
-        Abandoned: nobody waits for it.
+        Abandoned: nobody waits for the result.
         MemoryError: a limit on memory is near. Extensions written in Rust abort the process if they reach it.
     """
     if is_abandoned.get()():
@@ -129,22 +136,29 @@ def has_more_values(data: bytes | bytearray, limit: int) -> bool:
 
 @functools.cache
 def _patterns() -> tuple[re.Pattern[bytes], ...]:
-    """Return patterns for one value, for ``_STEP`` and for fewer; several times as fast as a loop in Python.
+    """Return regular expressions for one CBOR value, for exactly ``_STEP`` values, and for up to ``_STEP`` values.
 
-    They match the heads of containers, and whole values of other kinds, except strings of 256 bytes or more.
+    They count several times as fast as a loop in Python. For a container or a tag, they match only the head. Any other
+    value is matched whole, except a string of 256 bytes or more, which is not matched.
     """
 
     def heads(argument: int, majors: Iterable[int]) -> bytes:
+        """Return a pattern for a first byte with one of these major types, and this number in its five low bits."""
         return b"[%s]" % b"".join(b"\\x%02x" % (major << 5 | argument) for major in majors)
 
     strings = (2, 3)
     others = (0, 1, 4, 5, 6, 7)
     kinds = [
+        # a run of small numbers, booleans and None
         rb"[\x00-\x17\xf4-\xf6]{1,64}+",
+        # the other values and heads that take one byte
         rb"[\x20-\x37\x80-\x97\xa0-\xb7\xc0-\xd7\xe0-\xf3\xf7]",
+        # a number, or a head, with 1, 2, 4 or 8 further bytes
         *(heads(24 + exponent, others) + b".{%d}" % (1 << exponent) for exponent in range(4)),
+        # a string whose length is in its first byte
         *(heads(size, strings) + b".{%d}" % size for size in range(24)),
+        # a string whose length is in its second byte
         heads(24, strings) + b"(?:%s)" % b"|".join(b"\\x%02x.{%d}" % (size, size) for size in range(256)),
     ]
-    one = b"(?:%s)" % b"|".join(kinds)
-    return tuple(re.compile(one + count, re.DOTALL) for count in (b"", b"{%d}+" % _STEP, b"{1,%d}" % _STEP))
+    one_value = b"(?:%s)" % b"|".join(kinds)
+    return tuple(re.compile(one_value + count, re.DOTALL) for count in (b"", b"{%d}+" % _STEP, b"{1,%d}" % _STEP))

@@ -1,17 +1,19 @@
-"""CBOR for messages between nodes: strict reading of untrusted bytes, and writing with a size limit.
+"""Writes plain data as CBOR (RFC 8949) with a size limit, and reads untrusted CBOR strictly. Both use cbor2.
+
+This is the second half of the Python codec. Its input and output is *packed data*, the plain lists, dicts and scalars
+of ``conversion.py``. :class:`MessageSizer` writes, and :func:`reader` returns the function that reads.
 
 The rules of this file:
 
-* Writing a large value stops soon after it exceeds the limit, and so does the conversion before it.
+* Writing a large value stops soon after it exceeds the limit, and so does the packing before it.
 * A declared length never allocates more memory than the bytes fill, and nesting depth is limited while reading.
-* The only tags accepted are those of integers beyond 64 bits, up to ``MAX_INTEGER_BYTES``, and on request those of
-  arrays; see ``typed_arrays.py``. Items of indefinite length
-  and maps with duplicate keys are rejected.
-* Map keys other than text and bytes are accepted only on request, because the hashes of numbers can be chosen to
-  collide. Those of a long map are checked first; see ``collisions.py``.
+* The only tags accepted are the tags of integers beyond 64 bits, up to ``MAX_INTEGER_BYTES``, and on request the tags
+  of arrays (see ``typed_arrays.py``). Items of indefinite length and maps with duplicate keys are rejected.
+* Map keys other than text and bytes are accepted only on request, because a peer can choose numbers whose hashes
+  collide. The keys of a long map are then checked before it is decoded; see ``collisions.py``.
 * A message with more values than the limit is refused before any is decoded; see ``bulky.py``.
-* Bytes after the item are ignored, unless the reader asks for a :class:`Trailer`: the frame around the body defines
-  where it ends.
+* Bytes after the first item are ignored, unless the reader asks for a :class:`Trailer`. It is the frame around the body
+  that defines where a message ends.
 """
 
 from __future__ import annotations
@@ -59,14 +61,14 @@ MAX_INTEGER_BYTES = 1024
 """The largest integer, in bytes: 2,466 decimal digits, below the 4,300 that Python converts to text."""
 
 CBOR_ERRORS = (cbor2.CBORError, ValueError, TypeError, ArithmeticError, RecursionError, MemoryError)
-"""The exceptions that reading and writing raise: for invalid data, unless ``bulky.is_out_of_memory`` says otherwise."""
+"""The exceptions that reading and writing raise. They mean invalid data, unless ``is_out_of_memory`` says otherwise."""
 
 _KNOWN_TAGS = (0, 1, 4, 5, 25, 28, 29, 30, 35, 36, 37, 100, 256, 258, 260, 261, 1004, 43000, 55799)
 """The tags that cbor2 decodes by default, except the two for integers."""
 
 
 LARGE = 2000
-"""The arrays in a message with so many values are copied; finding out whether they must be would take longer."""
+"""In a message with this many values, arrays are always copied. Finding out whether they must be would take longer."""
 _FEW = 16
 """Messages with fewer values are not measured while they are written, which saves a fifth of the time."""
 _WRITES_PER_CHECKPOINT = 256
@@ -80,7 +82,7 @@ class TooLarge(Exception):
 
 
 class Encoded:
-    """A value in packed data that is CBOR already. It has no arrays."""
+    """A part of packed data that the native codec has encoded as CBOR already. It contains no arrays."""
 
     __slots__ = ("data",)
 
@@ -89,7 +91,7 @@ class Encoded:
 
 
 class _Measured(list[bytes]):
-    """A writable file that accepts a limited number of bytes."""
+    """A file for cbor2 that collects what is written in a list, and raises ``TooLarge`` after ``left`` bytes."""
 
     left = 0
 
@@ -111,23 +113,25 @@ _encoders: list[tuple[cbor2.CBOREncoder, _Measured]] = []
 
 
 class _SameFile:
-    """Another object for a file. Getting a new file is the only thing that makes an encoder empty its buffer."""
+    """A second object that writes to the same file. A cbor2 encoder only flushes its buffer when it gets a new file."""
 
     def __init__(self, file: _Measured) -> None:
         self.write, self.writable = file.write, file.writable
 
 
 def _write_with_arrays(packed: Any, max_bytes: int) -> Parts:
-    """Encode a message that contains arrays or long buffers, whose elements are not copied, or :class:`Encoded`.
+    """Encode a message that contains arrays, long buffers or :class:`Encoded`, which cbor2 does not know.
+
+    The memory of each array and buffer becomes one part of the result, without being copied.
 
     Raises:
         CBOREncodeError: a value is neither an array nor supported by CBOR.
-        TooLarge: the message exceeds the limit even without those elements.
+        TooLarge: the message exceeds the limit even without the memory of its arrays and buffers.
     """
     written = _Measured()
     written.left = max_bytes
     parts: list[bytes | bytearray | memoryview] = []
-    start = 0
+    start = 0  # the first entry of `written` that is not in `parts` yet
 
     def write_array(encoder: cbor2.CBOREncoder, value: object) -> None:
         nonlocal start
@@ -135,6 +139,7 @@ def _write_with_arrays(packed: Any, max_bytes: int) -> Parts:
             encoder.write(value.data)
             return
         elements = write_head(encoder, value)
+        # Flush the encoder, so that `written` has everything that precedes the elements.
         encoder.fp = _SameFile(written)  # type: ignore[assignment] # it needs no more of a file
         parts.extend((b"".join(written[start:]), elements))
         start = len(written)
@@ -152,9 +157,9 @@ class _PacedInput(io.BytesIO):
 
 
 class MessageSizer:
-    """Measures a message while it is built.
+    """Writes messages, and keeps count of a message while it is packed, so that an oversized one fails early.
 
-    Threads may share an instance.
+    Threads may share an instance, because each thread has its own counts.
 
     Args:
         max_bytes: the size limit of a message.
@@ -165,19 +170,19 @@ class MessageSizer:
     def __init__(self, max_bytes: int) -> None:
         self.max_bytes: int = max_bytes
         self.tally: Tally = Tally()
-        """The approximate number of values that the current thread has converted so far."""
+        """The approximate number of values that the current thread has packed for its message so far."""
         self.encoded_bytes: Tally = Tally()
-        """The size of the values that it has turned into :class:`Encoded`."""
+        """The size of the :class:`Encoded` parts of that message."""
         self.max_count: int = sys.maxsize
-        """A conversion raises ``Bulky`` instead of counting beyond this."""
+        """Packing raises ``Bulky`` rather than let ``tally`` exceed this. A thread then packs the value instead."""
         self.is_for_bulky: bool = False
-        """Whether conversions run in a thread. They copy each container then, because other tasks may change it."""
+        """Whether packing runs in such a thread. It then copies each container, because other tasks may change it."""
 
     def encode(self, packed: Any, *, may_change: bool = True) -> bytes:
         """Encode a message.
 
         Args:
-            packed: the message.
+            packed: the message, as packed data.
             may_change: whether its arrays may be modified before it has been sent. They are copied then.
 
         Returns:
@@ -193,10 +198,11 @@ class MessageSizer:
         is_measured = self.tally.count >= _FEW or self.is_for_bulky
         try:
             return self._measure(packed) if is_measured else cbor2.dumps(packed)
-        except cbor2.CBOREncodeError:  # it may contain arrays, which is rare
+        except cbor2.CBOREncodeError:  # The message may contain arrays, which is rare.
             parts = _write_with_arrays(packed, self.max_bytes if is_measured else sys.maxsize)
         has_arrays = len(parts.content[0]) > 1
         is_copied = may_change or not has_arrays or len(parts) <= LONG_MESSAGE or self.tally.count >= LARGE
+        # A message that is too large is not copied, because the caller only looks at its length.
         return bytes(parts) if is_copied and len(parts) <= self.max_bytes else cast(bytes, parts)
 
     def size_of(self, packed: Any) -> int:
@@ -214,28 +220,29 @@ class MessageSizer:
         return size
 
     def _measure(self, packed: Any) -> bytes:
+        """Encode packed data without arrays, and raise ``TooLarge`` as soon as it exceeds the limit."""
         try:
             encoder, measured = _encoders.pop()
         except IndexError:
             measured = _Measured()
             encoder = cbor2.CBOREncoder(measured)  # type: ignore[arg-type] # it needs no more of a file
         measured.left = self.max_bytes
-        encoder.encode(packed)  # after an error, the encoder is not used again
+        encoder.encode(packed)  # After an error, the encoder is dropped instead of being returned to the list.
         data = b"".join(measured)
         measured.clear()
         _encoders.append((encoder, measured))
         return data
 
     def check(self, packed: Any, start: int) -> int:
-        """Measure the part of a message that exists so far, and return the count at which to measure again.
+        """Measure a container that is being packed, and return the count of ``tally`` at which to measure it again.
 
         Args:
-            packed: the part.
-            start: the count before it.
+            packed: the container, with the elements that are packed so far.
+            start: the count of ``tally`` before its first element.
 
         Raises:
-            TooLarge: the part alone exceeds the limit.
-            Bulky: the part is long, and this room has a ``max_count``.
+            TooLarge: these elements alone exceed the limit.
+            Bulky: they take more than ``BULKY_PART_BYTES``, and this sizer has a ``max_count``.
         """
         size = self.size_of(packed)
         most = self.max_bytes if self.max_count == sys.maxsize else min(self.max_bytes, BULKY_PART_BYTES)
@@ -276,15 +283,16 @@ _TRAILER_OPTIONS: Mapping[str, Any] = {"max_depth": 4, "strict_hashable_types": 
 
 @attrs.frozen
 class Trailer:
-    """A second item that a message may have."""
+    """A second CBOR item that may follow the value of a message, such as the time zones of ``zones.py``."""
 
     end: bytes
-    """Its last bytes. The first item may end with them too, so they only say that it is worth looking."""
+    """The last bytes of a trailer. A value may end with these bytes too, so they only say that it is worth looking."""
     apply: Callable[[Any, Any], Any]
-    """Takes both items, and returns the value of the message."""
+    """Takes the first item and the trailer, and returns the value of the message."""
 
 
 def _load_stream(data: bytes, trailer: Trailer | None, **options: Any) -> Any:
+    """Decode a message as a stream, which lets other threads run, and allows reading a trailer after the first item."""
     stream = _PacedInput(data) if len(data) > BULKY_BYTES else io.BytesIO(data)
     value = cbor2.load(stream, read_size=_READ_BYTES, **options)
     if trailer is None:
@@ -294,7 +302,7 @@ def _load_stream(data: bytes, trailer: Trailer | None, **options: Any) -> Any:
     except CBOR_ERRORS as error:
         if is_out_of_memory(error):
             raise
-        return value
+        return value  # Bytes that are no valid trailer are ignored.
     return trailer.apply(value, second)
 
 
@@ -318,7 +326,7 @@ def reader(
         trailer: the second item to look for.
     """
     decoders = _WITH_ARRAYS if arrays else _DECODERS
-    short = 2 * MAX_COLLISIONS if other_keys else BULKY_BYTES
+    short = 2 * MAX_COLLISIONS if other_keys else BULKY_BYTES  # Up to this size, no precautions are needed.
     load = functools.partial(
         cbor2.loads,
         max_depth=max_depth,
@@ -330,14 +338,15 @@ def reader(
     )
 
     def load_long(data: bytes, *, may_repeat: bool = True, **options: Any) -> Any:
+        """Decode with all precautions. ``may_repeat`` says whether the data may be decoded twice."""
         is_paced = is_bulky(data)
         if is_paced and has_more_values(data, max_values):
             raise TooManyValues(f"more than {max_values} values")
-        found = trailer if trailer is not None and data.endswith(trailer.end) else None
-        function = functools.partial(_load_stream, trailer=found, **load.keywords) if is_paced or found else load
+        expected = trailer if trailer is not None and data.endswith(trailer.end) else None
+        function = functools.partial(_load_stream, trailer=expected, **load.keywords) if is_paced or expected else load
         decode = functools.partial(function, data, **options)
         if other_keys and _LONG_MAP.search(data):
-            if may_repeat:  # most maps only have text keys, which need no check
+            if may_repeat:  # Most maps only have text keys, which need no check. So first try to allow no others.
                 with contextlib.suppress(cbor2.CBORDecodeError):
                     return decode(strict_hashable_types=True)
             check_maps(data, max_depth)
@@ -350,8 +359,8 @@ def reader(
                 return string
             body = body.joined()
         if type(body) is not bytes and isinstance(body, (LongBody, Spliced)):
-            rest, put_back = body.cut_out(buffers=buffers)
-            is_whole = len(rest) == len(body)  # a string that was cut out is only put back once
+            rest, put_back = body.cut_out(buffers=buffers)  # so that cbor2 does not copy the long strings
+            is_whole = len(rest) == len(body)  # A string that was cut out can be put back only once.
             return load_long(rest, may_repeat=is_whole, semantic_decoders={**decoders, **put_back})
         is_simple = len(body) <= short and (trailer is None or body[-len(trailer.end) :] != trailer.end)
         return load(body) if is_simple else load_long(bytes(body))
@@ -367,11 +376,12 @@ def size_advice(limit: int) -> str:
 
 
 def reason(error: BaseException) -> str:
-    """Return the message of one of ``CBOR_ERRORS``, with that of its cause."""
+    """Return the message of one of ``CBOR_ERRORS``, together with the message of its cause."""
     if isinstance(error, RecursionError):
         return f"it {CYCLE}"
     cause = error.__cause__
     text = str(error)
-    if cause is not None:  # the tag of a large integer is an encoding detail; any other tag is the error
+    if cause is not None:
+        # For an integer that is too large, cbor2's own message would only name its tag, a detail of the encoding.
         text = str(cause) if str(cause).startswith("an integer") else f"{text}: {cause}"
     return f"{text}; RpcConfig.max_depth is the limit" if "nesting depth" in text else text

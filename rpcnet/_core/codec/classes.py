@@ -1,13 +1,19 @@
-"""Conversion of classes to maps of their fields, and back.
+"""The conversion of classes: an object is *packed* into a dict of its fields, and *unpacked* from such a dict.
+
+This works for every kind of class, through its ``Model`` (see ``_types/fields.py``), which knows how to read the fields
+of an object and how to create one. ``conversion.py`` provides the conversion of each field.
 
 The rules of this file:
 
-* An object arrives equal to the one that was sent, or is rejected; see ``rebuilding.py``.
+* An object arrives equal to the object that was sent, or it is rejected; see ``rebuilding.py``.
 * The sender rejects objects of subclasses, because their additional fields would be lost.
 * Unknown fields are ignored, and fields with defaults may be missing, so classes can grow while old and new nodes talk.
-* A pydantic model lists the fields that are sent although they were never set under one more key, ``UNSET_KEY``.
-* The extra fields of an open class follow its other fields, and its receiver keeps all unknown fields as extra ones.
-* pydantic converts the fields for which rpcnet has no converter; see ``_types/delegation.py``.
+* A pydantic model remembers which fields were set. If it sends fields that were never set, it lists their names under
+  one more key, ``UNSET_KEY``.
+* An *open* class accepts *extra* fields, which it does not declare. They are sent after the declared fields, and the
+  receiver keeps all unknown fields as extra fields.
+* A field for which rpcnet has no converter is *delegated*: it is sent as the JSON data that pydantic writes for it. See
+  ``_types/delegation.py``.
 * A pydantic ``RootModel`` is sent as its root.
 """
 
@@ -43,8 +49,8 @@ def class_conversion(
     Args:
         described: the class.
         of: returns the conversion of an annotation.
-        extra: converts the dict of its extra fields; None if it allows none.
-        copier: copies and compares the fields around the code of the class.
+        extra: converts the dict of the extra fields; None if the class allows none.
+        copier: copies and compares the fields, to find out whether the code of the class changes them.
         lists_unset: whether ``UNSET_KEY`` is sent.
     """
     cls = described.type
@@ -63,16 +69,17 @@ def class_conversion(
 
 
 _Members = list[tuple[Field, Conversion]]
+"""The fields of a class, each with its conversion."""
 
 
 def _with_remedy(field: Field, conversion: Conversion) -> Conversion:
-    """Explain the errors of a field whose annotation allows more than can be sent."""
+    """Add advice to the errors of a field whose declared annotation allows more types than can be sent."""
 
     def pack(value: Any) -> Any:
         try:
             return conversion.pack(value)
         except Mismatch as mismatch:
-            if "." not in mismatch.path:
+            if "." not in mismatch.path:  # Otherwise the error is about a field of an inner object.
                 mismatch.problem += (
                     "; the other types of this field cannot be sent: pass data, or use rpcnet.register_type"
                 )
@@ -114,7 +121,9 @@ def _packer(
                         raise mismatch.inside(f".{name}") from None
                 except not_set:
                     raise Mismatch("is not set", f".{name}") from None
-        for name, pack_field in derived:  # a value that does not match is not sent, and the receiver's class sets it
+
+        # Any other field is left out if its value does not match, and the receiver's class then sets it.
+        for name, pack_field in derived:
             with contextlib.suppress(Mismatch, AttributeError, KeyError):
                 packed[name] = pack_field(found[name] if has_content else getattr(value, name))
         if extra is not None and EXTRA_KEY in found:
@@ -131,6 +140,7 @@ def _packer(
 
 
 def _flattened(packed: dict[str, Any]) -> dict[str, Any]:
+    """Move the extra fields out of their own dict, to the end of the other fields."""
     packed.update(packed.pop(EXTRA_KEY, ()))
     return packed
 
@@ -155,8 +165,11 @@ def _pack_extra(values: dict[str, Any], extra: Conversion, fields: Mapping[str, 
 
 
 def _finisher(members: _Members, rebuilder: Rebuilder) -> Callable[[Any, dict[str, Any], dict[str, Any]], None]:
-    """Return the function that adds the delegated fields to a packed object, and checks that it will arrive equal."""
-    delegated = [(field.name, field.delegate.dump, one.pack) for field, one in members if field.delegate]
+    """Return the function that adds the delegated fields to a packed object, and checks that it will arrive equal.
+
+    That function takes the object, the dict of its fields, and the dict of the packed fields, which it modifies.
+    """
+    delegated = [(field.name, field.delegate.dump, conversion.pack) for field, conversion in members if field.delegate]
     order = [*(field.name for field, _ in members), UNSET_KEY]
 
     def attempt(value: Any, found: dict[str, Any], packed: dict[str, Any], *, exclude_unset: bool) -> None:
@@ -186,6 +199,8 @@ def _finisher(members: _Members, rebuilder: Rebuilder) -> Callable[[Any, dict[st
 
 
 def _row_packer(cls: type, fields: Mapping[str, Field], pack: Pack) -> Pack:
+    """Wrap the ``pack`` of a database row, so that it rejects a row that would not arrive intact."""
+
     def pack_row(row: Any) -> Any:
         if type(row) is cls and (found := row_problem(row, fields)) is not None:
             raise Mismatch(found[1], f".{found[0]}")
@@ -197,7 +212,8 @@ def _row_packer(cls: type, fields: Mapping[str, Field], pack: Pack) -> Pack:
 def _unpacker(
     cls: type, members: _Members, extra: Conversion | None, model: Model, rebuilder: Rebuilder
 ) -> Callable[[Any, Any], Any]:
-    steps = [(field.name, field.is_optional, one.exact, one.unpack) for field, one in members]
+    """Return the function that unpacks an object."""
+    steps = [(field.name, field.is_optional, conversion.exact, conversion.unpack) for field, conversion in members]
     if model.knows_unset:
         steps.append((UNSET_KEY, True, frozenset(), _unset_names))
     make = rebuilder.make
@@ -234,6 +250,7 @@ def _plain_dict(cls: type, value: Any) -> dict[Any, Any]:
 
 
 def _guarded(cls: type, function: Callable[..., Any], *arguments: Any) -> Any:
+    """Call a function that may run code of the class, and turn the errors of that code into a ``Mismatch``."""
     try:
         return function(*arguments)
     except (Bulky, TooLarge):
@@ -249,6 +266,7 @@ def _unset_names(value: Any, _: Any) -> list[str]:
 
 
 def _refusal(cls: type, error: Exception) -> Mismatch:
+    """Return the ``Mismatch`` for an error that the code of a class has raised."""
     if isinstance(error, Mismatch):
         return error
     place, problem = explain(error)

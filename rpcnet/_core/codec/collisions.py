@@ -1,10 +1,17 @@
-"""Finds keys that a peer has chosen so that filling a dict or a set with them takes quadratic time.
+"""Protects against hash flooding: keys that a peer has chosen so that filling a dict or a set takes quadratic time.
+
+Python randomizes only the hashes of strings. A peer can choose the hashes of numbers, and of objects that hash like
+them. Counting equal hashes is not enough either, because keys with different hashes can collide too: small integers can
+be chosen so that each probes the slots of all earlier ones.
+
+So before the real container is filled, this file simulates it. It places the hashes in a table as CPython would, and
+counts the *steps*: how often a key finds its slot taken. The simulation stops as soon as there are too many.
 
 The rules of this file:
 
-* Only the hashes of strings are random. Those of numbers, and of objects that hash like them, can be chosen.
-* Keys need not have the same hash to collide: small integers can be made to follow each other through a whole table.
-  So the hashes are placed as CPython would place them, and the steps are counted, before the real table is filled.
+* :func:`check_keys` and :func:`check_elements` follow the growth of CPython's dicts and sets, because keys may collide
+  at one size of the table only.
+* cbor2 fills the dicts of a message itself, so :func:`check_maps` must find their keys in the raw bytes.
 * The native codec counts in the same way, in ``engine/src/codec/keys.rs``.
 """
 
@@ -22,19 +29,21 @@ from .bulky import paced
 MAX_COLLISIONS = 256
 """How many keys of a container may have the same hash; each is compared with all the others."""
 STEPS_PER_KEY = 32
-"""How often a key may find its place taken, on average.
+"""How many steps a key may take, on average.
 
-Beyond 65,536 slots it grows with their square root, as it does for ordinary keys that are multiples of a power of two:
-100,000 of these take up to 28 steps each, and 1,400,000 up to 132.
+In a table with more than 65,536 slots, the allowance grows with the square root of the size. That is needed for
+harmless keys that are multiples of a power of two: 100,000 of these take up to 28 steps each, and 1,400,000 up to 132.
 """
 
 _SPARE_STEPS = MAX_COLLISIONS**2 // 2
+"""Steps that a container may take in addition. They are enough for ``MAX_COLLISIONS`` keys with the same hash."""
 _SET_WINDOW = 10
 """How many neighbouring slots a set tries in one step."""
 _LARGE_SET = 50_000
 """A set with more elements grows less at a time."""
 
 _BYTES, _TEXT, _ARRAY, _MAP, _TAG = range(2, 7)
+"""Major types of CBOR (RFC 8949, 3.1). The types 0 and 1 are positive and negative integers."""
 _POSITIVE = 2
 _NEGATIVE = 3
 """The tags of integers beyond 64 bits."""
@@ -50,8 +59,9 @@ class Colliding(ValueError):
 def check_keys(hashes: Sequence[int]) -> None:
     """Raise :class:`Colliding` if a dict would take too many steps for keys with these hashes."""
     table = _Table(window=1)
-    size = 2 * MAX_COLLISIONS
+    size = 2 * MAX_COLLISIONS  # In smaller tables, even the worst keys take little time.
     count = 0
+    # A dict doubles its table when two thirds are used, and then inserts its keys again in their order.
     while count < len(hashes):
         count = size * 2 // 3
         table.refill(size, itertools.islice(hashes, count))
@@ -67,7 +77,7 @@ def check_elements(hashes: Sequence[int]) -> None:
         table.place(hashes[count:full])
         count = full
         size = 1 << (count * (2 if count > _LARGE_SET else 4)).bit_length()
-        table.refill(size, (one for one in table.slots if one is not None))
+        table.refill(size, (slot for slot in table.slots if slot is not None))
     table.place(hashes[count:])
 
 
@@ -76,10 +86,12 @@ class _Table:
     """A hash table that is probed like those in CPython's ``dictobject.c`` and ``setobject.c``."""
 
     window: int
+    """How many neighbouring slots are tried before the next step. It is 1 for a dict."""
     slots: list[int | None] = attrs.Factory(list)
     steps_left: int = _SPARE_STEPS
 
     def refill(self, size: int, hashes: Iterable[int]) -> None:
+        """Replace the slots by a table of this size, and insert the hashes."""
         self.slots = [None] * size
         self.place(hashes)
 
@@ -107,14 +119,14 @@ class _Table:
 
 
 def check_maps(data: bytes, max_depth: int) -> None:
-    """Check the keys of the long maps in one CBOR item, up to its first error, which is left to the decoder.
+    """Check the keys of the long maps in one CBOR item. Invalid data ends the check, and is left to the decoder.
 
     Raises:
         ValueError: the keys of such a map collide too often, or one of them is a container.
     """
-    left = 1  # the items to come in the innermost container
+    left = 1  # how many items the innermost container still has; a map counts keys and values
     keys: list[int] | None = None  # the hashes of its keys, if it is a long map
-    outer: list[tuple[int, list[int] | None]] = []
+    outer: list[tuple[int, list[int] | None]] = []  # `left` and `keys` for each enclosing container
     for start, end, tag, major, argument in paced(_heads(data)):
         if major == _TAG:
             continue
@@ -125,18 +137,19 @@ def check_maps(data: bytes, max_depth: int) -> None:
             outer.append((left, keys))
             left = argument * 2 if major == _MAP else argument
             keys = [] if major == _MAP and argument > MAX_COLLISIONS else None
-        while not left and outer:
+        while not left and outer:  # A container is complete.
             if keys:
                 check_keys(keys)
             left, keys = outer.pop()
         if not left or len(outer) > max_depth:
             break
-    for _, unfinished in (*outer, (left, keys)):  # the decoder fills these before it finds the error
+    # If the data ends early, the decoder still fills the unfinished maps before it finds the error.
+    for _, unfinished in (*outer, (left, keys)):
         check_keys(unfinished or ())
 
 
 def _heads(data: bytes) -> Iterator[tuple[int, int, int | None, int, int]]:
-    """Yield the start, end, preceding tag, major type and argument of each scalar, tag and head of a container."""
+    """Yield ``(start, end, preceding tag, major type, argument)`` for each scalar, tag and head of a container."""
     at = 0
     size = len(data)
     tag = None
@@ -144,9 +157,9 @@ def _heads(data: bytes) -> Iterator[tuple[int, int, int | None, int, int]]:
         start = at
         major, argument = divmod(data[at], 32)
         at += 1
-        if argument > 27:
+        if argument > 27:  # an indefinite length, or a reserved value
             return
-        if argument >= 24:
+        if argument >= 24:  # The real argument follows, in 1, 2, 4 or 8 bytes.
             length = 1 << (argument - 24)
             argument, at = int.from_bytes(data[at : at + length]), at + length
         if major in (_BYTES, _TEXT):
@@ -157,13 +170,15 @@ def _heads(data: bytes) -> Iterator[tuple[int, int, int | None, int, int]]:
 
 
 def _key_hash(item: bytes, start: int, tag: int | None, major: int, argument: int) -> int:
-    if major < _BYTES:
+    """Return the hash that a key will have, given its bytes and what :func:`_heads` yields for it."""
+    if major < _BYTES:  # an integer; major type 1 stands for `-1 - argument`
         return hash(~argument if major else argument)
     if major in (_ARRAY, _MAP):
         raise ValueError("the key of a map must be a scalar")
     if major == _BYTES and tag in (_POSITIVE, _NEGATIVE):
         number = int.from_bytes(item[len(item) - argument :])
         return hash(number if tag == _POSITIVE else ~number)
+    # The hash of a string is random anyway, so the hash of its undecoded bytes serves as well.
     key = item if major in (_BYTES, _TEXT) else cbor2.loads(item)
     is_nan = isinstance(key, float) and math.isnan(key)
-    return hash(str(start) if is_nan else key)  # the hash of a NaN is its address, so each has another one
+    return hash(str(start) if is_nan else key)  # The hash of a NaN is its address, so every NaN has another hash.

@@ -1,13 +1,26 @@
-"""Conversion of values between annotated Python types and the types that CBOR supports.
+"""The core of the Python codec: converts values between their annotated types and the plain data that CBOR can write.
+
+To *pack* a value is to turn it into plain data, and to *unpack* is the reverse. Both check the value against its
+annotation. :class:`Conversions` compiles an annotation once into a ``Conversion``, which has the two functions::
+
+    list[Job]    [Job(name="a", due=date(2030, 1, 2))]    <->    [{"name": "a", "due": "2030-01-02"}]
+
+This file has the containers and unions. Single values are in ``scalars.py``, and classes in ``classes.py``.
 
 The rules of this file:
 
-* Packed data consists of None, bool, int, float, str, bytes, list and dict, without CBOR tags, and of arrays. Classes
-  are maps keyed by field name, and sets are lists; for single values see ``scalars.py``.
-* Union members are sent as they are if their CBOR types differ, otherwise as ``[name, value]``.
-* Packing raises ``Bulky`` before it goes through more elements than its room allows. Loops over huge containers are
-  paced, because they run in a thread; see ``bulky.py``.
-* The conversion stops at the first error, to whose path each container adds its step. Nothing is converted twice.
+* Packed data consists of None, bool, int, float, str, bytes, list, dict and arrays. An object becomes a dict with the
+  names of its fields, and a set becomes a list.
+* The members of a union are sent as they are if their CBOR types differ. Otherwise they are sent as ``[tag, value]``,
+  where the *tag* is the name of the member.
+* A value with very many elements is *bulky*: packing it would block the event loop. So packing counts the elements in
+  ``sizer.tally``, and raises ``Bulky`` before the count exceeds ``sizer.max_count``. The value is then packed again in
+  a thread, by conversions with ``sizer.is_for_bulky``; see ``bulky.py``.
+* In that thread, each container is copied first, because other tasks may change it meanwhile. Long loops are *paced*:
+  they let other threads run, and stop if the call is cancelled.
+* A long container is measured while it is packed, so that an oversized message fails early.
+* A conversion stops at the first ``Mismatch``. Each enclosing container adds its index or key to the error's path, so
+  nothing has to be converted a second time to find the place.
 """
 
 from __future__ import annotations
@@ -73,14 +86,14 @@ class Conversions:
     Args:
         max_depth: how deep the values of an ``Any`` may nest.
         max_bytes: the size limit of a message; packing stops when it is exceeded.
-        lists_unset: whether models are sent with the list of their unset fields.
+        lists_unset: whether a pydantic model is sent with the list of its fields that were never set.
     """
 
     def __init__(self, max_depth: int, max_bytes: int = 1 << 62, *, lists_unset: bool = True) -> None:
         self.lists_unset = lists_unset
         self.max_depth = max_depth
         self.sizer: MessageSizer = MessageSizer(max_bytes)
-        """Measures the packed data."""
+        """Counts and measures the packed data of the current message."""
         self._copier: Copier = COPIER
         self._made: dict[Any, Conversion] = {}
 
@@ -91,9 +104,10 @@ class Conversions:
     def without_constraints(self, described: Annotation) -> Conversion:
         """Return the conversion of an annotation, apart from the constraints on its outermost level."""
         if described not in self._made:
-            self._made[described] = self._forward(described)  # used by classes and aliases that contain themselves
-            made = self._make(described)
-            self._made[described] = _collection(described, made) if described.type in COLLECTIONS else made
+            # A class or an alias that contains itself finds this stand-in while its conversion is being made.
+            self._made[described] = self._forward(described)
+            conversion = self._make(described)
+            self._made[described] = _collection(described, conversion) if described.type in COLLECTIONS else conversion
         return self._made[described]
 
     def hashable(self, annotation: Any) -> Conversion:
@@ -103,10 +117,12 @@ class Conversions:
         return functools.reduce(constrained, constraints_of(annotation), ANY_SCALAR)
 
     def _forward(self, key: Any) -> Conversion:
+        """Return a stand-in that looks up the real conversion of an annotation each time that it is used."""
         sizer = self.sizer
 
         def pack(value: Any) -> Any:
-            sizer.tally.count += 1  # a tree can have any number of objects without a container
+            # Objects that contain their own class are counted here, because a tree of them needs no container.
+            sizer.tally.count += 1
             if sizer.tally.count > sizer.max_count:
                 raise Bulky
             if sizer.is_for_bulky and sizer.tally.count % MEASURED == 0:
@@ -147,8 +163,10 @@ class Conversions:
                 return _tuple([self.of(argument) for argument in described.arguments])
             case Form.DICT:
                 key, value = described.arguments
-                made = _dict(described.type, self.hashable(key), self.of(value), self.sizer)
-                return concealed(made, "a dict with secret keys") if any(map(is_secret, parts(key))) else made
+                conversion = _dict(described.type, self.hashable(key), self.of(value), self.sizer)
+                return (
+                    concealed(conversion, "a dict with secret keys") if any(map(is_secret, parts(key))) else conversion
+                )
             case Form.UNION:  # pragma: no branch: mypy knows that no other form is left
                 return _union(described, {strip(member): self.of(member) for member in union_members(described.type)})
 
@@ -161,11 +179,13 @@ _LONG = 100
 MEASURED = 5000
 """How many values of a container are packed before it is first measured."""
 HUGE = 1_000_000
-"""A loop in C over more elements than this would keep other threads waiting."""
+"""A loop in C over more elements than this would hold the GIL for too long, so such loops are paced."""
 _STRINGS = frozenset({str, bytes})
+"""The types whose hashes are randomized, so that a peer cannot make them collide."""
 
 
 def _elements(values: Collection[Any]) -> Iterable[Any]:
+    """Return the elements of a container for a loop in C, paced if the container is huge."""
     return values if len(values) <= HUGE else paced(values)
 
 
@@ -175,7 +195,7 @@ def _pack_each(values: Collection[Any], element: Conversion, sizer: MessageSizer
     if sizer.tally.count + len(values) > sizer.max_count:
         raise Bulky
     if sizer.is_for_bulky:
-        values = list(values)
+        values = list(values)  # Other tasks may change the original.
     try:
         if len(values) > _LONG:
             _pack_long(values, packed, pack, sizer)
@@ -189,8 +209,9 @@ def _pack_each(values: Collection[Any], element: Conversion, sizer: MessageSizer
 
 
 def _pack_long(values: Iterable[Any], packed: list[Any], pack: Pack, sizer: MessageSizer) -> None:
+    """Append the packed values to ``packed``, and check at intervals that they do not exceed the size limit."""
     start = sizer.tally.count
-    due = start + MEASURED
+    due = start + MEASURED  # the count at which the next measurement is due
     for value in paced(values) if sizer.is_for_bulky else values:
         packed.append(pack(value))
         sizer.tally.count += 1
@@ -214,7 +235,7 @@ def _unpack_each(values: list[Any], element: Conversion) -> list[Any]:
 
 
 def _unpack_long(values: list[Any], element: Conversion) -> list[Any]:
-    """Replace each element in its place, which frees the plain data while the objects are made."""
+    """Unpack a long list in place, so that the plain data is freed while the objects are created."""
     if element.exact.issuperset(map(type, _elements(values))):
         return values
     unpack = element.unpack
@@ -228,6 +249,8 @@ def _unpack_long(values: list[Any], element: Conversion) -> list[Any]:
 
 
 def _list(name: str, accepted: Any, element: Conversion, sizer: MessageSizer) -> Conversion:
+    """Return the conversion of a list or a sequence. ``accepted`` has the classes that may be sent."""
+
     def pack(value: Any) -> Any:
         if type(value) is not list:
             if not isinstance(value, accepted):
@@ -238,6 +261,7 @@ def _list(name: str, accepted: Any, element: Conversion, sizer: MessageSizer) ->
             raise Bulky
         if sizer.is_for_bulky:
             value = list(value)
+        # The fast path: if no element needs a conversion, the list is packed data already.
         if element.exact.issuperset(map(type, value if count <= HUGE else _elements(value))):
             sizer.tally.count = count
             return value
@@ -252,7 +276,11 @@ def _list(name: str, accepted: Any, element: Conversion, sizer: MessageSizer) ->
 
 
 def _check_hashes(keys: list[Any], key: Conversion, check: Callable[[list[int]], None]) -> list[Any]:
-    """Return keys or elements, unless they collide too often, as numbers and objects that hash like them can."""
+    """Check the keys of a dict or the elements of a set before the container is filled, and return them.
+
+    A peer could choose numbers, or objects that hash like numbers, so that filling takes quadratic time. ``check`` is
+    the function from ``collisions.py`` for this kind of container.
+    """
     if len(keys) <= MAX_COLLISIONS or _STRINGS.issuperset(map(type, _elements(keys))):
         return keys
     hashes = list(map(hash, _elements(keys)))
@@ -266,7 +294,7 @@ def _check_hashes(keys: list[Any], key: Conversion, check: Callable[[list[int]],
 
 
 def _most_alike(hashes: list[int]) -> int:
-    """Return how often the most common hash occurs. They are counted as text, whose own hashes cannot be chosen."""
+    """Return how often the most common hash occurs. They are counted as text, or the Counter would collide too."""
     return max(collections.Counter(map(hex, _elements(hashes))).values())
 
 
@@ -278,7 +306,7 @@ def _set(kind: Any, element: Conversion, sizer: MessageSizer) -> Conversion:
         if len(packed) > HUGE:
             return packed
         try:
-            packed.sort()  # if the elements are ordered, equal sets give equal bytes in every process
+            packed.sort()  # If the elements are ordered, equal sets then give equal bytes in every process.
         except TypeError:
             return packed
         return packed
@@ -332,6 +360,7 @@ def _tuple(elements: list[Conversion]) -> Conversion:
 
 
 def _at(step: object, function: Callable[..., Any], *arguments: Any) -> Any:
+    """Call a conversion function for one element. If that fails, add the element's index or key to the error's path."""
     try:
         return function(*arguments)
     except Mismatch as mismatch:
@@ -341,6 +370,7 @@ def _at(step: object, function: Callable[..., Any], *arguments: Any) -> Any:
 def _is_exact(mapping: Mapping[Any, Any], key: Conversion, value: Conversion) -> bool:
     """Return whether the keys and values of a mapping need no conversion."""
     if len(mapping) > HUGE:
+        # A loop in Python lets other threads run.
         return all(type(name) in key.exact and type(inner) in value.exact for name, inner in mapping.items())
     return key.exact.issuperset(map(type, mapping)) and value.exact.issuperset(map(type, mapping.values()))
 
@@ -350,7 +380,7 @@ def _unpack_items(mapping: dict[Any, Any], key: Conversion, value: Conversion) -
         return {_key(key.unpack, name, None): _at(name, value.unpack, inner, None) for name, inner in mapping.items()}
     keys = _check_hashes([_key(key.unpack, name, None) for name in mapping], key, check_keys)
     items = zip(keys, mapping.items(), strict=True)
-    return {new: _at(name, value.unpack, inner, None) for new, (name, inner) in items}
+    return {unpacked_key: _at(name, value.unpack, inner, None) for unpacked_key, (name, inner) in items}
 
 
 def _dict(kind: Any, key: Conversion, value: Conversion, sizer: MessageSizer) -> Conversion:
@@ -362,12 +392,12 @@ def _dict(kind: Any, key: Conversion, value: Conversion, sizer: MessageSizer) ->
         start = sizer.tally.count
         if start + len(mapping) > sizer.max_count:
             raise Bulky
-        mapping = dict(mapping) if sizer.is_for_bulky else mapping
+        mapping = dict(mapping) if sizer.is_for_bulky else mapping  # Other tasks may change the original.
         if _is_exact(mapping, key, value):
             sizer.tally.count += len(mapping)
             return dict(mapping)
         packed: dict[Any, Any] = {}
-        due = start + MEASURED
+        due = start + MEASURED  # the count at which the next measurement is due
         for name, inner in mapping.items():
             packed[_key(key.pack, name)] = _at(name, value.pack, inner)
             sizer.tally.count += 1
@@ -380,7 +410,7 @@ def _dict(kind: Any, key: Conversion, value: Conversion, sizer: MessageSizer) ->
     def unpack(mapping: Any, _: Any) -> Any:
         if type(mapping) is not dict:
             raise Mismatch.of(kind.__name__, mapping)
-        if UNSET_KEY in mapping:
+        if UNSET_KEY in mapping:  # The sender may have a pydantic model where the receiver has a dict.
             drop_unset_key(mapping)
         if _is_exact(mapping, key, value):
             return mapping
@@ -393,9 +423,10 @@ def _dict(kind: Any, key: Conversion, value: Conversion, sizer: MessageSizer) ->
 
 
 def _collection(described: Annotation, plain: Conversion) -> Conversion:
-    """Return the conversion of a class from ``collections``, given that of the list or dict that it is sent as."""
+    """Return the conversion of a class from ``collections``, given the conversion of the list or dict that is sent."""
     kind = described.type
     make = collection_maker(described)
+    # This attribute is not sent, so it must have the value that the receiver's object will get.
     setting = "maxlen" if kind is collections.deque else "default_factory"
     expected = getattr(make(()), setting, None)
 
@@ -410,6 +441,7 @@ def _collection(described: Annotation, plain: Conversion) -> Conversion:
 
 
 def _key(function: Callable[..., Any], *arguments: Any) -> Any:
+    """Call a conversion function for the key of a dict. If that fails, say in the error that it was a key."""
     try:
         return function(*arguments)
     except Mismatch as mismatch:
@@ -420,6 +452,7 @@ def _key(function: Callable[..., Any], *arguments: Any) -> Any:
 
 
 def _union(described: Annotation, members: Mapping[Any, Conversion]) -> Conversion:
+    """Return the conversion of a union, given the conversion of each member by its annotation."""
     tags = union_tags(described.arguments)
     name = show(described.type)
     exact = frozenset[type]() if tags else frozenset(kind for member in members.values() for kind in member.exact)
@@ -440,12 +473,14 @@ def _union(described: Annotation, members: Mapping[Any, Conversion]) -> Conversi
 
 
 def members_by_wire(members: Collection[Any]) -> dict[type, Any]:
-    """Return the member of a union without tags that reads each type of packed data."""
+    """For a union without tags, return the member that unpacks each type of packed data."""
     by_wire = {kind: annotation for annotation in members for kind in wire_types(annotation)}
+    # An int is accepted as a float, unless some member takes ints.
     if float in members and int not in by_wire:
         by_wire[int] = float
     if float in by_wire and is_library_scalar(by_wire[float]):
         by_wire.setdefault(int, by_wire[float])
+    # Long bytes may arrive as a memoryview, and text as a ZonedText.
     if bytes in by_wire:
         by_wire[memoryview] = by_wire[bytes]
     if str in by_wire:
@@ -477,7 +512,7 @@ def _chooser(name: str, members: Mapping[Any, Conversion]) -> Callable[[Any], An
         annotation = exactly.get(type(value))
         if annotation is not None:
             return annotation
-        if type(value) is not bool:
+        if type(value) is not bool:  # A bool must not pass as its base class, int.
             for base in type(value).__mro__:
                 if base in exactly:
                     return exactly[base]

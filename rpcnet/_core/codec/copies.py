@@ -1,12 +1,17 @@
 """Copies, compares and restores values at every depth, without running the code of their classes.
 
+``rebuilding.py`` needs to know whether a validator or a ``__post_init__`` has changed the fields of an object. So it
+saves them with :func:`copied`, runs the code, looks for a :func:`difference`, and may undo the change with
+:func:`restored`. ``private_copies.py`` uses the :class:`Layout` of classes from here for its own copies.
+
 The rules of this file:
 
-* An object consists of the fields that are sent. Its own ``__eq__``, ``__copy__`` and ``__setattr__`` are not used:
-  they may skip fields or change them.
-* Containers that are sent alike count as equal if their elements are, such as a list and a tuple.
-* An object of a registered class consists of the value that it is sent as, so its conversion does run.
-* Keys and the elements of sets are hashable, and count as immutable.
+* Only the fields that are sent count as the content of an object. Its own ``__eq__``, ``__copy__`` and ``__setattr__``
+  are not used, because they may skip fields or change them.
+* Containers that are sent alike, such as a list and a tuple, count as equal if their elements are equal.
+* The content of an object of a registered class is the value that it is sent as. So its ``encode`` and ``decode``
+  functions do run.
+* The keys of dicts and the elements of sets are hashable, and count as immutable.
 * Values are restored in place, so references between the objects inside them stay valid.
 """
 
@@ -50,21 +55,23 @@ class Layout:
     """Where the objects of a class keep their data."""
 
     names: tuple[str, ...]
-    """The fields that are sent."""
+    """The names of the fields that are sent."""
     slots: Mapping[str, Any]
     """The descriptors of all slots, by name."""
     new: Callable[[Any], Any]
-    """Takes an object, and returns another one of its class."""
+    """Takes an object, and returns a new object of its class, into which it can be copied."""
     get: Callable[[Any], tuple[Any, ...]]
-    """Returns the values of the fields, and perhaps more; raises AttributeError if one is not set."""
+    """Returns the values of the fields, perhaps followed by padding. Raises AttributeError if a field is not set."""
 
     def values(self, value: Any) -> tuple[Any, ...]:
+        """Return the values of an object's fields, with ``MISSING`` for a field that is not set."""
         try:
             return self.get(value)
         except AttributeError:
             return tuple([getattr(value, name, MISSING) for name in self.names])
 
     def store(self, target: Any, name: str, value: Any) -> None:
+        """Set a field, even if the class is frozen."""
         if name in self.slots:
             self.slots[name].__set__(target, value)
         else:
@@ -76,7 +83,7 @@ class Layout:
         for slot in self.slots.values():
             try:
                 inner = slot.__get__(value)
-            except AttributeError:  # the slot is empty
+            except AttributeError:  # The slot is empty.
                 continue
             slot.__set__(made, inner.copy() if type(inner) in _CONTAINERS else inner)
         if attributes := getattr(value, "__dict__", None):
@@ -92,7 +99,7 @@ class Layout:
 
 
 class _DictLayout(Layout):
-    """Bypasses the attributes of the fields."""
+    """Reads and writes fields directly in the ``__dict__``, for classes whose attributes warn or have other effects."""
 
     def values(self, value: Any) -> tuple[Any, ...]:
         return tuple(
@@ -143,13 +150,13 @@ def layout_of(cls: type) -> Layout | None:
     get = operator.attrgetter(*names, *["__class__"] * (2 - len(names)))  # it returns a tuple only for two or more
     if hasattr(cls, "__struct_fields__"):  # msgspec creates no empty objects
         return Layout(names, slots, copy.copy, get)
-    if is_row_class(cls):  # one that cannot be sent is not copied, so that the codec reports it
+    if is_row_class(cls):  # A row that cannot be sent is not copied, so that the codec reports its problem.
         return _RowLayout(names, slots, lambda row: row if row_problem(row, names) else empty_row(row), get)
     new = empty_object(cls)
 
     def new_with_lists(value: Any) -> Any:
-        with contextlib.suppress(Exception):  # the codec reports it
-            with_limited_lists(value)  # the copy must not use up the iterators of the original
+        with contextlib.suppress(Exception):  # The codec reports the error later.
+            with_limited_lists(value)  # Otherwise the copy would share the original's iterators, and use them up.
         return new()
 
     kind = _DictLayout if has_deprecated_fields(cls) else Layout
@@ -157,7 +164,7 @@ def layout_of(cls: type) -> Layout | None:
 
 
 def copied(value: Any, originals: dict[int, Any]) -> Any:
-    """Return a copy that shares nothing mutable that is sent with the value.
+    """Return a deep copy of a value. The parts that are not sent, such as private attributes, may be shared.
 
     Args:
         value: the value.
@@ -197,17 +204,17 @@ def are_immutable(values: Iterable[Any]) -> bool:
 
 
 def restored(saved: Any, originals: Mapping[int, Any]) -> Any:
-    """Undo all changes to a value that has arrived, and return it.
+    """Undo all changes that a value has had since it was copied, in place, and return the value.
 
     Args:
-        saved: the result of :func:`copied`.
-        originals: the dict that it filled.
+        saved: the copy, from :func:`copied`.
+        originals: the dict that :func:`copied` has filled, in which the value is found.
     """
     if isinstance(saved, tuple) and custom_type_of(saved) is None:
         return tuple.__new__(type(saved), [restored(inner, originals) for inner in saved])
     value = originals.get(id(saved), saved)
     if value is saved:
-        return saved
+        return saved  # It is immutable, or its copy simply replaces it.
     layout = layout_of(type(saved))  # type: ignore[arg-type]
     if layout is not None:
         for name, inner in zip(layout.names, layout.values(saved), strict=False):
@@ -241,7 +248,7 @@ def difference(one: Any, other: Any) -> str | None:
 
 
 class Copier(Protocol):
-    """The two functions that go through all fields of an object. The native codec has faster ones."""
+    """The two functions that go through all fields of an object. The native engine provides faster versions."""
 
     def copied(self, value: Any, originals: dict[int, Any], /) -> Any:
         """See :func:`copied`."""
@@ -295,7 +302,7 @@ def _are_equal(one: Any, other: Any) -> bool:
 
 
 def _has_no_value(value: Any) -> bool:
-    """Return whether an object is only equal to itself, although another can take its place, like a lock."""
+    """Return whether an object compares by identity, although another object could take its place, as with a lock."""
     kind: Any = type(value)
     return kind.__eq__ is object.__eq__ and not isinstance(value, enum.Enum) and not callable(value)
 

@@ -1,4 +1,9 @@
-"""Conversion of registered classes, frames and protobuf messages, by way of the type that they are sent as."""
+"""The conversions of registered classes, data frames and protobuf messages.
+
+Each of these classes has an entry in ``CUSTOM_TYPES`` (see ``_types/custom_types.py``). Its ``encode`` function turns
+an object into a value of a supported type, ``sent_as``, which is then packed like any other value. ``decode`` reverses
+it.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +19,10 @@ from .scalars import Conversion, Mismatch
 
 
 class UnsupportedValue(Mismatch):
-    """One of rpcnet's conversions rejects a value. Unlike the application's messages, the caller may read this."""
+    """One of rpcnet's own conversions rejects a value.
+
+    The caller of a method may be shown this message. It may not see the messages of the application's conversions.
+    """
 
 
 def custom_conversion(cls: type, sent_as: Conversion, sizer: MessageSizer) -> Conversion:
@@ -31,6 +39,7 @@ def custom_conversion(cls: type, sent_as: Conversion, sizer: MessageSizer) -> Co
     def pack(value: Any) -> Any:
         if not isinstance(value, accepted):
             raise Mismatch.of(name, value)
+        # `encode` cannot be interrupted, so an object that is too large must be recognized before it starts.
         if custom.count_objects(value) > sizer.max_count:
             raise Bulky
         if custom.least_bytes(value) > sizer.max_bytes:
@@ -45,7 +54,7 @@ def custom_conversion(cls: type, sent_as: Conversion, sizer: MessageSizer) -> Co
         encoded = sent_as.unpack(value, None)
         try:
             decoded = custom.decode(encoded)
-        except Exception as error:  # noqa: BLE001 - as above
+        except Exception as error:  # noqa: BLE001 - code of the application
             raise Mismatch(f"not a valid {name}: {explain(error)[1]}") from None
         if not isinstance(decoded, cls):
             raise Mismatch(f"the decode function of {name} has returned {type(decoded).__name__}")
@@ -55,7 +64,7 @@ def custom_conversion(cls: type, sent_as: Conversion, sizer: MessageSizer) -> Co
 
 
 def _message_conversion(cls: type, name: str, of_bytes: Conversion) -> Conversion:
-    """Return the conversion of a class of protobuf messages. It leaves out the checks that they cannot fail."""
+    """Return the conversion of a class of protobuf messages. For speed, it omits the checks that cannot fail here."""
     serialize = CUSTOM_TYPES[cls].encode
     parse = CUSTOM_TYPES[cls].decode
 
@@ -75,7 +84,7 @@ def _message_conversion(cls: type, name: str, of_bytes: Conversion) -> Conversio
             return parse(data)
         except MemoryError:
             raise
-        except Exception as error:  # noqa: BLE001 - as above
+        except Exception as error:  # noqa: BLE001 - the kinds depend on protobuf's backend
             raise Mismatch(f"not a valid {name}: {explain(error)[1]}") from None
 
     return Conversion(frozenset(), pack, unpack)
@@ -92,7 +101,7 @@ def _other_class(name: str, value: object) -> Mismatch:
 
 
 def concealed(conversion: Conversion, name: str) -> Conversion:
-    """Return a conversion whose errors do not say what is wrong, because that may quote keys and values."""
+    """Wrap the conversion of secret values, so that its errors do not say what is wrong. They might quote a secret."""
 
     def conceal(convert: Callable[..., Any]) -> Callable[..., Any]:
         def run(*arguments: Any) -> Any:

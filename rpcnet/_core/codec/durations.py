@@ -1,4 +1,4 @@
-"""Durations as text, in ISO 8601: ``PT1H30M`` or ``-P2DT0.5S``.
+"""Writes and reads a ``timedelta`` as a duration in ISO 8601, such as ``PT1H30M`` or ``-P2DT0.5S``.
 
 The rules of this file:
 
@@ -15,6 +15,7 @@ _ZERO = dt.timedelta(0)
 _DURATION = re.compile(
     r"([+-]?)P(?=.)(?:([0-9]+)D)?(?:T(?=.)(?:([0-9]+)H)?(?:([0-9]+)M)?(?:([0-9]+)(?:\.([0-9]{1,6}))?S)?)?"
 )
+"""The groups are the sign, days, hours, minutes, seconds and fraction. ``(?=.)`` rejects a final ``P`` or ``T``."""
 
 
 def duration_text(value: dt.timedelta) -> str:
@@ -38,10 +39,10 @@ def read_duration(text: str) -> dt.timedelta:
         ValueError: it is not a duration in days, hours, minutes and seconds.
         OverflowError: it is longer than a ``timedelta`` can be.
     """
-    found = _DURATION.fullmatch(text)
-    if found is None:
+    match = _DURATION.fullmatch(text)
+    if match is None:
         raise ValueError("not a duration such as PT1H30M")
-    sign, days, hours, minutes, seconds, fraction = found.groups(default="0")
+    sign, days, hours, minutes, seconds, fraction = match.groups(default="0")
     value = dt.timedelta(
         days=int(days),
         hours=int(hours),

@@ -1,13 +1,19 @@
-"""The native codec, as ``value_codecs.py`` uses it. It is part of the engine, which the layers above load and pass in.
+"""Connects the native codec, which is written in Rust for speed, to ``value_codecs.py``.
+
+The native codec is part of the engine. ``_core`` does not load the engine: the layers above pass it in, and this file
+describes it with protocols. :class:`NativeCodecs` gives the engine a *plan* for each annotation (see ``planner.py``),
+and gets back a :class:`Codec` for its values.
 
 The rules of this file:
 
-* The Python codec is the reference. The native codec gives the same bytes and values, or declines by returning
-  ``NotImplemented``; the Python codec then converts the same value, and reports any error.
+* The Python codec is the reference. The native codec either gives the same bytes and values, or *declines* by returning
+  ``NotImplemented``. The Python codec then converts the same value, and reports any error.
 * So the native codec declines whatever is invalid or near a limit, and whatever is unusual: subclasses, classes with
   code of their own, buffers, long arrays, integers beyond 64 bits, and fields that are unknown or in another order.
-* If the type of a message shows that it may have such values, the two codecs split the work; see ``split.py``.
-* It treats bulky values as the Python codec does, and calls ``checkpoint`` at intervals; see ``bulky.py``.
+* If the type of a message shows that it has unusual values, the two codecs split the work. The native codec then only
+  converts the ordinary parts, which are called *pieces*; see ``split.py``.
+* A *bulky* value has too many elements for the event loop. The native codec treats such values as the Python codec
+  does, and calls ``checkpoint`` at intervals; see ``bulky.py``.
 """
 
 from __future__ import annotations
@@ -38,7 +44,7 @@ _MAX_DEPTH = 64
 
 @attrs.frozen(kw_only=True)
 class Limits:
-    """What the native codec knows about the Python codec."""
+    """The limits and constants of the Python codec, which the native codec needs in order to behave the same."""
 
     max_depth: int
     """How deep containers may nest."""
@@ -47,18 +53,18 @@ class Limits:
     bulky_elements: int
     """A value whose containers have more elements is bulky."""
     bulky_bytes: int = BULKY_PART_BYTES
-    """So is a value that takes more bytes, if it has more than ``many_elements``."""
+    """A value that takes more bytes is bulky too, if it has more than ``many_elements``."""
     many_elements: int = MEASURED
     long_string_bytes: int = LONG_STRING
-    """The Python codec does not copy a longer string of bytes that is the whole message."""
+    """If a message is one string of bytes above this size, the Python codec sends it without a copy."""
     long_message_bytes: int = LONG_MESSAGE
-    """Nor does it copy the arrays of a longer message."""
+    """In a message above this size, the Python codec sends the arrays without a copy."""
     max_sorted: int = HUGE
     """Larger sets are not sorted."""
     max_collisions: int = MAX_COLLISIONS
     """How many keys may have the same hash."""
     steps_per_key: int = STEPS_PER_KEY
-    """How often a key may find its place taken, on average."""
+    """How often a key may find its slot in a hash table taken, on average; see ``collisions.py``."""
     unset_key: str = UNSET_KEY
     zones_end: bytes = ZONES.end
     """The last bytes of a message with time zones."""
@@ -76,7 +82,10 @@ class Codec(Protocol):
         """Return the bytes of a value, or ``NotImplemented``; raises ``Bulky`` only if it may not block."""
 
     def encode_piece(self, value: object, /) -> Any:
-        """Return the bytes of a value and the number of its elements; ``NotImplemented`` also for bulk and zones."""
+        """Return the bytes of a value and the number of its elements, or ``NotImplemented``.
+
+        In addition to what ``encode`` declines, this declines bulky values and datetimes with time zones.
+        """
 
     def decode(self, body: bytes, /) -> Any:
         """Return the value in a message, or ``NotImplemented``."""
@@ -95,7 +104,7 @@ class Engine(Protocol):
 class _Declining:
     """Takes the place of the native codec where there is none."""
 
-    def encode(self, _value: object, _may_block: bool, /) -> Any:  # noqa: FBT001 - as above
+    def encode(self, _value: object, _may_block: bool, /) -> Any:  # noqa: FBT001 - keywords are slower
         return NotImplemented
 
     def encode_piece(self, _value: object, /) -> Any:
@@ -115,9 +124,13 @@ class Native:
     writer: Codec = DECLINING
     reader: Codec = DECLINING
     packed: Codec = DECLINING
-    """Writes packed data with pieces; see ``split.py``."""
+    """Writes plain data that the Python codec has packed, and in which the pieces are encoded already."""
     finishing: Sequence[Conversion] = ()
-    """If the reader returns packed data with pieces: the conversion for it, or one for each parameter."""
+    """Empty if ``reader`` returns finished values.
+
+    Otherwise ``reader`` returns plain data with decoded pieces, and these conversions unpack it. There is one for the
+    whole message, or one for each parameter.
+    """
 
 
 class NativeCodecs:
@@ -125,7 +138,7 @@ class NativeCodecs:
 
     Args:
         engine: creates a codec; None if there is no native codec.
-        conversions: those of the Python codec.
+        conversions: the conversions of the Python codec.
         max_depth: how deep values may nest.
     """
 
@@ -149,13 +162,14 @@ class NativeCodecs:
         return native, conversion
 
     def of_arguments(self, definition: MethodDefinition, *, has_zones: bool) -> tuple[Native, list[Conversion]]:
-        """Do the same for the arguments of a method, with a conversion for each parameter."""
+        """Return the native codecs for the arguments of a method, and the conversion of each parameter."""
         annotations = [parameter.annotation for parameter in definition.parameters]
         return self._of(annotations, lambda plans: Arguments(plans, definition.least_arguments), has_zones=has_zones)
 
     def _of(
         self, annotations: list[Any], join: Callable[[list[Plan]], Plan], *, has_zones: bool
     ) -> tuple[Native, list[Conversion]]:
+        """Create the codecs for a message. ``join`` combines the plans of its annotations into the message's plan."""
         conversions = list(map(self._whole.of, annotations))
         if self.engine is None:
             return Native(), conversions
@@ -165,10 +179,14 @@ class NativeCodecs:
         is_complete = not self._planner.cannot_decode(plan)
         if is_complete and not self._planner.may_not_encode(plan):
             return Native(codec, codec), conversions
+
+        # Sending needs the Python codec for some parts, so its conversions must leave the pieces to the native one.
         split = self._split.of_each(annotations)
         conversions = [attrs.evolve(whole, pack=one.pack) for whole, one in zip(conversions, split, strict=True)]
         if is_complete:
             return Native(codec, codec, self._packed), conversions
+
+        # Receiving needs it too.
         reader = self.engine(join(list(map(self._split_planner.of, annotations))), limits)
         return Native(codec, reader, self._packed, split), conversions
 
@@ -176,7 +194,8 @@ class NativeCodecs:
 def decode_long(codec: Codec, body: bytes | bytearray | ReceivedParts | Parts, max_values: int) -> Any:
     """Decode a message that may be long or in parts; ``NotImplemented`` if the Python codec should do it.
 
-    That copies long strings less often, and refuses a message with more than ``max_values`` before it takes memory.
+    The Python codec is better at a long message with few values, because it copies long strings less often. It is also
+    the codec that refuses a message with more than ``max_values``, before that takes memory.
     """
     if codec is DECLINING or (len(body) > BULKY_BYTES and not is_bulky(body)):
         return NotImplemented

@@ -1,11 +1,18 @@
-"""Chooses among members of a union whose values have the same Python type, such as typed dicts.
+"""Chooses the member of a union for a value whose Python type belongs to several members.
+
+Usually the type of a value selects the member. But in ``Circle | Square``, where both are typed dicts, every value is a
+``dict``. The same goes for several kinds of tuples and lists. The sender then has to look at the content.
 
 The rules of this file:
 
-* The first member that accepts a value is sent with its name, so the receiver tries nothing.
-* A member that rounds an int to a float gives way to one with the same keys that does not.
-* Literals, keys and lengths rule out most members without a conversion.
-* Outcomes are remembered while the outermost union is packed. Otherwise each level of unions would double the work.
+* The sender tries the members in order, and sends the value with the tag (the name) of the first member that accepts
+  it. So the receiver does not have to try anything.
+* Only the members with the least *distance* are tried. The distance counts the evident reasons against a member: wrong
+  literals, missing or unknown keys, and a wrong length. That rules out most members without a conversion.
+* A member with a ``float`` field accepts a large int, but rounds it. So a later member with the same keys is preferred
+  if it rounds fewer numbers.
+* The outcome for each value is remembered while the outermost union is packed. Otherwise each level of nested unions
+  would double the work, because each attempt would try the inner unions again.
 """
 
 from __future__ import annotations
@@ -21,6 +28,7 @@ from rpcnet._types.forms import Form
 from .scalars import Conversion, Mismatch, Pack
 
 _Outcomes = dict[tuple[int, int], tuple[Any, Any]]
+"""From the ids of a ``_Choice`` and of a value, to that value and the result of ``_Choice._attempt``."""
 _outcomes: ContextVar[_Outcomes | None] = ContextVar("rpcnet outcomes of unions", default=None)
 _WRONG_LITERAL = 1000
 """A wrong literal counts like so many wrong keys: it usually is the tag of another member."""
@@ -46,7 +54,10 @@ def overlapping_pack(members: Mapping[Any, Conversion], tags: Mapping[Any, str],
 
 
 def _is_general(member: Any) -> bool:
-    """Return whether a member is tried last: a tuple arrives as a list in a Sequence, and a dict hides no field."""
+    """Return whether a member is tried last, because a more specific member preserves more.
+
+    Sent as a ``Sequence``, a tuple would arrive as a list. Sent as a plain dict, a typed dict would hide no field.
+    """
     described = describe(member)
     return described.type is collections.abc.Sequence or described.form is Form.DICT
 
@@ -57,7 +68,7 @@ def _keys(member: Any) -> frozenset[str]:
 
 
 def _large_floats(packed: Any) -> int:
-    """Count the floats that may be rounded ints."""
+    """Count the floats in packed data that may be rounded ints. Below 2**53, a float holds every int exactly."""
     if type(packed) in (list, tuple, dict):
         return sum(map(_large_floats, packed.items() if type(packed) is dict else packed))
     return type(packed) is float and abs(packed) >= 2**53
@@ -86,15 +97,16 @@ def _distance(member: Any) -> Callable[[Any], int]:
 
 
 class _Choice:
-    """The members for one Python type, each as its distance, its name, its packer and its keys."""
+    """Chooses among the members that share one Python type."""
 
     def __init__(self, members: list[tuple[Callable[[Any], int], str, Pack, frozenset[str]]]) -> None:
         self._members = members
 
     def pack(self, value: Any) -> Any:
+        """Return ``[tag, packed value]``, or raise ``Mismatch``."""
         outcomes = _outcomes.get()
         key = (id(self), id(value))
-        if outcomes is None:
+        if outcomes is None:  # This is the outermost union, so it provides the memory for the inner ones.
             token = _outcomes.set({})
             try:
                 return self.pack(value)
@@ -124,4 +136,5 @@ class _Choice:
                     problems.append((mismatch.problem, mismatch.path))
         if best:
             return best
+        # Report the member that came closest, which is the one with the longest path.
         return max(problems, key=lambda problem: len(problem[1]))

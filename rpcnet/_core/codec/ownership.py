@@ -1,14 +1,20 @@
-"""Which memory only one value refers to, so that it can be sent without a copy.
+"""Finds out whether a result is the only way to reach its arrays, so that they can be sent without a copy.
+
+A long result is sent over some time. If the handler has kept a reference to an array, it could change the array in the
+meantime, so the array must be copied first. But most handlers return a fresh array, and for those the copy is wasted.
+
+An object is *owned* if every reference to it comes from the result, or from another owned object. CPython counts the
+references to every object. So this file walks through the result, counts the references that it finds, and compares
+that number with ``sys.getrefcount``.
 
 The rules of this file:
 
-* A handler may change an array after it has returned it, but not if the handler has kept no reference: in Python, code
-  without a reference cannot reach the array, and its memory would have been freed.
-* CPython counts the references to every object. An object is owned if its owners account for all of them. In a
-  cycle, that is never the case.
-* A weak reference counts as well, because it could become an ordinary one while the value is sent.
-* Memory of unknown origin, such as a mapped file, is never owned. Neither is anything where counts are not exact:
-  without a global interpreter lock, and in other interpreters than CPython.
+* The result is passed inside a list, and the functions here avoid local variables that refer to its objects, because
+  each variable would add to the counts.
+* An object in a reference cycle is never owned, because the walk only enters objects whose count is complete.
+* An object with a weak reference is not owned, because that could become an ordinary reference while the value is sent.
+* Memory of unknown origin, such as a mapped file, is never owned. Nothing is owned where counts are not exact: without
+  a global interpreter lock, and in other interpreters than CPython.
 """
 
 from __future__ import annotations
@@ -23,10 +29,10 @@ from collections.abc import Callable, Sequence
 COUNTS_ARE_EXACT = sys.implementation.name == "cpython" and getattr(sys, "_is_gil_enabled", lambda: True)()
 """Whether the number of references to an object says who can reach it."""
 _MOST = 10_000
-"""How many objects are searched."""
+"""The search stops after it has met this many objects."""
 _SAMPLE = {0: object()}
 _REFERENCES = sys.getrefcount(_SAMPLE[0]) if COUNTS_ARE_EXACT else 0
-"""The count for an object to which only a dictionary refers."""
+"""What ``sys.getrefcount`` returns for an object to which only a dict refers, as ``met`` does in ``_owned_by``."""
 
 
 def owned_buffers(value: list[object], buffers: Sequence[object]) -> list[bool]:
@@ -69,7 +75,7 @@ def _note_inner(owner: object, found: dict[int, object]) -> list[int]:
 
 
 def _inner(owner: object) -> list[object]:
-    """Return the objects to which another one refers, as far as it tells."""
+    """Return the objects to which ``owner`` refers. An ndarray does not tell the garbage collector about its base."""
     numpy = sys.modules.get("numpy")
     if numpy is not None and isinstance(owner, numpy.ndarray):
         return [] if owner.base is None else [owner.base]
@@ -77,8 +83,8 @@ def _inner(owner: object) -> list[object]:
 
 
 def _is_owned(buffer: object, owned: set[int]) -> bool:
-    """Return whether all objects from a buffer to the one that has its memory are owned."""
-    while not isinstance(buffer, bytes):  # which nobody can change
+    """Return whether a buffer is owned, and so is every view between it and the object that has its memory."""
+    while not isinstance(buffer, bytes):  # Nobody can change bytes, so their owner does not matter.
         if id(buffer) not in owned:
             return False
         if isinstance(buffer, (bytearray, array.array)):

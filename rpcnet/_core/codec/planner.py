@@ -1,11 +1,19 @@
-"""Makes the plans of the native codec from annotations.
+"""Turns annotations into *plans*, which tell the native codec how to convert their values.
+
+The native codec (in the Rust engine) knows nothing about annotations, attrs or pydantic. It only follows a plan, a tree
+of the classes in ``plans.py``. For ``list[int | None]``, for example, that is a ``List`` of a ``Union`` of two
+``Plain`` plans. The Python codec (``conversion.py``) is the reference, and converts whatever the native codec
+*declines*.
 
 The rules of this file:
 
-* Whatever is not known here is ``Unsupported``. The Python codec converts such values; see ``split.py``.
-* The native codec may decline a message at any point, after which the Python codec starts again. So no plan runs code
-  of the application: validators, converters, constructors, factories, properties or finalizers.
-  Only ``__hash__`` and ``__eq__`` of keys and of the elements of sets do run, at other times than in the Python codec.
+* An annotation that this file does not know gets the plan ``Unsupported``, so its values are declined. ``split.py``
+  then lets both codecs share the work on a message.
+* The native codec may decline a message at any point, after which the Python codec starts again. Code of the
+  application must not run twice, so no plan runs any: no validators, converters, constructors, factories, properties or
+  finalizers. Most functions in this file find out whether a class has such code.
+* The only exception is ``__hash__`` and ``__eq__`` of keys and of the elements of sets. These methods do run, and at
+  other times than in the Python codec.
 """
 
 from __future__ import annotations
@@ -61,26 +69,28 @@ from .rebuilding import Rebuilder
 from .scalars import array_conversion
 
 _TEXT_LIBRARIES = ("pathlib", "ipaddress", "fractions", "zoneinfo", "pydantic")
+"""The libraries whose classes are sent as text. A subclass from the application could run its code."""
 _WIRE_TYPES = (*PLAIN_TYPES, list, dict, TypedArray)
 _EMPTY = (list, dict, set, frozenset, tuple, bytearray)
-"""Factories that have no effect."""
+"""The default factories that have no side effects."""
 _SLOTS = (types.MemberDescriptorType, type(collections.namedtuple("Pair", "first").first))  # type: ignore[attr-defined]  # noqa: PYI024
+"""The descriptors that run no code: those of slots, and those of the fields of named tuples."""
 
 
 class Planner:
     """Creates plans, and caches them by annotation.
 
     Args:
-        conversions: those of the Python codec, which the plans use for dates and the like.
+        conversions: the conversions of the Python codec, which the plans use for dates and the like.
     """
 
     def __init__(self, conversions: Conversions) -> None:
         self._conversions = conversions
         self._made: dict[Annotation, Plan] = {}
         self.cannot_decode = plans.Search(plans.stops_decoding)
-        """Returns whether the codec declines to receive some part of a plan."""
+        """Takes a plan, and returns whether the native codec always declines to receive some part of it."""
         self.may_not_encode = plans.Search(lambda part: plans.stops_encoding(part) or isinstance(part, plans.Array))
-        """Returns whether it declines to send some part, or may do so because that is a long array."""
+        """Takes a plan, and returns whether the native codec may decline to send some part, such as a long array."""
 
     def of(self, annotation: Any) -> Plan:
         """Return the plan for an annotation that :func:`check_annotation` has accepted."""
@@ -141,11 +151,13 @@ class Planner:
             case Form.CLASS if not is_root_model(kind):
                 return self._class(described)
             case Form.CUSTOM if is_message_type(kind):
-                # The native codec only reads messages. It would decline a long message after serializing it.
+                # The native codec only reads protobuf messages. If it wrote them, it would decline a long one after
+                # serializing it, and the work would be done twice.
                 return plans.Leaf((), bytes, CUSTOM_TYPES[kind].encode, CUSTOM_TYPES[kind].decode)
         return plans.Unsupported()
 
     def _leaf(self, kind: type) -> plans.Leaf:
+        """Return a plan that calls the Python codec's functions for a single value, such as a date."""
         conversion = self._conversions.of(kind)
         unpack = conversion.unpack
         return plans.Leaf(runtime_types(kind), wire_types(kind)[0], conversion.pack, lambda sent: unpack(sent, None))
@@ -171,31 +183,38 @@ class Planner:
         return plans.Class(_classes_of(described), planned, storage)
 
     def _storage(self, cls: Any, model: Model) -> plans.Attributes | plans.Items | plans.Model | None:
+        """Return how the native codec reads and creates the objects of a class; None if it can do neither."""
         if is_typed_dict(cls):
             return plans.Items()
         has_code = _has_code(cls, model)
+
+        # attrs classes, dataclasses and named tuples: code only runs when an object is created.
         if not model.is_validated:
             can_read = _has_plain_attributes(cls, model.fields)
             if has_code:
                 return plans.Attributes(can_read)
             return plans.Attributes(can_read, model.build, _blank(cls, model.fields), _constructor(cls, model.fields))
+
+        # The classes of pydantic and msgspec are validated at the sender too, so code rules out both directions.
         validation = Validation.CODE if has_code else validation_of(cls)
         if validation is Validation.CODE:
             return None
-        if model.knows_unset:
+        if model.knows_unset:  # a pydantic model
             validate = functools.partial(validator_of(cls), by_name=True, by_alias=False)
             direct = _direct(cls, model) if validation is Validation.TYPES else None
             return plans.Model(validate, is_default, self._conversions.lists_unset, direct)
+
+        # msgspec structs and pydantic dataclasses remain.
         can_read = _has_plain_attributes(cls, model.fields)
         if validation is Validation.TYPES:
             return plans.Attributes(can_read, lambda found: cls(**found), constructor=_constructor(cls, model.fields))
         if any(map(_runs_code, (part for field in model.fields.values() for part in parts(field.annotation)))):
-            return None  # the library may create the objects inside again
+            return None  # The library may create the inner objects again, which would run their code.
         return plans.Attributes(can_read, model.build, check=_sender_check(cls, model))
 
 
 def union_plan(described: Annotation, of: Callable[[Any, str | None], Plan]) -> Plan:
-    """Return the plan for a union, given a function that takes a member and its tag."""
+    """Return the plan for a union. ``of`` takes a member and its tag, if any, and returns the member's plan."""
     tags = union_tags(described.arguments)
     members = {strip(member): of(member, tags.get(strip(member))) for member in union_members(described.type)}
     by_class = members_by_class(members)
@@ -209,7 +228,7 @@ def union_plan(described: Annotation, of: Callable[[Any, str | None], Plan]) -> 
 
 
 def in_sent_order(fields: Mapping[str, Field]) -> list[Field]:
-    """Return the fields of a class in the order in which ``classes.py`` sends them."""
+    """Return fields in the order in which ``classes.py`` sends them: first the arguments of the constructor."""
     return sorted(fields.values(), key=lambda field: field.argument is None)
 
 
@@ -223,6 +242,7 @@ def copying_plan(annotations: Iterable[Any]) -> plans.Copying:
 
 
 def _classes_of(described: Annotation) -> tuple[type, ...]:
+    """Return the classes whose objects are accepted for the annotation of a class."""
     return (dict,) if is_typed_dict(described.type) else (described.type, *same_classes(described.type))
 
 
@@ -234,7 +254,7 @@ def _is_plain_enum(cls: Any) -> bool:
 
 @functools.lru_cache(maxsize=1024)
 def _layout(cls: Any) -> plans.Layout | None:
-    """Return the layout of a class; None if reading or setting its attributes may run code."""
+    """Return the layout of a class for the native copier; None if reading or setting its attributes may run code."""
     layout = layout_of(cls)
     if layout is None or caches_hash(cls) or has_iterators(cls) or _has_properties(cls, layout.names):
         return None
@@ -252,11 +272,13 @@ def _checked(inner: Plan, constraint: Constraint) -> Plan:
 
 
 def _has_own_factory(field: Field) -> bool:
+    """Return whether the default of a field comes from a factory that may be code of the application."""
     default: Any = field.default
     return isinstance(default, attrs.Factory) and default.factory not in _EMPTY  # type: ignore[arg-type]
 
 
 def _if_missing(field: Field, *, copies_defaults: bool) -> Literal["decline", "use default", "leave out"]:
+    """Return ``plans.Field.if_missing``. ``copies_defaults`` says whether the class copies mutable defaults."""
     default: Any = field.default
     if isinstance(default, attrs.Factory):  # type: ignore[arg-type]
         return "decline" if _has_own_factory(field) else "leave out"
@@ -272,8 +294,8 @@ def _is_python(cls: type, name: str) -> bool:
 
 
 def _has_hooks(cls: type) -> bool:
-    """Return whether a class notices that an object is created or dropped, apart from its constructor."""
-    has_own_new = _is_python(cls, "__new__") and not issubclass(cls, tuple)  # that of a named tuple is generated
+    """Return whether a class runs code when an object is created or deleted, apart from its constructor."""
+    has_own_new = _is_python(cls, "__new__") and not issubclass(cls, tuple)  # A named tuple's __new__ is generated.
     return has_own_new or _is_python(type(cls), "__call__") or hasattr(cls, "__del__")
 
 
@@ -300,19 +322,20 @@ def _has_plain_attributes(cls: type, fields: Mapping[str, Field]) -> bool:
 
 
 def _has_properties(cls: type, names: Iterable[str]) -> bool:
-    found = (inspect.getattr_static(cls, name, None) for name in names)
-    return any(hasattr(type(one), "__get__") and not isinstance(one, _SLOTS) for one in found)
+    """Return whether reading any of these attributes runs the code of a descriptor, such as a property."""
+    attributes = (inspect.getattr_static(cls, name, None) for name in names)
+    return any(hasattr(type(attribute), "__get__") and not isinstance(attribute, _SLOTS) for attribute in attributes)
 
 
 def _constructor(cls: type, fields: Mapping[str, Field]) -> type | None:
-    """Return the class if it takes exactly its fields as positional arguments."""
+    """Return the class if it takes exactly its fields as positional arguments; otherwise None."""
     parameters = signature_of(cls).parameters.values()
     names = [parameter.name if parameter.kind is parameter.POSITIONAL_OR_KEYWORD else "" for parameter in parameters]
     return cls if names == [field.argument for field in fields.values()] else None
 
 
 def _blank(cls: type, fields: Mapping[str, Field]) -> type | None:
-    """Return the class if its generated constructor takes exactly its fields, and stores nothing else."""
+    """Return the class if its constructor only stores its fields, so that the codec may skip it; otherwise None."""
     takes_fields = set(signature_of(cls).parameters) == {field.argument for field in fields.values()}
     return cls if takes_fields and not caches_hash(cls) and not _local_fields(cls, fields) else None
 
@@ -323,6 +346,7 @@ def _direct(cls: type, model: Model) -> plans.Direct:
 
 
 def _sender_check(cls: type, model: Model) -> Callable[[Any], None]:
+    """Return a function that raises if validation at the receiver would change an object."""
     check_round_trip = Rebuilder(cls, model).check_round_trip
 
     def check(value: Any) -> None:

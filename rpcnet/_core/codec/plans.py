@@ -1,12 +1,19 @@
-"""The plans that lead the native codec, as plain data; ``engine/src/codec/plan.rs`` reads them by their names.
+"""The *plans* that tell the native codec how to convert the values of an annotation.
+
+The native codec is written in Rust, and knows nothing about annotations. ``planner.py`` translates each annotation into
+a tree of the classes here, and ``engine/src/codec/plan.rs`` reads that tree. It finds the classes and their attributes
+by name, so renaming one requires a change of the engine.
 
 The rules of this file:
 
-* A plan says how to convert the usual values of one annotation. The codec declines all others; see ``native.py``.
-* No function in a plan runs code of the application, or has a lasting effect. If one raises, the codec declines.
-* ``blank`` is a class whose objects the codec creates with ``object.__new__`` and ``object.__setattr__``. The codec
-  ignores it if the class has another ``__new__``.
-* ``wire`` is the Python type that stands for a type of CBOR: a plain type, ``list``, ``dict`` or ``TypedArray``.
+* A plan only covers the usual values of its annotation. The native codec *declines* all other values, and the Python
+  codec then converts them; see ``native.py``.
+* A message may be declined halfway and converted again. So no function in a plan runs code of the application, or has a
+  lasting effect. If such a function raises, the codec declines.
+* An attribute called ``blank`` is a class whose objects the codec creates without calling the constructor, with
+  ``object.__new__`` and ``object.__setattr__``. The codec ignores the attribute if the class has another ``__new__``.
+* An attribute called ``wire`` is a type of CBOR item, named by its Python type: None's type, ``bool``, ``int``,
+  ``float``, ``str``, ``bytes``, ``list``, ``dict`` or ``TypedArray``.
 """
 
 from __future__ import annotations
@@ -34,7 +41,7 @@ class Unsupported(Plan):
 
 @attrs.define(eq=False)
 class Forward(Plan):
-    """Stands for a plan that contains itself, while that is being made."""
+    """Stands for a plan inside itself, as in a recursive class. ``target`` is set once that plan is complete."""
 
     target: Plan = attrs.field(factory=Unsupported, repr=False)
 
@@ -69,7 +76,7 @@ class Leaf(Plan):
     """A value that functions convert to a scalar and back, such as a date."""
 
     classes: tuple[type, ...]
-    """The values that it sends; empty if it only reads."""
+    """The classes of the values that the codec sends. If there are none, the codec only reads such values."""
     wire: type
     write: Function
     read: Function
@@ -77,7 +84,7 @@ class Leaf(Plan):
 
 @attrs.frozen
 class Datetime(Plan):
-    """A datetime. The codec writes it and its zone itself; see ``zones.py``."""
+    """A datetime. The codec itself writes the text and the time zone; see ``zones.py``."""
 
     leaf: Leaf
     key_of: Function
@@ -100,7 +107,7 @@ class Array(Plan):
 
     cls: type
     write: Callable[[Any], tuple[bytes, bytes]]
-    """Returns the head and the elements."""
+    """Returns the CBOR that precedes the array's elements (the head), and the bytes of the elements."""
     read: Callable[[bytes, bytes], Any]
 
 
@@ -143,6 +150,7 @@ class Arguments(Plan):
 
     parameters: list[Plan]
     required: int
+    """How many arguments there must be at least."""
 
 
 @attrs.frozen
@@ -159,10 +167,11 @@ class Member:
 
     plan: Plan
     classes: list[type]
-    """The values that it sends."""
+    """The classes of the values that are sent as this member."""
     wire: list[type]
-    """The items that it reads, unless it has a tag."""
+    """The types of CBOR items that are read as this member, unless it has a tag."""
     tag: str | None
+    """The name that is sent with its values; None if the CBOR type identifies the member."""
 
 
 @attrs.frozen
@@ -181,9 +190,9 @@ class Field:
     default: Any
     is_optional: bool
     may_be_absent: bool
-    """Whether it is not sent if it has its default, or for a typed dict, if its key is missing."""
+    """Whether the field is left out if it has its default or, in a typed dict, if its key is missing."""
     if_missing: Literal["decline", "use default", "leave out"]
-    """What the receiver does if it was not sent. If it is left out, the class provides its value."""
+    """What the receiver does if the field was not sent. With "leave out", the class itself provides the value."""
 
 
 @attrs.frozen
@@ -191,7 +200,7 @@ class Attributes:
     """The fields are attributes of the object."""
 
     can_read: bool
-    """Whether objects can be sent."""
+    """Whether reading the attributes runs no code, so that the codec can send the objects."""
     build: Function | None = None
     """Creates an object from a dict of the fields that arrived; None if objects cannot be received."""
     blank: type | None = None
@@ -213,7 +222,7 @@ class Direct:
 
     blank: type
     defaults: dict[str, Any]
-    """All fields in their order. Those that arrive replace their value in a copy."""
+    """All fields in their order, with their defaults. The codec puts the fields that arrive into a copy."""
     names: set[str]
     """The names of all fields."""
 
@@ -226,6 +235,7 @@ class Model:
     """Creates an object from a dict of fields. The sender does so too, and declines unless it gets the same fields."""
     is_default: Function
     lists_unset: bool
+    """Whether the names of the fields that were never set are sent too."""
     direct: Direct | None
     """Replaces ``validate`` on both sides if that only checks the types, which the codec has done already."""
 
@@ -236,17 +246,18 @@ class Class(Plan):
 
     classes: tuple[type, ...]
     fields: list[Field]
-    """In the order in which they are sent."""
+    """The fields, in the order in which they are sent."""
     storage: Attributes | Items | Model
+    """Where an object keeps its fields, and how one is created."""
 
 
 class Search:
-    """Finds out whether a plan has a part of some kind, at any depth. The plans must be complete."""
+    """Finds out whether a plan has a wanted part, at any depth. Each ``Forward`` must have its target already."""
 
     def __init__(self, is_wanted: Callable[[Any], bool]) -> None:
         self._is_wanted = is_wanted
         self._without: dict[int, object] = {}
-        """The parts that are known to have none, by their ids."""
+        """The parts that are known to contain no wanted part, by their ids."""
 
     def __call__(self, plan: Plan) -> bool:
         """Return whether a plan has such a part."""
@@ -294,17 +305,19 @@ class Layout:
     is_in_dict: bool
     """Whether each field is in the ``__dict__`` of an object, unless it is missing or has an immutable default."""
     new: Function
-    """Takes an object, and returns another one of its class; not called if the codec can create it as ``blank``."""
+    """Takes an object, and returns a new object of its class. It is not called if ``object.__new__`` can do that."""
 
 
 @attrs.frozen
 class Copying:
-    """Leads the native copier, which ``engine/src/codec/copies.rs`` describes. Its functions may run any code."""
+    """The plan for the native copier; see ``engine/src/codec/copies.rs``. Here, functions may run any code."""
 
     immutable: list[type]
+    """The classes whose objects need no copy."""
     layouts: list[Layout]
     copied: Function
-    """Copies the values of other classes."""
+    """Copies the values of all classes that the copier does not know."""
     difference: Function
-    """Compares them."""
+    """Compares the values of such classes."""
     checkpoint: Callable[[], None]
+    """Is called at intervals during long work, and may raise to end it."""

@@ -1,11 +1,17 @@
-"""Copies of values that are sent later than they were handed over, because middleware or another task comes first.
+"""Copies arguments and results that are serialized later than they were handed over.
+
+A call must send the value as it was when the caller passed it, or when the handler returned it. Usually the value is
+serialized right away. But if middleware or another task runs first, the application could change the value in the
+meantime. So it gets a private copy. ``quick_copies.py`` makes the same copies faster, for ordinary values.
 
 The rules of this file:
 
-* A copy shares nothing mutable that is sent with its original, and has the same classes. See ``copies.py``.
-* Whatever is not known to be data stays as it is: middleware may convert it, or the codec reports it. So do objects
-  with a finalizer, which would run twice.
-* The event loop cannot copy a bulky value, so it copies only its outer parts.
+* A copy has the same classes as its original, and shares no mutable part that is sent. Objects are copied through
+  their layout (see ``copies.py``), without running the code of their classes.
+* A value that is not known to be data stays as it is: middleware may convert it, or else the codec reports it. An
+  object with a ``__del__`` stays too, because its finalizer would run twice.
+* A *bulky* value has so many elements that copying all of them would block the event loop. There, only its outer parts
+  are copied, by :class:`OuterCopy`.
 """
 
 from __future__ import annotations
@@ -29,12 +35,14 @@ from .ownership import ownership
 
 _CONTAINERS = frozenset({list, dict, set, *COLLECTIONS})
 _FEW_ELEMENTS = 1000
+"""``OuterCopy`` does not copy the elements of a longer container."""
 _OUTER_DEPTH = 12
 _MOST_TEXT_BYTES = 128 << 20
-"""A frame with more text is not encoded to copy it, because it probably exceeds the limit of a message."""
+"""A data frame with more text is not copied by encoding it, because it probably exceeds the limit of a message."""
 _OUTER_BUDGET = 10_000_000
+"""How much work an ``OuterCopy`` may do. The unit is the time to copy one reference in a list."""
 _COPY_COST = 500
-"""In elements of a list that are copied; each container or object takes about as long as 500."""
+"""What each container or object costs in the same unit, in addition to its elements."""
 
 
 def _is_buffer(value: object) -> bool:
@@ -42,19 +50,20 @@ def _is_buffer(value: object) -> bool:
 
 
 def _copy_or_keep(copy_of: Callable[[Any], Any], value: Any) -> Any:
-    """Return the copy of a value, or the value if it cannot be copied."""
+    """Return ``copy_of(value)``, or the value itself if it cannot be copied."""
     try:
         return copy_of(value)
     except (Bulky, _LongBuffer):
         raise
-    except Exception:  # noqa: BLE001 - it nests too deep, or its class refuses
+    except Exception:  # noqa: BLE001 - the value nests too deep, or its class refuses
         return value
 
 
 class OuterCopy:
-    """Copies the outer parts of values, which is quick however many objects they contain.
+    """Copies the outer parts of values, which is quick no matter how many objects they contain.
 
-    A container with more than 1,000 elements is copied without them. Copying ends at a budget and at a depth.
+    A container with more than 1,000 elements gets a shallow copy. Whatever lies beyond the budget or the depth limit is
+    shared with the original.
     """
 
     def __init__(self) -> None:
@@ -85,15 +94,23 @@ class OuterCopy:
 
 
 class _DeepCopy:
-    """Copies one value at every depth, or raises ``Bulky``."""
+    """Copies one value at every depth.
+
+    Args:
+        copy_buffer: copies an array or a buffer.
+        may_block: whether to copy a bulky value. Otherwise ``of`` raises ``Bulky``.
+    """
 
     def __init__(self, copy_buffer: Callable[[Any], Any], *, may_block: bool) -> None:
         self._copy_buffer = copy_buffer
         self._elements = self._objects = math.inf if may_block else BULKY_ELEMENTS
         self._copies: dict[int, Any] = {}
-        self._originals: list[object] = []  # so that no other object gets one of their ids
+        """The copies by the ids of their originals, so that an object that occurs twice is copied once."""
+        self._originals: list[object] = []
+        """Keeps the originals alive, so that no other object gets one of their ids."""
 
     def of(self, value: Any) -> Any:
+        """Return the copy of a value."""
         kind = type(value)
         if kind in IMMUTABLE:
             return value
@@ -112,6 +129,7 @@ class _DeepCopy:
         return made
 
     def _without_fields(self, value: Any) -> Any:
+        """Copy a value that is not sent as its fields."""
         if type(value) not in _CONTAINERS and (custom := custom_type_of(value)) is not None:
             return self._registered(value, custom)
         if isinstance(value, (list, dict, tuple, set, deque, Mapping)):
@@ -119,7 +137,10 @@ class _DeepCopy:
         return _copy_or_keep(self._copy_buffer, value) if _is_buffer(value) else value
 
     def _registered(self, value: Any, custom: CustomType) -> Any:
-        """Copy an object through what it is sent as, if possible: ``deepcopy`` takes all of a tensor's storage."""
+        """Copy an object of a registered class, by encoding and decoding it if possible.
+
+        ``deepcopy`` is only the fallback, because for a small view of a tensor it would copy the whole storage.
+        """
         if custom.message is not None:
             return _copy_or_keep(custom.message.copy, value)
         if custom.count_objects(value) > self._elements:
@@ -129,9 +150,10 @@ class _DeepCopy:
         outer, self._copy_buffer = self._copy_buffer, own_copy  # `decode` may write to them
         try:
             sent = custom.encode(value)
-            made = custom.decode(self.of(sent))
-            if type(made) is type(value) and (custom.library_name or difference(custom.encode(made), sent) is None):
-                return made
+            clone = custom.decode(self.of(sent))
+            # rpcnet's own conversions are known to be faithful. Those of the application are checked.
+            if type(clone) is type(value) and (custom.library_name or difference(custom.encode(clone), sent) is None):
+                return clone
         except Bulky:
             raise
         except Exception:  # noqa: BLE001, S110 - a program that only sends the class needs no working `decode`
@@ -146,24 +168,25 @@ class _DeepCopy:
             raise Bulky
         if isinstance(value, tuple):
             kind = type(value)
+            # Any other subclass of tuple may have data that a copy of its elements would lose.
             is_known = is_model(kind) or (kind.__new__ is tuple.__new__ and not getattr(value, "__dict__", None))
             return tuple.__new__(kind, self._each(value)) if is_known and not are_immutable(value) else value
-        made = copy.copy(value) if isinstance(value, (list, dict, set, deque)) else dict(value)
-        if isinstance(made, dict):
-            if not are_immutable(made.values()):
-                dict.update(made, zip(list(made), self._each(made.values()), strict=True))
-        elif not isinstance(made, set) and not are_immutable(made):
-            elements = self._each(made)
-            made.clear()
-            made.extend(elements)
-        return made
+        clone = copy.copy(value) if isinstance(value, (list, dict, set, deque)) else dict(value)
+        if isinstance(clone, dict):
+            if not are_immutable(clone.values()):
+                dict.update(clone, zip(list(clone), self._each(clone.values()), strict=True))
+        elif not isinstance(clone, set) and not are_immutable(clone):
+            elements = self._each(clone)
+            clone.clear()
+            clone.extend(elements)
+        return clone
 
     def _each(self, values: Any) -> list[Any]:
         return [self.of(inner) for inner in (values if self._elements < math.inf else paced(values))]
 
 
 def copy_of_arguments(value: Any) -> Any:
-    """Return a copy of what a caller has passed; of a bulky value, one of the outer parts."""
+    """Return a copy of what a caller has passed. If the value is bulky, only its outer parts are copied."""
     try:
         return _copy_or_keep(_DeepCopy(shared_copy, may_block=False).of, value)
     except Bulky:
@@ -171,7 +194,7 @@ def copy_of_arguments(value: Any) -> Any:
 
 
 class _LongBuffer(Exception):
-    """A value has a buffer for which it is worth finding out whether it needs a copy."""
+    """A result has a buffer that is so long that it is worth finding out whether it needs a copy."""
 
 
 def _short_copy(buffer: Any) -> Any:
@@ -181,7 +204,7 @@ def _short_copy(buffer: Any) -> Any:
 
 
 def copy_of_result(held: list[Any], *, may_block: bool) -> Any:
-    """Return a copy of what a handler has returned. It keeps the long arrays to which nothing else refers.
+    """Return a copy of what a handler has returned. Long arrays to which nothing else refers are not copied.
 
     Args:
         held: a list with the result. If nothing else refers to the result, the list must have the only reference.
@@ -190,10 +213,11 @@ def copy_of_result(held: list[Any], *, may_block: bool) -> Any:
     Raises:
         Bulky: the value is bulky, and ``may_block`` is False.
     """
+    # Finding out who owns a buffer is slow, so the first attempt assumes that all buffers are short.
     try:
         return _copy_or_keep(_DeepCopy(_short_copy, may_block=may_block).of, held[0])
     except _LongBuffer:
-        pass  # its traceback refers to the value
+        pass  # Leave this block first: the traceback refers to the value, which would distort the reference counts.
     is_owned = ownership(held)
     copier = _DeepCopy(lambda buffer: buffer if is_owned(buffer) else own_copy(buffer), may_block=may_block)
     return _copy_or_keep(copier.of, held[0])

@@ -1,4 +1,8 @@
-"""Private copies of ordinary values by the native copier. It declines the rest, which ``private_copies.py`` copies."""
+"""The fast path of ``private_copies.py``: copies ordinary arguments and results with the native copier.
+
+The native copier calls back into Python for a class that it does not know, and at intervals during a large value. Here,
+both callbacks raise, except for small sets. The copy is then *declined*, and the caller uses ``private_copies.py``.
+"""
 
 from __future__ import annotations
 
@@ -25,13 +29,14 @@ def _decline() -> NoReturn:
 
 
 def _copy_set(value: Any, originals: dict[int, Any]) -> Any:
+    """Copy a value that the native copier does not know if it is a small set, and decline anything else."""
     if type(value) is frozenset:
         return value
     if type(value) is not set or len(value) > _MAX_SET_ELEMENTS:
         raise _Declined
-    made = value.copy()
-    originals[id(made)] = value
-    return made
+    clone = value.copy()
+    originals[id(clone)] = value
+    return clone
 
 
 class QuickCopier:
@@ -46,6 +51,7 @@ class QuickCopier:
         if self._engine is None:
             return None
         plan = copying_plan(self._annotations)
+        # An object with a finalizer must not be copied, because the finalizer would run twice.
         layouts = [layout for layout in plan.layouts if not hasattr(layout.cls, "__del__")]
         return self._engine.copier(attrs.evolve(plan, layouts=layouts, copied=_copy_set, checkpoint=_decline))
 
@@ -53,8 +59,9 @@ class QuickCopier:
         """Return the same copy as ``private_copies.py`` would, or ``NotImplemented``."""
         originals: dict[int, Any] = {}
         try:
-            made = NotImplemented if self._copier is None else self._copier.copied(value, originals)
+            clone = NotImplemented if self._copier is None else self._copier.copied(value, originals)
         except Exception:  # noqa: BLE001 - the Python copier decides what becomes of it
             return NotImplemented
+        # The native copier copies an object twice if it occurs twice, whereas `private_copies.py` keeps it one object.
         has_part_twice = len(originals) > 1 and len(set(map(id, originals.values()))) < len(originals)
-        return NotImplemented if has_part_twice else made
+        return NotImplemented if has_part_twice else clone

@@ -1,18 +1,27 @@
-"""Creates an object from its fields so that it equals the one that was sent, for every kind of class.
+"""Creates an object from the fields that have arrived, so that it equals the object that was sent.
+
+The receiver must run the *code* of the class (its validators, converters or ``__post_init__``), because the fields come
+from a peer. But that code has already run once, at the sender, and it may change fields::
+
+    def __post_init__(self):
+        self.price = self.price * 100  # a conversion: running it again would falsify the price
+        self.total = sum(self.amounts)  # a correction: it must run again, or a peer could send a wrong total
+
+The two are told apart by running the code once more, on its own result. A *conversion* changes the field again, and a
+*correction* does not.
 
 The rules of this file:
 
-* A class without code of its own is just called. If the code raises, the object is rejected.
-* For attrs classes and dataclasses, the receiver copies the fields, runs the code, and compares its result with the
-  copy at every depth. If the code has changed a field, it runs again, on a copy of its result. A change that it does
-  not repeat is a correction, and is kept: a peer cannot send a total that is not the sum.
-* A change that it repeats, such as converting euros to cents, was already made at the sender, and is undone. If that
-  field is an argument, the other changes may follow from it, so they are undone too.
-* The validators of a model may escape text or hash a password, so the receiver always keeps their result. That is right
-  for raw input, as from a call by name. The sender creates the model from a copy of its fields, and rejects the call if
-  that changes it. The class's code never sees the caller's own objects.
-* The sender of a model accepts a correction only if it cannot be the second application of a conversion. A second run
-  does not prove that: decoding Base64 again may leave nothing, and nothing decodes to nothing.
+* A class without code is simply called. If the code of a class raises, the object is rejected.
+* For attrs classes and dataclasses, the *receiver* handles changes. It copies the fields, runs the code, and compares
+  the result with the copy at every depth. It keeps corrections, and undoes conversions. If a converted field is an
+  argument of the constructor, the other changes may follow from it, so they are undone too.
+* For pydantic models and msgspec structs, the receiver always keeps what the validators return. They may escape text or
+  hash a password, which must happen for raw input, as from a call by name.
+* So for these classes, the *sender* handles changes. It creates the object from a copy of its fields, as the receiver
+  will, and rejects the call if that changes a field. The class's code never sees the caller's own objects.
+* That sender accepts a change only if it is certainly a correction. The extra run does not prove this: decoding Base64
+  a second time may give empty bytes, and a third time changes nothing more. See ``_is_correction``.
 """
 
 from __future__ import annotations
@@ -35,7 +44,10 @@ DELEGATED_REMEDY = "give the field a serializer and a validator that keep all it
 
 
 class Rebuilder:
-    """Creates the objects of one class."""
+    """Creates the objects of one class at the receiver, and checks at the sender that this will work.
+
+    In this class, *changes* are a dict from the name of each changed field to the path of its first difference.
+    """
 
     def __init__(self, cls: type, model: Model, copier: Copier = COPIER) -> None:
         self._copied = copier.copied
@@ -55,10 +67,11 @@ class Rebuilder:
 
         Args:
             value: the object.
-            content: its fields.
-            packed: has the names of those that are sent.
-            dumped: the JSON data of the fields that pydantic converts.
+            content: the fields of the object.
+            packed: the packed fields. Only their names are used, which say what is sent.
+            dumped: the JSON data of the delegated fields, which are the fields that pydantic converts.
         """
+        # Do what the receiver will do.
         model = self._model
         sent = content if len(content) == len(packed) else {name: content[name] for name in packed}
         made = self.make(self._copied(sent | dumped if dumped else sent, {}) if model.has_code else sent)
@@ -74,6 +87,8 @@ class Rebuilder:
                 self._reject(self._repeated(changes, arrived), _CHANGES)
                 doubtful = {name: at for name, at in changes.items() if not self._is_correction(name, sent, arrived)}
                 self._reject(doubtful, _CHANGES)
+
+        # Attributes that are not sent must have the values that the receiver's object gets anyway.
         if model.private is not None:
             own = model.private(value)
             other = model.private(made)
@@ -82,35 +97,43 @@ class Rebuilder:
             self._reject(lost, f"does not send {kind} attributes, and this one would be lost; make it a field")
 
     def coerced(self, name: str, content: dict[str, Any]) -> Any:
-        """Return another form of a field from which validation gives an equal value; otherwise ``MISSING``."""
+        """Return something to send for a field of a pydantic model whose value does not match its annotation.
+
+        For example, the result is ``2`` for ``2.0`` in an int field. Validating the result gives a value that equals
+        the field's. If no such form is found, the result is ``MISSING``.
+        """
         with contextlib.suppress(Exception):  # code of the application
             if has_raw_iterator(content) or has_raw_iterator(content[name], has_serializer=False):
-                return MISSING
+                return MISSING  # Validating would use up the iterator.
+            # A field such as `Filter | Any` is sent as plain data, so a model in it has to become its JSON data.
             is_json = is_partly_typed(self._model.fields[name].annotation)
-            given = content | {name: inferred_json(content[name])} if is_json else content
-            made = self._content(self.make(self._copied(given, {})))[name]
-            if made == content[name]:
-                return given[name] if is_json else made
+            inputs = content | {name: inferred_json(content[name])} if is_json else content
+            validated = self._content(self.make(self._copied(inputs, {})))[name]
+            if validated == content[name]:
+                return inputs[name] if is_json else validated
         return MISSING
 
     def _check_delegated(self, name: str, sent: Any, arrived: Any) -> None:
+        """Raise ``Mismatch`` if pydantic has read another value from the JSON of a field than it has written."""
         if not _is_equal(sent, arrived):
             path = self._difference(sent, arrived)
-            if path is not None or _is_equal(sent, copy.deepcopy(sent)):  # else `==` says nothing, as for arrays
+            # If a value does not even equal its own copy, as with arrays, then `==` says nothing about it.
+            if path is not None or _is_equal(sent, copy.deepcopy(sent)):
                 raise Mismatch(
                     f"pydantic does not read it back equal from its JSON; {DELEGATED_REMEDY}", f".{name}{path or ''}"
                 )
 
     def _is_correction(self, name: str, sent: dict[str, Any], arrived: dict[str, Any]) -> bool:
-        """Return whether a change is certainly not a conversion that the object has already had."""
+        """Return whether the change of a field is certainly not the repetition of a conversion."""
         if name not in sent or name in sent.get(UNSET_KEY, ()):
-            return True  # a default, which no validator has seen
+            return True  # The field had its default, which no validator has seen.
         new = arrived.get(name, MISSING)
         if _is_same_text(sent[name], new):
             return True
         if isinstance(new, Sized) and len(new) == 0:
-            return False
-        try:  # the code computes the field from the others if it gets the same value without it
+            return False  # A repeated conversion may have destroyed the value, and the test below could not tell.
+        # The code computes the field from the other fields if it gets the same value without this field.
+        try:
             computed = self._content(self.make(self._copied({key: sent[key] for key in sent if key != name}, {})))
         except Exception:  # noqa: BLE001 - the field is required
             return False
@@ -135,13 +158,13 @@ class Rebuilder:
         return made
 
     def _repeated(self, changes: dict[str, str], now: dict[str, Any]) -> dict[str, str]:
-        """Return the changes that the code makes again if it runs on its own result."""
+        """Return those changes that are conversions: the code changes these fields again if it runs on ``now``."""
         try:
             again = self._content(self._build(self._copied(now, {})))
         except Exception:
             if not self._has_arguments(changes):
                 raise
-            return changes  # it accepted the arguments, but not what it made of them
+            return changes  # The code accepted the arguments but rejects what it made of them, so it converts them.
         further = self._changes(now, again)
         return {name: path for name, path in changes.items() if name in further}
 
@@ -149,8 +172,12 @@ class Rebuilder:
         """Return the fields that have other values afterwards, each with the path of its first difference."""
         changes = {}
         for name, value in before.items():
-            other = after.get(name, MISSING)
-            if value is not other and name != UNSET_KEY and (path := self._difference(value, other)) is not None:
+            new_value = after.get(name, MISSING)
+            if (
+                value is not new_value
+                and name != UNSET_KEY
+                and (path := self._difference(value, new_value)) is not None
+            ):
                 changes[name] = path
         return changes
 
@@ -159,6 +186,7 @@ class Rebuilder:
         return any(name == EXTRA_KEY or self._model.fields[name].argument is not None for name in changes)
 
     def _reject(self, changes: dict[str, str], problem: str) -> None:
+        """Raise ``Mismatch`` for the first of some changes, if there are any."""
         for name, path in changes.items():
             raise Mismatch(f"{self._name} {problem}", path if name == EXTRA_KEY else f".{name}{path}")
 

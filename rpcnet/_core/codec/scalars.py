@@ -1,18 +1,22 @@
-"""Conversion of single values: plain builtins, dates, numbers, enums, literals, and untyped plain data.
+"""The conversions of single values: builtins, dates, buffers, arrays, enums, literals, and ``Any``.
+
+A :class:`Conversion` *packs* a value into the plain data that CBOR can write, and *unpacks* such data into a value.
+Both directions check the value, and raise :class:`Mismatch`. ``conversion.py`` combines the conversions from this file
+into conversions of containers and unions.
 
 The rules of this file:
 
 * Values are not coerced, except that an int is accepted as a float, as in the type system. The numbers and bools of
   numpy are sent as the equal builtins.
-* Nothing is lost. An instance of a builtin's subclass is sent as that builtin, for example an IntEnum as an int, but
+* Nothing is lost. An instance of a builtin's subclass is sent as that builtin, for example an IntEnum as an int. It is
   rejected if it has attributes of its own.
 * Dates, times, durations, Decimals, and the classes in ``text_types.py`` are sent as text, UUIDs as 16 bytes, and
   enums as their values. For the zone of a datetime, see ``zones.py``.
 * A buffer is accepted as bytes. Arrays are sent as typed arrays; see ``_types/arrays.py``.
-* If a method has buffers, long strings of bytes arrive as a ``memoryview`` of the message, so that only those that must
-  be ``bytes`` are copied to become that.
-* Error messages contain the type that arrived, but no value, except where one of a list of names was expected, such as
-  the members of an enum.
+* If a method's annotations have buffers, long strings of bytes arrive here as a ``memoryview`` of the message. They are
+  only copied where the annotation demands ``bytes``.
+* Values may be secret, so an error message names the type that arrived, but not the value. The exception is a value
+  that should have been one of a list of names, such as the members of an enum.
 * Packing functions take ``(value)`` and unpacking functions ``(value, type)``. The second argument is ignored.
 """
 
@@ -78,12 +82,12 @@ class Mismatch(Exception):
         kind = str if type(value) is ZonedText else type(value)
         got = kind.__name__
         if kind.__module__ != "builtins" and got in _WORD.findall(expected):
-            got = _full_name(kind)
+            got = _full_name(kind)  # Otherwise the message would be "expected Job, got Job".
         return cls(f"expected {expected}, got {got}{_advice(expected, value)}")
 
     @classmethod
     def of_class(cls, expected: type, value: object) -> Mismatch:
-        """Do the same for a class, with the module names if both classes have the same name."""
+        """Describe a value that is not of exactly the expected class. Classes with one name get their modules."""
         kind = type(value)
         if issubclass(kind, expected):
             names = f"{expected.__name__}, got its subclass {kind.__name__}"
@@ -95,7 +99,7 @@ class Mismatch(Exception):
         return cls(f"expected {one}, got {other}{', from a second import of its module' if one == other else ''}")
 
     def inside(self, step: str) -> Mismatch:
-        """Add an enclosing level to the path, and return the exception."""
+        """Put the step of an enclosing level, such as ``[3]`` or ``.name``, before the path. Return the exception."""
         self.path = step + self.path
         return self
 
@@ -124,6 +128,7 @@ def _advice(expected: str, value: object) -> str:
 
 
 def _message_advice(kind: type) -> str:
+    """Return advice for a protobuf message in the wrong place; empty for other classes."""
     if not is_message_type(kind):
         return ""
     name = kind.__name__
@@ -145,7 +150,7 @@ def without_state(kind: type, value: Any) -> Any:
     """Check that an instance of a builtin's subclass can be sent as that builtin, and return it.
 
     Raises:
-        Mismatch: it has attributes of its own, which would be lost.
+        Mismatch: the value has attributes of its own, which would be lost.
     """
     if type(value) is not kind and not isinstance(value, enum.Enum) and value.__getstate__():
         raise Mismatch(f"expected {kind.__name__}, got {type(value).__name__}, whose own attributes would be lost")
@@ -165,6 +170,7 @@ class Conversion:
 
 
 def _plain(kind: type) -> Conversion:
+    """Return the conversion of a builtin that CBOR writes as it is."""
     name = "None" if kind is NONE else kind.__name__
 
     def pack(value: Any) -> Any:
@@ -221,7 +227,7 @@ def _bytes() -> Conversion:
 
 
 def _read_buffer(value: bytearray | memoryview) -> bytes | LongBuffer:
-    """Return a buffer as it is sent; a long one is only copied if that turns out to be necessary."""
+    """Pack a buffer. A long buffer is not copied here: the code that sends the message decides whether it must be."""
     view = memoryview(value)
     if view.itemsize != 1:
         raise Mismatch("expected bytes, got a memoryview of larger elements; pass value.cast('B')")
@@ -229,6 +235,8 @@ def _read_buffer(value: bytearray | memoryview) -> bytes | LongBuffer:
 
 
 def _buffer(kind: type, make: Callable[[bytes | memoryview], Any]) -> Conversion:
+    """Return the conversion of ``bytearray`` or ``memoryview``. ``make`` creates the value from what has arrived."""
+
     def pack(value: Any) -> Any:
         if not isinstance(value, kind):
             raise Mismatch.of(kind.__name__, value)
@@ -271,10 +279,21 @@ def array_conversion(described: Annotation) -> Conversion:
 
 
 def _leaf(kind: type, name: str, wire: type, pack: Pack, read: Callable[[Any], Any]) -> Conversion:
+    """Return the conversion of a class whose objects are sent as one string, such as a date.
+
+    Args:
+        kind: the class.
+        name: what error messages say was expected.
+        wire: the type that is sent, ``str`` or ``bytes``.
+        pack: returns the string for an object.
+        read: returns the object for a string.
+    """
+
     def checked_pack(value: Any) -> Any:
         if not isinstance(value, kind) or (kind is dt.date and isinstance(value, dt.datetime)):
             raise Mismatch.of(kind.__name__, value)
         packed = pack(value)
+        # An object of a subclass is accepted if nothing is lost, as the nanoseconds of a pandas Timestamp would be.
         if type(value) is not kind and _comparable(read(packed), value) != value:
             raise Mismatch(f"expected {kind.__name__}, got {type(value).__name__}, which is more precise")
         return packed
@@ -293,7 +312,11 @@ def _leaf(kind: type, name: str, wire: type, pack: Pack, read: Callable[[Any], A
 
 
 def _comparable(read: Any, value: Any) -> Any:
-    """Give a datetime the zone of the original: in a repeated or skipped hour, it equals none in another zone."""
+    """Prepare a value that was read back for a comparison with the original ``value``.
+
+    A datetime gets the zone of the original. In the hour that a change of clocks repeats or skips, Python considers
+    datetimes in different zones unequal even if they are the same instant.
+    """
     return read.replace(tzinfo=value.tzinfo, fold=value.fold) if isinstance(read, dt.datetime) else read
 
 
@@ -332,6 +355,7 @@ def text_conversion(kind: type) -> Conversion:
             raise Mismatch.of(name, value)
         try:
             packed = text.write(value)
+            # As in `_leaf`, an object of a subclass is accepted if nothing is lost.
             if type(value) in text.classes or text.read(packed) == value:
                 return packed
         except ValueError as error:
@@ -359,7 +383,7 @@ def constrained(conversion: Conversion, constraint: Constraint) -> Conversion:
 
 _PLAIN = frozenset(PLAIN_TYPES)
 _AS_BUILTIN: dict[type, Callable[[Any], Any]] = {
-    int: int.__int__,  # not the methods of the subclass
+    int: int.__int__,  # These are the methods of the builtins, because a subclass may override its own.
     float: float.__float__,
     str: str.__str__,
     bytes: bytes.__bytes__,
@@ -370,13 +394,21 @@ _AS_BUILTIN: dict[type, Callable[[Any], Any]] = {
 _BUILTINS = tuple(_AS_BUILTIN)
 
 _LONG = 5000
-"""Plain data with more elements than this is measured before they are checked."""
+"""A container in plain data with more elements than this is measured before its elements are checked."""
 
 
 def any_conversion(max_depth: int, sizer: MessageSizer, *, is_forwarded: bool) -> Conversion:
+    """Return the conversion of ``Any``, which accepts plain data and arrays.
+
+    Args:
+        max_depth: how deep containers may nest.
+        sizer: counts and measures the message that is being packed.
+        is_forwarded: whether the value is only passed on to a worker process, so that its arrays do not need numpy.
+    """
     other = functools.partial(_other, make_or_keep_array if is_forwarded else functools.partial(make_array, None))
 
     def check(value: Any, depth: int, *, is_sent: bool) -> Any:
+        """Pack (``is_sent``) or unpack a value, in which ``depth`` more levels are allowed."""
         kind = type(value)
         if kind in PLAIN_TYPES:
             return value
@@ -414,25 +446,34 @@ def any_conversion(max_depth: int, sizer: MessageSizer, *, is_forwarded: bool) -
 
 
 def _large_plain(value: Any, sizer: MessageSizer) -> Any:
-    """Return the container to send for one that is long, or belongs to a bulky message."""
+    """Check the size of a container that is long or belongs to a bulky message, and return the container to send.
+
+    A *bulky* message has so many elements that it is packed in a thread; see ``bulky.py``.
+    """
     if sizer.tally.count > sizer.max_count:
         raise Bulky
     if sizer.is_for_bulky:
-        value = copy.copy(value)
+        value = copy.copy(value)  # Other tasks may change the original.
     if len(value) > _LONG:
         sizer.check_plain(value)
     return value
 
 
 def drop_unset_key(fields: dict[Any, Any]) -> None:
-    """Remove the list of unset fields from a model that has arrived as a dict; other data under its key stays."""
+    """Remove ``UNSET_KEY`` from a dict that the sender has made from a pydantic model.
+
+    If the value under that key is not a list of the dict's own keys, it is data of the application, and stays.
+    """
     names = fields[UNSET_KEY]
     if type(names) is list and names and all(type(name) is str and name in fields for name in names):
         del fields[UNSET_KEY]
 
 
 def _other(make: Callable[[TypedArray], Any], value: Any, *, is_sent: bool) -> Any:
-    """Convert a part of plain data that is not a builtin. An array is only converted when the message is written."""
+    """Pack or unpack a value inside ``Any`` that is neither a plain scalar nor a container.
+
+    ``make`` creates an array that has arrived. An array that is sent stays as it is until the message is written.
+    """
     if type(value) is memoryview and not is_sent:
         return bytes(value)
     if type(value) is TypedArray:
@@ -487,6 +528,7 @@ def has_unknown_bits(value: int, mask: int) -> bool:
 
 
 def enum_conversion(cls: type[enum.Enum]) -> Conversion:
+    """Return the conversion of an enum, whose members are sent as their values."""
     values = [member.value for member in cls.__members__.values()]
     wire = frozenset(map(type, values))
     mask = functools.reduce(operator.or_, values) if is_closed_flag(cls) else None
@@ -515,6 +557,8 @@ def enum_conversion(cls: type[enum.Enum]) -> Conversion:
 
 
 def literal_conversion(described: Annotation) -> Conversion:
+    """Return the conversion of a ``Literal``. A member of an enum in it is sent as its value."""
+    # The keys of both tables include the type, because `True == 1`.
     sent = {(type(value), value): sent_literal(value) for value in described.arguments}
     read = {(type(plain), plain): value for (_, value), plain in sent.items()}
 

@@ -1,15 +1,28 @@
-"""Splits the work on a message between both codecs, if its type has code of the application or other unusual parts.
+"""Lets the Python codec and the native codec share the work on one message.
+
+The native codec is much faster, but must not run code of the application (see ``planner.py``). Without this file, one
+validator would send a whole message to the Python codec. Take this class::
+
+    @attrs.define
+    class Order:
+        customer: str = attrs.field(validator=is_known)
+        lines: list[Line]  # thousands of plain objects
+
+Here, the Python codec converts the ``Order``, and hands ``lines`` to the native codec. Such a part, which has no code
+of the application and nothing else that the native codec declines, is called a *piece*. *Packed data* is the plain data
+between the Python codec's conversions and CBOR.
 
 The rules of this file:
 
-* The Python codec leads. It converts the unusual values and the containers around them, and runs all code of the
-  application, in its usual order and with its usual errors. The native codec only gets *pieces*: values without either.
-* To send a piece, the native codec turns it into ``Encoded``. If it declines, the Python codec converts that value, and
-  goes on. Nothing starts again, so no code runs twice.
-* To receive, the native codec reads the whole message first, into packed data in which each piece is ``Decoded``
+* The Python codec leads. It converts everything outside the pieces, and runs all code of the application, in its usual
+  order and with its usual errors.
+* When sending, the native codec turns each piece into an ``Encoded``, which the packed data holds in its place. If the
+  native codec declines, the Python codec packs that piece and goes on. Nothing starts again, so no code runs twice.
+* When receiving, the native codec reads the whole message first, into packed data in which each piece is a ``Decoded``
   already. If it declines, no code has run yet, and the Python codec reads the message itself.
-* Only ``Decoded`` passes without the checks of the Python codec, and no message can contain that class.
-* Keys, and the members of a union without tags, are never pieces: the Python codec must see them as they are sent.
+* Only a ``Decoded`` skips the checks of the Python codec. A peer cannot forge one, because CBOR has no such type.
+* A key is never a piece, and neither is a member of a union without tags. The Python codec must see them as they are
+  sent, to compare the keys and to choose the member.
 """
 
 from __future__ import annotations
@@ -36,11 +49,11 @@ from .plans import Plan
 from .scalars import Conversion, Pack, Unpack
 
 PIECES_BYTES = BULKY_PART_BYTES
-"""A message gets no more pieces once they take this size. They are copies, and the message may turn out too large."""
+"""A message gets no more pieces once they take this many bytes. They are copies, and the message may be too large."""
 _DECLINED_BYTES = PIECES_BYTES // 16
-"""What a declined piece counts, so that a message has few useless attempts."""
+"""How much a declined piece counts towards ``PIECES_BYTES``, so that a message has at most 16 useless attempts."""
 _SCALARS = (Form.PLAIN, Form.LEAF, Form.ENUM, Form.LITERAL, Form.BUFFER)
-"""Their conversions take less time than a call of the native codec."""
+"""These forms are not sent as pieces, because packing them takes less time than a call of the native codec."""
 
 
 class Decoded:
@@ -53,10 +66,10 @@ class Decoded:
 
 
 class SplitConversions(Conversions):
-    """Conversions that leave the pieces to the native codec.
+    """Conversions of the Python codec that leave the pieces to the native codec.
 
     Args:
-        whole: the conversions without pieces.
+        whole: the conversions that do all the work in Python.
         planner: plans the pieces.
         encoder: takes a plan, and returns the method ``encode_piece`` of its codec.
         copier: takes a plan, and returns the native copier.
@@ -77,18 +90,18 @@ class SplitConversions(Conversions):
         self._native_copier = copier
 
     def of_each(self, annotations: list[Any]) -> list[Conversion]:
-        """Return the conversions of some annotations. Their classes get a native copier."""
+        """Return the conversions of some annotations. Their classes use a native copier to check their fields."""
         self._copier = self._native_copier(copying_plan(annotations))
         return list(map(self.of, annotations))
 
     def hashable(self, annotation: Any) -> Conversion:
-        """Return the conversion of keys and the elements of sets, which are compared and sorted as packed data."""
+        """Return the conversion of keys or of the elements of a set. They are packed in Python, to be compared."""
         return attrs.evolve(super().hashable(annotation), pack=self._whole.hashable(annotation).pack)
 
     def _make(self, described: Annotation) -> Conversion:
         made = super()._make(described)
         plan = self._planner.without_constraints(described)
-        # Pieces have no arrays, whose elements do not count towards the size at which cbor.py stops writing.
+        # A piece must have no arrays, because their elements do not count towards the size at which cbor.py stops.
         if described.form not in (*_SCALARS, Form.UNION) and not self._planner.may_not_encode(plan):
             made = attrs.evolve(made, pack=self._or_encoded(self._whole.without_constraints(described).pack, plan))
         return attrs.evolve(made, unpack=_or_decoded(made.unpack)) if _is_decoded(plan, self._planner) else made
@@ -115,13 +128,15 @@ def _or_decoded(unpack: Unpack) -> Unpack:
 
 
 def _is_decoded(plan: Plan, planner: Planner) -> bool:
-    """Return whether values arrive as ``Decoded``. Plain ones need no conversion anyway."""
+    """Return whether the values of a plan arrive as ``Decoded``. Plain scalars do not, as they need no conversion."""
     members = [member.plan for member in plan.members] if isinstance(plan, plans.Union) else [plan]
     return not all(isinstance(member, plans.Plain) for member in members) and not planner.cannot_decode(plan)
 
 
 class SplitPlanner:
-    """Creates the plans that read packed data with pieces. They only accept what cbor2 would read alike.
+    """Creates the plans with which the native codec reads a message into packed data with pieces.
+
+    Outside the pieces, these plans only accept data for which cbor2 would give the same result.
 
     Args:
         planner: plans the pieces.
@@ -135,7 +150,7 @@ class SplitPlanner:
         """Return the plan for an annotation. The Python codec checks its outermost constraints."""
         described = describe(annotation)
         if may_be_piece and _is_decoded(plan := self._planner.without_constraints(described), self._planner):
-            return plans.Checked(plan, Decoded)
+            return plans.Checked(plan, Decoded)  # The "check" wraps the finished value.
         if described.form is Form.CUSTOM or (described.form is Form.CLASS and is_root_model(described.type)):
             return self.of(_root(described), may_be_piece=may_be_piece)
         if described not in self._made:
@@ -144,6 +159,7 @@ class SplitPlanner:
         return self._made[described]
 
     def _packed(self, described: Annotation) -> Plan:
+        """Return the plan that reads one level as packed data, and the levels inside it as pieces if possible."""
         arguments = described.arguments
         match described.form:
             case Form.ARRAY:
@@ -153,6 +169,7 @@ class SplitPlanner:
             case Form.SET:
                 return _list(plans.AnyScalar() if describe(arguments[0]).form is Form.ANY else self.of(arguments[0]))
             case Form.TUPLE:
+                # The plan for arguments gives a list of fixed length, which is what a packed tuple is.
                 return plans.Arguments([self.of(argument) for argument in arguments], len(arguments))
             case Form.DICT:
                 kind = describe(arguments[0]).type  # cbor2 only reads other keys if an annotation has them
@@ -169,17 +186,20 @@ class SplitPlanner:
         def plan(member: Any, tag: str | None) -> Plan:
             if tag is None:
                 return self.of(member, may_be_piece=False)
+            # The native codec removes the tag, but the Python codec expects it.
             return plans.Checked(self.of(member), lambda value: [tag, value])
 
         return union_plan(described, plan)
 
     def _class(self, described: Annotation) -> Plan:
+        """Return a plan that reads an object as a dict. Every field is optional, because the Python codec checks."""
         fields = fields_of(described)
         planned = [_field(field.name, self.of(field.annotation)) for field in in_sent_order(fields)]
         return plans.Class((), [*planned, _field(UNSET_KEY, _list(plans.Plain(str)))], plans.Items())
 
 
 def _root(described: Annotation) -> Any:
+    """Return the annotation that a registered class or a pydantic ``RootModel`` is sent as."""
     return described.arguments[0] if described.form is Form.CUSTOM else fields_of(described)["root"].annotation
 
 

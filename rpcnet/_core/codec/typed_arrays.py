@@ -1,14 +1,24 @@
-"""Typed arrays in CBOR (RFC 8746).
+"""Writes and reads arrays as CBOR (RFC 8746), and handles long messages without copying their memory.
+
+A message is usually a ``bytes`` object. Copying a long array into such an object, and out of it again, can take longer
+than sending it. So a long message may have one of three other classes, which the rest of rpcnet passes around as if
+they were ``bytes``:
+
+* :class:`Parts` is a message to send. It is a sequence of pieces, some of which are the memory of the arrays.
+* :class:`ReceivedParts` is a received message, still in the pieces in which it arrived.
+* :class:`LongBody` is a received message in one piece of writable memory. Its long strings of bytes are *cut out*: each
+  is replaced by a short placeholder, only the rest is decoded, and the arrays then use the memory where it is.
+
+The *head* of a CBOR item is its first byte, with its type, and up to eight further bytes with its length or value.
 
 The rules of this file:
 
-* An array with one dimension is a byte string with the tag of its elements. Any other array is a pair of its dimensions
-  and such a string, with the tag for the order of rows and columns.
-* RFC 8746 has no tags for bool, complex numbers, dates, durations and text. They are sent as numbers, and
-  the generic tag 27 adds the name of their type.
-* Long strings of bytes are not copied. A long message that is sent refers to them, as one of its :class:`Parts`; in one
-  that arrives they stay where they are, and only the rest is decoded.
-* That uses the message up. Code that only looks at it decodes :func:`for_reading` instead.
+* An array with one dimension is a string of bytes with the tag for its elements. Any other array is a pair of its
+  dimensions and such a string, with the tag for the order of rows and columns.
+* RFC 8746 has no tags for bool, complex numbers, dates, durations and text. They are sent as numbers, and the generic
+  tag 27 adds the name of their type.
+* Decoding a received long message uses it up, because the handler may modify its arrays. Code that only wants to look
+  at the message decodes :func:`for_reading` instead.
 * Everything is checked before memory is allocated for it.
 """
 
@@ -42,16 +52,19 @@ _LIST = 4
 _BY_ROW = 40
 _BY_COLUMN = 1040
 _NAMED = 27
+"""The tags for dimensions in row-major order, for dimensions in column-major order, and for a named type."""
 _HEAD_BYTES = 64
+"""If the first piece of a message is no longer than this, a prefix is joined with it instead of becoming a piece."""
 _MAX_DIMENSIONS = 64
-"""What numpy supports."""
+"""The most dimensions that numpy supports."""
 _NUMBERS = {code: name for name, code in reversed(ELEMENTS.items())}
-"""The plain numbers among the types of elements, by their kind and size."""
+"""The name of the plain type of number for each code of kind and size, such as ``uint8`` for ``u1``."""
 _UNIT = re.compile(r"(?:datetime64|timedelta64)(?:\[[1-9]?[0-9]{0,8}(?:Y|M|W|D|h|m|s|ms|us|ns|ps|fs|as)\])?")
+"""Matches the names of numpy's dates and durations, with their unit."""
 
 
 def _tag_of(code: str, *, is_little: bool) -> int:
-    """Return the tag for numbers of a kind and size (RFC 8746, 2.1)."""
+    """Return the tag for a code of kind and size, such as ``f4``. Its bits are defined in RFC 8746, 2.1."""
     kind = code[0]
     size = int(code[1])
     exponent = size.bit_length() - (2 if kind == "f" else 1)
@@ -70,7 +83,7 @@ def tags_of(element: str) -> list[int]:
 class Parts:
     """A long encoded message in several pieces of memory, which are only joined if that is necessary.
 
-    Sessions take it for ``bytes``, of which they need no more than these methods.
+    Sessions treat it as ``bytes``. It has only those methods of ``bytes`` that they need.
 
     Args:
         parts: the pieces.
@@ -82,19 +95,20 @@ class Parts:
     def __init__(self, parts: Iterable[bytes | bytearray | memoryview], owner: object = None) -> None:
         self._parts = tuple(parts)
         self._starts = (0, *accumulate(map(len, self._parts)))
+        """The offset of each piece in the message, followed by the length of the message."""
         self._owner = owner
 
     def __len__(self) -> int:
         return self._starts[-1]
 
     def __getitem__(self, index: int | slice) -> Any:
-        """Return one byte, or a copy of some that follow each other."""
+        """Return one byte, or a copy of a range of bytes."""
         if isinstance(index, int):
             return self.views(index, index + 1)[0][0]
         return b"".join(self.views(*index.indices(len(self))[:2]))
 
     def views(self, start: int, end: int) -> list[memoryview]:
-        """Return the memory of some of its bytes."""
+        """Return views of the pieces that make up a range of the message, without a copy."""
         starts = self._starts
         indexes = range(bisect_right(starts, start) - 1, min(bisect_left(starts, end), len(self._parts)))
         return [memoryview(self._parts[at])[max(start - starts[at], 0) : end - starts[at]] for at in indexes]
@@ -110,26 +124,26 @@ class Parts:
 
     @property
     def content(self) -> tuple[tuple[bytes | bytearray | memoryview, ...], object]:
-        """The arguments for another object with the same message."""
+        """The pieces and the owner, from which ``Parts(*content)`` creates the same message."""
         return self._parts, self._owner
 
     def captured(self) -> Parts:
-        """Return the message with copies of the memory that may still change; see ``buffer_copies.py``."""
+        """Return the message with copies of all pieces that could change. Equal long pieces share their copy."""
         return Parts([part if type(part) is bytes else unchanging(memoryview(part)) for part in self._parts])
 
     def without_shared(self, value: list[object]) -> Parts:
-        """Return the message with copies of the memory that may still change.
+        """Return the message with copies of the pieces that something other than its value could change.
 
         Args:
-            value: a list with the encoded value, to which nothing else refers. It is kept until the message has been
-                sent, because code that runs when the value is deleted could use its memory again.
+            value: a list with the value that was encoded, to which nothing else refers; see ``ownership.py``. It is
+                kept until the message has been sent, because a finalizer of the value could reuse its memory.
         """
         owned = owned_buffers(value, self._parts)
         parts = zip(self._parts, owned, strict=True)
         return Parts([part if is_owned else bytes(part) for part, is_owned in parts], value)
 
     def after(self, head: bytes) -> Parts:
-        """Return the message with something before it."""
+        """Return the message with a prefix."""
         first, *others = self._parts
         return Parts((head + first, *others) if len(first) <= _HEAD_BYTES else (head, first, *others), self._owner)
 
@@ -141,12 +155,12 @@ class Parts:
                 yield bytes(view[start : start + size])
 
     def strings(self) -> list[bytes]:
-        """Return the pieces as strings; only those whose memory may change are copied."""
+        """Return the pieces as ``bytes`` objects. A piece that is ``bytes`` already is not copied."""
         return [bytes(part) for part in self._parts]
 
 
 def strings_of(message: bytes | Parts) -> list[bytes]:
-    """Return a message as strings that follow each other."""
+    """Return a message as a list of ``bytes`` objects, which give the message when they are joined."""
     return message.strings() if isinstance(message, Parts) else [bytes(message)]
 
 
@@ -159,14 +173,14 @@ class LongBuffer:
 
 
 def long_bytes(value: bytes) -> Parts:
-    """Encode a long string."""
+    """Encode a long string of bytes, without copying it."""
     size = len(value)
     head = b"\x5a" + size.to_bytes(4) if size < 1 << 32 else b"\x5b" + size.to_bytes(8)
     return Parts((head, value))
 
 
 def write_head(encoder: cbor2.CBOREncoder, value: object) -> bytes | bytearray | memoryview:
-    """Encode an array or a long buffer up to its elements, and return their memory.
+    """Write everything that precedes the elements of an array or a long buffer, and return the memory of the elements.
 
     Raises:
         CBOREncodeError: the value is neither.
@@ -194,7 +208,7 @@ def _write_tags(encoder: cbor2.CBOREncoder, value: TypedArray) -> None:
         encoder.encode_length(_LIST, 2)
         encoder.encode(list(value.shape))
     code = ALL_ELEMENTS[value.element.partition("[")[0]]
-    if _NUMBERS[code] != value.element:
+    if _NUMBERS[code] != value.element:  # The elements are not plain numbers, so their type needs a name.
         encoder.encode_length(_TAG, _NAMED)
         encoder.encode_length(_LIST, 2)
         encoder.encode(value.element)
@@ -205,13 +219,15 @@ def _write_tags(encoder: cbor2.CBOREncoder, value: TypedArray) -> None:
 
 
 def _read_numbers(code: str, is_little: bool, data: object, _: bool) -> TypedArray:  # noqa: FBT001 - cbor2's signature
+    """Decode the string of bytes inside the tag for a type of number. The last parameter is cbor2's ``immutable``."""
     size = int(code[1])
     if not isinstance(data, (bytes, bytearray, memoryview)) or len(data) % size:
         raise ValueError(f"a typed array must be bytes, {size} for each element")
     return TypedArray(_NUMBERS[code], data, (len(data) // size,), is_little=is_little)
 
 
-def _read_named(pair: object, _: bool) -> TypedArray:  # noqa: FBT001 - as above
+def _read_named(pair: object, _: bool) -> TypedArray:  # noqa: FBT001 - cbor2's signature
+    """Decode ``[name, numbers]``, in which the numbers stand for elements of another type, such as ``str[5]``."""
     match pair:
         case [str() as name, TypedArray(shape=(count,)) as numbers]:
             if _NUMBERS.get(TEXT_ELEMENTS.get(name.partition("[")[0], "")) == numbers.element:
@@ -224,7 +240,8 @@ def _read_named(pair: object, _: bool) -> TypedArray:  # noqa: FBT001 - as above
     raise ValueError("not a typed array with the name of its elements")
 
 
-def _read_shaped(by_column: bool, pair: object, _: bool) -> TypedArray:  # noqa: FBT001 - as above
+def _read_shaped(by_column: bool, pair: object, _: bool) -> TypedArray:  # noqa: FBT001 - cbor2's signature
+    """Decode ``[dimensions, flat array]``."""
     match pair:
         case [list() as shape, TypedArray(shape=(count,)) as numbers] if len(shape) <= _MAX_DIMENSIONS:
             if all(type(size) is int and 0 <= size < 1 << 63 for size in shape) and math.prod(shape) == count:
@@ -238,7 +255,7 @@ ARRAY_DECODERS: Mapping[int, Callable[[Any, bool], object]] = {
         for code in _NUMBERS
         for is_little in (False, True)
     },
-    68: partial(_read_numbers, "u1", False),  # noqa: FBT003 - numbers that were limited to the range of a byte
+    68: partial(_read_numbers, "u1", False),  # noqa: FBT003 - JavaScript's Uint8ClampedArray
     _NAMED: _read_named,
     _BY_ROW: partial(_read_shaped, False),  # noqa: FBT003
     _BY_COLUMN: partial(_read_shaped, True),  # noqa: FBT003
@@ -246,24 +263,27 @@ ARRAY_DECODERS: Mapping[int, Callable[[Any, bool], object]] = {
 """Decoders for the tags of arrays; see ``semantic_decoders`` of cbor2."""
 
 _CUT = 0x5250_434E
-"""The tag that stands for a string that was cut out; it is never sent."""
+"""The tag of the placeholder for a string that was cut out. It is never sent."""
 _LONG_BYTES = 64 << 10
+"""Strings of at least this size are cut out."""
 _MAX_HEADS = 4096
-"""How many values are searched for long strings. Later ones are decoded as usual, which copies them."""
+"""How many values are searched for long strings. Later strings are decoded as usual, which copies them."""
 ALIGNMENT = 8
 """An array whose address is not a multiple of this would have to be copied."""
 _WINDOW_BYTES = 512
+"""How many bytes of a message are fetched at a time while its heads are read."""
 _LONGEST_HEAD = 9
 _ONE_ELEMENT = 0x81
+"""The head of a list with one element, such as the arguments of a method with one parameter."""
 _LONG_HEADS = {0x5A: 5, 0x5B: 9}
-"""How many bytes come before a long string, by the first of them."""
+"""The length of the head of a long string of bytes, by its first byte."""
 
 
 class LongBody(bytearray):
-    """A long message as it arrived.
+    """A long message that has arrived, in one piece of memory.
 
-    The first time that it is decoded, its arrays and buffers take over their part of the memory. After that, they are
-    copies.
+    The first time that it is decoded, its arrays and buffers take over their part of the memory. If it is decoded
+    again, they are copies.
     """
 
     __slots__ = ("_cut",)
@@ -271,6 +291,7 @@ class LongBody(bytearray):
     def __init__(self, data: bytes | bytearray | memoryview | int = b"") -> None:
         super().__init__(data)
         self._cut: tuple[bytes, list[bytes | slice]] | None = None
+        """The result of ``_cut_out``, once that has been called."""
 
     @property
     def is_cut(self) -> bool:
@@ -290,7 +311,7 @@ class LongBody(bytearray):
         """Cut out the long strings of bytes, so that decoding the rest does not copy them.
 
         Args:
-            buffers: whether strings are decoded as ``memoryview``, not as ``bytes``; the same each time.
+            buffers: whether strings are decoded as ``memoryview`` instead of ``bytes``. It must be the same each time.
 
         Returns:
             The rest of the message, and the decoder that puts the strings back.
@@ -298,9 +319,9 @@ class LongBody(bytearray):
         is_first = self._cut is None
         if self._cut is None:
             self._cut = _cut_out(self, buffers=buffers)
-        rest, found = self._cut
-        memory = memoryview(self) if is_first else self  # a slice of the body itself is a copy
-        strings = [memoryview(memory[string]) if isinstance(string, slice) else string for string in found]
+        rest, places = self._cut
+        memory = memoryview(self) if is_first else self  # Slicing the bytearray itself makes a copy.
+        strings = [memoryview(memory[string]) if isinstance(string, slice) else string for string in places]
         return rest, putting_back(strings)
 
 
@@ -323,6 +344,7 @@ class ReceivedParts:
         return self._size
 
     def __getitem__(self, index: slice) -> bytes:
+        # A look at the first bytes does not need the parts to be joined.
         if self._joined is None and index.start is None and 0 < (index.stop or 0) <= len(self._parts[0]):
             return bytes(self._parts[0][index])
         return bytes(self.joined()[index])
@@ -331,7 +353,7 @@ class ReceivedParts:
         return b"".join(self._parts) if self._joined is None else bytes(self._joined)
 
     def joined(self) -> LongBody:
-        """Return the message in one piece, always the same."""
+        """Return the message in one piece. Every call returns the same object."""
         if self._joined is None:
             self._joined = LongBody(self._size)
             fill(self._joined, 0, self._parts)
@@ -352,9 +374,9 @@ class ReceivedParts:
         return self._joined is None and _string_start(self._parts[0], self._size) > 0
 
     def only_string(self) -> bytes | list[bytes] | None:
-        """Decode a message that is one string of bytes, or a list with one; return None for any other.
+        """Decode a message that is one long string of bytes, or a list with one such string; otherwise return None.
 
-        This copies the string only once.
+        This copies the string only once, whereas joining and then decoding would copy it twice.
         """
         if self._joined is not None:
             return None
@@ -377,7 +399,7 @@ def for_reading(body: bytes) -> bytes:
 
 
 def for_sending(body: bytes) -> bytes:
-    """Return a message that has arrived and is never decoded in place, so that it can be passed on without a copy."""
+    """Wrap a received message so that it can be passed on without a copy. Nobody may decode it in place."""
     message: object = body
     if isinstance(message, ReceivedParts):
         return cast(bytes, message.for_sending())
@@ -391,10 +413,10 @@ def as_parts(body: bytes) -> Parts:
 
 
 def drop_start(body: bytearray, count: int) -> None:
-    """Remove the first bytes of a long message in place. The rest begins at an aligned address again."""
+    """Remove the first bytes of a long message in place, so that the rest begins at an aligned address again."""
     odd = count % ALIGNMENT
-    del body[: count - odd]  # this only moves the start of the bytearray
-    if odd:
+    del body[: count - odd]  # This is quick, because it only moves the start of the bytearray.
+    if odd:  # For the last few bytes, the whole content has to move.
         with memoryview(body) as memory:
             memory[:-odd] = memory[odd:]
         del body[-odd:]
@@ -408,7 +430,10 @@ def _string_start(first: bytes | memoryview, size: int) -> int:
 
 
 def own_body(data: memoryview) -> ReceivedParts | LongBody:
-    """Copy a long message that arrived together with others. Decoding it does not copy a single string again."""
+    """Copy a long message out of memory that it shares with other messages.
+
+    A message that is one string gets that string as a part of its own, so that decoding does not copy it again.
+    """
     start = _string_start(data, len(data))
     return ReceivedParts([bytes(data[:start]), bytes(data[start:])]) if start else LongBody(data)
 
@@ -423,10 +448,13 @@ def fill(body: LongBody, at: int, parts: Iterable[bytes | memoryview]) -> int:
 
 
 def heads(message: bytearray | Parts, at: int = 0) -> Iterator[tuple[int, int, int, int]]:
-    """Yield the start, major type, argument and end of each head (RFC 8949, 3), up to one of indefinite length."""
+    """Yield ``(start, major type, argument, end)`` for each head (RFC 8949, 3) from the offset ``at`` onwards.
+
+    The argument is the length or the value that the head has. An item of indefinite length ends the iteration.
+    """
     size = len(message)
-    window = b""
-    base = at
+    window = b""  # a copy of some bytes of the message, because indexing `Parts` is slow
+    base = at  # the offset of the window in the message
     while at < size:
         if at - base + _LONGEST_HEAD > len(window):
             window = bytes(message[at : at + _WINDOW_BYTES])
@@ -444,7 +472,7 @@ def heads(message: bytearray | Parts, at: int = 0) -> Iterator[tuple[int, int, i
 
 
 def long_strings(message: bytearray | Parts) -> Iterator[tuple[int, int, int, bool]]:
-    """Yield for each long string of bytes where its head begins, its start and end, and whether it is an array."""
+    """Yield ``(start of head, start of content, end, is an array)`` for each long string of bytes in a message."""
     is_array_next = False
     for at, major, length, start in islice(heads(message), _MAX_HEADS):
         if major == _BYTES and length >= _LONG_BYTES and start + length <= len(message):
@@ -453,10 +481,10 @@ def long_strings(message: bytearray | Parts) -> Iterator[tuple[int, int, int, bo
 
 
 def _cut_out(body: bytearray, *, buffers: bool) -> tuple[bytes, list[bytes | slice]]:
-    """Return a message without its long strings, and those strings; of arrays and buffers, only where they are.
+    """Return a message with placeholders instead of its long strings, and a list with an entry for each string.
 
-    Arrays are moved by a few bytes to be aligned. The body keeps the result, which must not refer to the body:
-    otherwise its memory would only be freed by the garbage collector.
+    The entry for an array or a buffer is its slice in the body. The entry for any other string is a copy. The entries
+    are not memoryviews, because the body stores them, and such a cycle would only be freed by the garbage collector.
     """
     view = memoryview(body)
     parts: list[bytes | bytearray] = []
@@ -480,7 +508,8 @@ def putting_back(strings: list[Any]) -> Mapping[int, Callable[[Any, bool], objec
     return {_CUT: partial(_put_back, strings)}
 
 
-def _put_back(strings: list[Any], index: object, is_key: bool) -> object:  # noqa: FBT001 - as above
+def _put_back(strings: list[Any], index: object, is_key: bool) -> object:  # noqa: FBT001 - cbor2's signature
+    """Decode a placeholder. A peer could send that tag too, so each string is handed out only once."""
     if not isinstance(index, int) or not 0 <= index < len(strings) or strings[index] is None:
         raise ValueError("CBOR tags are not allowed")
     string, strings[index] = strings[index], None
@@ -488,5 +517,5 @@ def _put_back(strings: list[Any], index: object, is_key: bool) -> object:  # noq
 
 
 def placeholder(index: int) -> bytes:
-    """Return what stands for a string that was cut out."""
+    """Return the CBOR that stands for a string that was cut out: the tag ``_CUT`` around the string's index."""
     return b"\xda" + _CUT.to_bytes(4) + b"\x1a" + index.to_bytes(4)

@@ -1,15 +1,22 @@
-"""The time zones of the datetimes in a message, which follow it as a second CBOR item.
+"""Sends the time zones of datetimes, such as ``Europe/Paris``, in a *trailer*: a second CBOR item after the message.
+
+A datetime is always sent as ISO 8601 text, which has an offset but no zone. Readers that know nothing about zones
+ignore the bytes after the first item. So a message is the same for every peer, and can be encoded before the peer is
+known. The trailer says which text strings of the message are datetimes with a zone::
+
+    message    {"title": "lunch", "at": "2030-01-02T12:00:00+01:00"}
+    trailer    [[["Europe/Paris", 0]], [3, 0], "$rpcnet.zones"]        skip 3 strings; the next one has zone 0
 
 The rules of this file:
 
-* A datetime is always sent as ISO 8601 with its offset. Readers that know no zones ignore the bytes after the first
-  item, so a message is the same for every peer, and can be encoded before the peer is known.
-* The second item is ``[zones, steps, "$rpcnet.zones"]``. A zone is ``[key, fold]``. ``steps`` has two numbers for each
-  datetime with a zone: how many text strings lie between the previous one and it, and the index of its zone.
-* All text strings count, map keys too, except those inside a tag. So the reader needs no annotation to count them, and
-  finds the right ones even if its contract has other fields.
+* The trailer is ``[zones, steps, "$rpcnet.zones"]``. A zone is ``[key, fold]``. ``steps`` has two numbers for each
+  datetime with a zone: how many text strings lie between the previous such datetime and this one, and the index of its
+  zone.
+* All text strings count, including the keys of maps, except those inside a CBOR tag. So the reader needs no annotation
+  to count them, and finds the right strings even if its contract has other fields.
 * A second item of another form is ignored, like any other bytes there.
-* In packed data, such a datetime is a :class:`ZonedText`. Whatever reads it as text gets a plain ``str``.
+* Between the conversions and CBOR (in *packed data*), such a datetime is a :class:`ZonedText`. A receiver whose
+  annotation is ``str`` gets a plain ``str``.
 """
 
 from __future__ import annotations
@@ -28,10 +35,10 @@ from .cbor import Encoded, Trailer
 
 _NAME = "$rpcnet.zones"
 _LONG = 5000
-"""Loops over more values than this are paced."""
+"""Loops over more values than this let other threads run; see ``paced`` in ``bulky.py``."""
 _NO_TEXT = frozenset({type(None), bool, int, float, bytes})
 _NO_STEP = (-1, ("", 0))
-"""A count that has already passed its end."""
+"""Follows the last step. Its count is below zero already, so counting down never finds another string."""
 
 
 class ZonedText(str):
@@ -46,7 +53,10 @@ class ZonedText(str):
 
 _latest: ContextVar[ZonedText | None] = ContextVar("rpcnet latest datetime with a zone", default=None)
 latest_zoned = _latest.get
-"""Returns another object after this thread has packed a datetime with a zone. Only then is a message searched."""
+"""Returns the ``ZonedText`` that this thread has packed last.
+
+If the result has changed after a message was packed, the message has zones. Other messages need not be searched.
+"""
 
 
 def datetime_text(value: dt.datetime) -> str:
@@ -64,16 +74,17 @@ def _each(values: Collection[Any]) -> Iterable[Any]:
 
 
 def with_zones(body: bytes, packed: Any) -> bytes:
-    """Append the zones in packed data to its encoding."""
+    """Return an encoded message with the trailer for the zones in its packed data, if there are any."""
     zones: dict[Zone, int] = {}
     steps: list[int] = []
 
     def add(text: ZonedText, skipped: int) -> int:
+        """Add the step for a datetime, and return the new number of skipped strings."""
         steps.extend((skipped, zones.setdefault(text.zone, len(zones))))
         return 0
 
     def search(container: Any, skipped: int) -> int:
-        """Return how many text strings follow the last one with a zone."""
+        """Add the steps for a container. Takes and returns the number of strings since the last one with a zone."""
         pairs = container.items() if isinstance(container, dict) else enumerate(container)
         for key, value in pairs if len(container) <= _LONG else paced(pairs):
             if isinstance(key, str):
@@ -93,11 +104,12 @@ def with_zones(body: bytes, packed: Any) -> bytes:
 
 
 class _Marker:
-    """Replaces the text strings that the steps lead to, in place."""
+    """Replaces each text string that a step leads to by a :class:`ZonedText`, in place."""
 
     def __init__(self, steps: Iterator[tuple[int, Zone]]) -> None:
         self._steps = steps
         self._left, self._zone = next(steps, _NO_STEP)
+        """How many strings are still to be skipped, and the zone of the string after them."""
 
     def _zoned(self, value: str) -> ZonedText:
         text = ZonedText(value)
@@ -122,7 +134,7 @@ class _Marker:
                 self.mark(value)
         if new_keys:
             items = [(new_keys.get(key, key), value) for key, value in _each(container.items())]
-            container.clear()  # an assignment would keep the old key
+            container.clear()  # An assignment would keep the old key, which is equal.
             container.update(_each(items))
 
 
@@ -131,7 +143,7 @@ def _is_zone(zone: Any) -> bool:
 
 
 def _marked(value: Any, trailer: Any) -> Any:
-    """Return the first item of a message with the zones from the second."""
+    """Return the first item of a message with the zones from its trailer; unchanged if the trailer is invalid."""
     match trailer:
         case [list() as listed, list() as steps, name] if name == _NAME and len(steps) % 2 == 0:
             are_counts = {int}.issuperset(map(type, _each(steps))) and min(_each(steps), default=0) >= 0
