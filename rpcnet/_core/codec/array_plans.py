@@ -44,7 +44,8 @@ def read_packed(head: bytes, data: bytes) -> Any:
 
 def array_plan(described: Annotation, conversion: Conversion) -> plans.Array:
     """Return the plan for an array, given its conversion."""
-    cls, (wanted,) = described.type, described.arguments
+    cls = described.type
+    (wanted,) = described.arguments
     is_numpy = cls is not array.array
     takes_any_length = wanted.shape in (None, (None,))
     heads: dict[object, bytes] = {}  # for writing: the head for each dtype, shape and order
@@ -57,9 +58,12 @@ def array_plan(described: Annotation, conversion: Conversion) -> plans.Array:
         if not is_numpy or value.dtype.kind not in _NUMBERS:
             packed = conversion.pack(value)
             return head_of(packed), bytes(packed.data)
-        key = (value.dtype, _ANY_LENGTH if takes_any_length and value.ndim == 1 else value.shape, value.flags.fnc)
-        if (head := heads.get(key)) is None:
-            _remember(heads, key, head := head_of(conversion.pack(value)))
+        shape = _ANY_LENGTH if takes_any_length and value.ndim == 1 else value.shape
+        key = (value.dtype, shape, value.flags.fnc)  # `fnc` says whether the array is in Fortran's order.
+        head = heads.get(key)
+        if head is None:
+            head = head_of(conversion.pack(value))
+            _remember(heads, key, head)
         return head, value.tobytes("A")
 
     def read(head: bytes, data: bytes) -> Any:

@@ -118,17 +118,21 @@ def has_more_values(data: bytes | bytearray, limit: int) -> bool:
     """
     if len(data) <= limit:
         return False
-    one, many, some = _patterns()
-    count = at = 0
-    while count <= limit < count + len(data) - at:  # each further value takes a byte at least
-        if found := many.match(data, at):
-            count = count + _STEP
-            at = found.end()
-        elif found := some.match(data, at):
-            count = count + len(one.findall(data, at, found.end()))
-            at = found.end()
-        elif size := _LENGTH_BYTES.get(data[at]):
-            count, at = count + 1, at + 1 + size + int.from_bytes(data[at + 1 : at + 1 + size])
+    one_value, full_step, partial_step = _patterns()
+    count = 0
+    at = 0
+    # Each further value takes at least a byte, so the loop also ends when too few bytes are left to exceed the limit.
+    while count <= limit < count + len(data) - at:
+        if match := full_step.match(data, at):
+            count += _STEP
+            at = match.end()
+        elif match := partial_step.match(data, at):
+            count += len(one_value.findall(data, at, match.end()))
+            at = match.end()
+        elif size := _LENGTH_BYTES.get(data[at]):  # a long string, which the patterns cannot skip
+            count += 1
+            length = int.from_bytes(data[at + 1 : at + 1 + size])
+            at += 1 + size + length
         else:
             break
     return count > limit

@@ -116,7 +116,8 @@ class _SameFile:
     """A second object that writes to the same file. A cbor2 encoder only flushes its buffer when it gets a new file."""
 
     def __init__(self, file: _Measured) -> None:
-        self.write, self.writable = file.write, file.writable
+        self.write = file.write
+        self.writable = file.writable
 
 
 def _write_with_arrays(packed: Any, max_bytes: int) -> Parts:
@@ -200,7 +201,8 @@ class MessageSizer:
             return self._measure(packed) if is_measured else cbor2.dumps(packed)
         except cbor2.CBOREncodeError:  # The message may contain arrays, which is rare.
             parts = _write_with_arrays(packed, self.max_bytes if is_measured else sys.maxsize)
-        has_arrays = len(parts.content[0]) > 1
+        pieces, _ = parts.content
+        has_arrays = len(pieces) > 1
         is_copied = may_change or not has_arrays or len(parts) <= LONG_MESSAGE or self.tally.count >= LARGE
         # A message that is too large is not copied, because the caller only looks at its length.
         return bytes(parts) if is_copied and len(parts) <= self.max_bytes else cast(bytes, parts)
@@ -248,7 +250,10 @@ class MessageSizer:
         most = self.max_bytes if self.max_count == sys.maxsize else min(self.max_bytes, BULKY_PART_BYTES)
         if size > most:
             raise Bulky
-        return self.tally.count + int((self.tally.count - start) * max(0.25, most / size - 1))
+        # Measure again when the container would reach the limit at its present rate, but not before it has grown by a
+        # quarter. So the measurements together take linear time.
+        growth = max(0.25, most / size - 1)
+        return self.tally.count + int((self.tally.count - start) * growth)
 
     def check_plain(self, value: Any) -> None:
         """Measure a value that is expected to be plain data; values that CBOR cannot encode are ignored here.

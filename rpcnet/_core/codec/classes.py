@@ -92,15 +92,18 @@ def _with_remedy(field: Field, conversion: Conversion) -> Conversion:
 def _packer(
     cls: type, members: _Members, extra: Conversion | None, model: Model, rebuilder: Rebuilder, *, lists_unset: bool
 ) -> Callable[[Any], dict[str, Any]]:
-    is_dict, same, is_validated = is_typed_dict(cls), same_classes(cls), model.is_validated
-    has_content = is_dict or is_validated
-    given = [
-        (f.name, f.may_be_absent, one.exact, one.pack)
-        for f, one in members
-        if f.argument is not None and not f.delegate
-    ]
-    derived = [(field.name, one.pack) for field, one in members if field.argument is None]
+    """Return the function that packs an object. It runs for every object, so all decisions are prepared here."""
+    is_dict = is_typed_dict(cls)
+    same = same_classes(cls)
+    is_validated = model.is_validated
+    has_content = is_dict or is_validated  # Whether the fields are read with `model.content`, and not with getattr.
     not_set = KeyError if has_content else AttributeError
+    arguments = [
+        (field.name, field.may_be_absent, conversion.exact, conversion.pack)
+        for field, conversion in members
+        if field.argument is not None and not field.delegate
+    ]
+    derived = [(field.name, conversion.pack) for field, conversion in members if field.argument is None]
     finish = _finisher(members, rebuilder)
     coerce = rebuilder.coerced if model.knows_unset else None
 
@@ -109,15 +112,18 @@ def _packer(
             value = _plain_dict(cls, value)
         elif type(value) is not cls and type(value) not in same and cls not in same_classes(type(value)):
             raise Mismatch.of_class(cls, value)
-        found: Any = _guarded(cls, model.content, value) if has_content else None
+        content: Any = _guarded(cls, model.content, value) if has_content else None
+
+        # First come the fields that the constructor takes.
         packed = {}
-        for name, may_be_absent, exact, pack_field in given:
-            if not may_be_absent or name in found:
+        for name, may_be_absent, exact, pack_field in arguments:
+            if not may_be_absent or name in content:
                 try:
-                    inner = found[name] if has_content else getattr(value, name)
+                    inner = content[name] if has_content else getattr(value, name)
                     packed[name] = inner if type(inner) in exact else pack_field(inner)
                 except Mismatch as mismatch:
-                    if coerce is None or "." in mismatch.path or not _repack(name, found, packed, coerce, pack_field):
+                    # A pydantic model gets a second chance, unless the error is in a field of an inner object.
+                    if coerce is None or "." in mismatch.path or not _repack(name, content, packed, coerce, pack_field):
                         raise mismatch.inside(f".{name}") from None
                 except not_set:
                     raise Mismatch("is not set", f".{name}") from None
@@ -125,13 +131,15 @@ def _packer(
         # Any other field is left out if its value does not match, and the receiver's class then sets it.
         for name, pack_field in derived:
             with contextlib.suppress(Mismatch, AttributeError, KeyError):
-                packed[name] = pack_field(found[name] if has_content else getattr(value, name))
-        if extra is not None and EXTRA_KEY in found:
-            packed[EXTRA_KEY] = _pack_extra(found[EXTRA_KEY], extra, model.fields)
+                packed[name] = pack_field(content[name] if has_content else getattr(value, name))
+        if extra is not None and EXTRA_KEY in content:
+            packed[EXTRA_KEY] = _pack_extra(content[EXTRA_KEY], extra, model.fields)
+
+        # Check that the library's validation at the receiver will give an equal object.
         if is_validated:
-            if model.knows_unset and UNSET_KEY in found:
-                packed[UNSET_KEY] = found[UNSET_KEY]
-            _guarded(cls, finish, value, found, packed)
+            if model.knows_unset and UNSET_KEY in content:
+                packed[UNSET_KEY] = content[UNSET_KEY]
+            _guarded(cls, finish, value, content, packed)
             if model.knows_unset and not lists_unset:
                 packed.pop(UNSET_KEY, None)
         return packed
@@ -145,10 +153,10 @@ def _flattened(packed: dict[str, Any]) -> dict[str, Any]:
     return packed
 
 
-def _repack(name: str, found: dict[str, Any], packed: dict[str, Any], coerce: Callable[..., Any], pack: Pack) -> bool:
-    """Pack a field that only pydantic accepts, such as ``2.0`` for an int; return whether that was possible."""
+def _repack(name: str, content: dict[str, Any], packed: dict[str, Any], coerce: Callable[..., Any], pack: Pack) -> bool:
+    """Try to pack a field whose value only pydantic accepts, such as ``2.0`` for an int. Return whether that worked."""
     with contextlib.suppress(Mismatch):
-        packed[name] = pack(coerce(name, found))
+        packed[name] = pack(coerce(name, content))
     return name in packed
 
 
@@ -172,10 +180,10 @@ def _finisher(members: _Members, rebuilder: Rebuilder) -> Callable[[Any, dict[st
     delegated = [(field.name, field.delegate.dump, conversion.pack) for field, conversion in members if field.delegate]
     order = [*(field.name for field, _ in members), UNSET_KEY]
 
-    def attempt(value: Any, found: dict[str, Any], packed: dict[str, Any], *, exclude_unset: bool) -> None:
+    def attempt(value: Any, content: dict[str, Any], packed: dict[str, Any], *, exclude_unset: bool) -> None:
         dumped = {}
         for name, dump, pack in delegated:
-            if name in found:
+            if name in content:
                 try:
                     dumped[name] = dump(value, exclude_unset=exclude_unset)
                 except Exception as error:  # noqa: BLE001 - code of the application
@@ -184,14 +192,16 @@ def _finisher(members: _Members, rebuilder: Rebuilder) -> Callable[[Any, dict[st
                     packed[name] = pack(dumped[name])
                 except Mismatch as mismatch:
                     raise mismatch.inside(f".{name}") from None
-        rebuilder.check_round_trip(value, found, packed, dumped)
+        rebuilder.check_round_trip(value, content, packed, dumped)
 
-    def finish(value: Any, found: dict[str, Any], packed: dict[str, Any]) -> None:
+    def finish(value: Any, content: dict[str, Any], packed: dict[str, Any]) -> None:
         try:
-            attempt(value, found, packed, exclude_unset=True)
-        except (Mismatch, ValueError):  # an unset field may be the tag of a union, or come from a factory
-            attempt(value, found, packed, exclude_unset=False)
-        for name in order:  # as the native codec reads them
+            attempt(value, content, packed, exclude_unset=True)
+        except (Mismatch, ValueError):
+            # An unset field of an inner model may be needed: it may be the tag of a union, or come from a factory.
+            attempt(value, content, packed, exclude_unset=False)
+        # Restore the declared order, which is the only order that the native codec reads.
+        for name in order:
             if name in packed:
                 packed[name] = packed.pop(name)
 
@@ -202,8 +212,9 @@ def _row_packer(cls: type, fields: Mapping[str, Field], pack: Pack) -> Pack:
     """Wrap the ``pack`` of a database row, so that it rejects a row that would not arrive intact."""
 
     def pack_row(row: Any) -> Any:
-        if type(row) is cls and (found := row_problem(row, fields)) is not None:
-            raise Mismatch(found[1], f".{found[0]}")
+        if type(row) is cls and (problem := row_problem(row, fields)) is not None:
+            name, reason = problem
+            raise Mismatch(reason, f".{name}")
         return pack(row)
 
     return pack_row
@@ -221,22 +232,22 @@ def _unpacker(
     def unpack(value: Any, _: Any) -> Any:
         if type(value) is not dict:
             raise Mismatch.of(cls.__name__, value)
-        found = {}
+        fields = {}
         name = ""
         try:
             for name, is_optional, exact, unpack_field in steps:
                 if not is_optional or name in value:
                     inner = value[name]
-                    found[name] = inner if type(inner) in exact else unpack_field(inner, None)
+                    fields[name] = inner if type(inner) in exact else unpack_field(inner, None)
         except Mismatch as mismatch:
             raise mismatch.inside(f".{name}") from None
         except KeyError:
             raise Mismatch("missing", f".{name}") from None
-        if extra is not None and len(value) > len(found):
-            others = {key: inner for key, inner in value.items() if key not in found and key != UNSET_KEY}
-            found[EXTRA_KEY] = extra.unpack(others, None)
+        if extra is not None and len(value) > len(fields):
+            others = {key: inner for key, inner in value.items() if key not in fields and key != UNSET_KEY}
+            fields[EXTRA_KEY] = extra.unpack(others, None)
         try:
-            return make(found)
+            return make(fields)
         except Exception as error:  # noqa: BLE001 - code of the application
             raise _refusal(cls, error) from None
 

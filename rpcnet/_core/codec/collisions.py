@@ -73,7 +73,9 @@ def check_elements(hashes: Sequence[int]) -> None:
     table = _Table(window=_SET_WINDOW)
     count = 0
     table.refill(8, ())
-    while (full := -(-(len(table.slots) - 1) * 3 // 5)) <= len(hashes):
+    # A set grows when three fifths of its slots are used, rounded up. It then inserts its elements in the order of
+    # their old slots, into a table for four times as many elements, or twice as many if it is large.
+    while (full := math.ceil((len(table.slots) - 1) * 3 / 5)) <= len(hashes):
         table.place(hashes[count:full])
         count = full
         size = 1 << (count * (2 if count > _LARGE_SET else 4)).bit_length()
@@ -96,22 +98,27 @@ class _Table:
         self.place(hashes)
 
     def place(self, hashes: Iterable[int]) -> None:
-        slots, window, left = self.slots, self.window, self.steps_left
+        """Insert hashes, or raise :class:`Colliding` if they use up the allowed steps."""
+        slots = self.slots
+        window = self.window
+        left = self.steps_left
         mask = len(slots) - 1
         allowed = max(STEPS_PER_KEY, math.isqrt(len(slots)) // 8)
-        for one in paced(hashes):
+        for key_hash in paced(hashes):
             left += allowed
-            at = one & mask
-            rest = one % (1 << 64)
+            at = key_hash & mask
+            perturb = key_hash % (1 << 64)  # the hash as an unsigned number; the name is CPython's
             while slots[at] is not None:
                 if window > 1 and at + window <= len(slots) and None in slots[at : at + window]:
                     at = slots.index(None, at)
                     break
-                rest >>= 5
-                at, left = (at * 5 + rest + 1) & mask, left - 1
+                # This is CPython's formula for the next slot.
+                perturb >>= 5
+                at = (at * 5 + perturb + 1) & mask
+                left -= 1
                 if left < 0:
                     raise Colliding
-            slots[at] = one
+            slots[at] = key_hash
         self.steps_left = left
 
 
@@ -130,7 +137,8 @@ def check_maps(data: bytes, max_depth: int) -> None:
     for start, end, tag, major, argument in paced(_heads(data)):
         if major == _TAG:
             continue
-        if keys is not None and not left % 2:
+        is_key = left % 2 == 0
+        if keys is not None and is_key:
             keys.append(_key_hash(data[start:end], start, tag, major, argument))
         left -= 1
         if major in (_ARRAY, _MAP):
@@ -161,7 +169,8 @@ def _heads(data: bytes) -> Iterator[tuple[int, int, int | None, int, int]]:
             return
         if argument >= 24:  # The real argument follows, in 1, 2, 4 or 8 bytes.
             length = 1 << (argument - 24)
-            argument, at = int.from_bytes(data[at : at + length]), at + length
+            argument = int.from_bytes(data[at : at + length])
+            at += length
         if major in (_BYTES, _TEXT):
             at += argument
         if at <= size:

@@ -315,12 +315,13 @@ def _set(kind: Any, element: Conversion, sizer: MessageSizer) -> Conversion:
         if type(value) is not list:
             raise Mismatch.of(kind.__name__, value)
         try:
-            found = kind(_elements(_check_hashes(_unpack_each(value, element), element, check_elements)))
+            elements = _check_hashes(_unpack_each(value, element), element, check_elements)
+            result = kind(_elements(elements))
         except TypeError:
             raise Mismatch(f"expected {kind.__name__}, got an element that is not hashable") from None
-        if len(found) != len(value):
+        if len(result) != len(value):
             raise Mismatch(f"expected {kind.__name__}, got a duplicate element")
-        return found
+        return result
 
     return Conversion(frozenset(), pack, unpack)
 
@@ -414,10 +415,10 @@ def _dict(kind: Any, key: Conversion, value: Conversion, sizer: MessageSizer) ->
             drop_unset_key(mapping)
         if _is_exact(mapping, key, value):
             return mapping
-        found = _unpack_items(mapping, key, value)
-        if len(found) != len(mapping):
+        unpacked = _unpack_items(mapping, key, value)
+        if len(unpacked) != len(mapping):
             raise Mismatch(f"expected {kind.__name__}, got a duplicate key")
-        return found
+        return unpacked
 
     return Conversion(frozenset(), pack, unpack)
 
@@ -489,33 +490,37 @@ def members_by_wire(members: Collection[Any]) -> dict[type, Any]:
 
 
 def members_by_class(members: Collection[Any]) -> dict[type, Any]:
-    """Return the member of a union that sends the values of exactly each class."""
-    exactly = {kind: annotation for annotation in members for kind in runtime_types(annotation)}
-    if float in members and int not in exactly:
-        exactly[int] = float
-    scalars = [(CUSTOM_TYPES[one].sent_as, one) for one in members if is_library_scalar(one)]
+    """Return the member of a union that packs the values of each class. Subclasses are not listed."""
+    by_class = {kind: annotation for annotation in members for kind in runtime_types(annotation)}
+    if float in members and int not in by_class:
+        by_class[int] = float
+
+    # A scalar of numpy or pandas also takes the builtin that it is sent as, unless another member has a claim to it.
+    scalars = [(CUSTOM_TYPES[member].sent_as, member) for member in members if is_library_scalar(member)]
     builtins = [builtin for builtin, _ in scalars]
-    standing_in = {builtin: one for builtin, one in scalars if builtins.count(builtin) == 1}
+    standing_in = {builtin: member for builtin, member in scalars if builtins.count(builtin) == 1}
     if float in standing_in and int not in builtins:
         standing_in[int] = standing_in[float]
-    exactly = standing_in | exactly
-    others = [(other, annotation) for kind, annotation in exactly.items() for other in same_classes(kind)]
-    classes = [other for other, _ in others]
-    return exactly | {other: annotation for other, annotation in others if classes.count(other) == 1}
+    by_class = standing_in | by_class
+
+    # The pydantic model `Page[int]` also takes objects of the bare `Page`, unless there is a `Page[str]` too.
+    bare = [(origin, annotation) for kind, annotation in by_class.items() for origin in same_classes(kind)]
+    origins = [origin for origin, _ in bare]
+    return by_class | {origin: annotation for origin, annotation in bare if origins.count(origin) == 1}
 
 
 def _chooser(name: str, members: Mapping[Any, Conversion]) -> Callable[[Any], Any]:
     """Return a function that finds the union member to which a value belongs."""
-    exactly = members_by_class(members)
+    by_class = members_by_class(members)
 
     def choose(value: Any) -> Any:
-        annotation = exactly.get(type(value))
+        annotation = by_class.get(type(value))
         if annotation is not None:
             return annotation
         if type(value) is not bool:  # A bool must not pass as its base class, int.
             for base in type(value).__mro__:
-                if base in exactly:
-                    return exactly[base]
+                if base in by_class:
+                    return by_class[base]
         if (number := python_number(value)) is not value:
             return choose(number)
         raise Mismatch.of(name, value)

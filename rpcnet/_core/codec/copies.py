@@ -77,25 +77,29 @@ class Layout:
         else:
             object.__setattr__(target, name, value)
 
-    def copy(self, value: Any, copy_field: Callable[[Any], Any], made: Any = None) -> Any:
-        """Copy an object, into an empty one if that is given."""
-        made = self.new(value) if made is None else made
+    def copy(self, value: Any, copy_field: Callable[[Any], Any], target: Any = None) -> Any:
+        """Return a copy of an object, using ``copy_field`` for its mutable fields. ``target`` may come from ``new``."""
+        target = self.new(value) if target is None else target
+
+        # First copy all attributes, including those that are not sent. Containers get a shallow copy.
         for slot in self.slots.values():
             try:
                 inner = slot.__get__(value)
             except AttributeError:  # The slot is empty.
                 continue
-            slot.__set__(made, inner.copy() if type(inner) in _CONTAINERS else inner)
+            slot.__set__(target, inner.copy() if type(inner) in _CONTAINERS else inner)
         if attributes := getattr(value, "__dict__", None):
-            own = made.__dict__
+            target_attributes = target.__dict__
             for name, inner in attributes.items():
-                own[name] = inner.copy() if type(inner) in _CONTAINERS else inner
+                target_attributes[name] = inner.copy() if type(inner) in _CONTAINERS else inner
+
+        # Then replace the mutable fields by deep copies.
         values = self.values(value)
         if not IMMUTABLE.issuperset(map(type, values)):
             for name, inner in zip(self.names, values, strict=False):
                 if type(inner) not in IMMUTABLE and inner is not MISSING:
-                    self.store(made, name, copy_field(inner))
-        return made
+                    self.store(target, name, copy_field(inner))
+        return target
 
 
 class _DictLayout(Layout):
@@ -119,15 +123,15 @@ class _DictLayout(Layout):
 class _RowLayout(_DictLayout):
     """For a database row, whose attributes run queries and report changes to its session."""
 
-    def copy(self, value: Any, copy_field: Callable[[Any], Any], made: Any = None) -> Any:
-        made = self.new(value) if made is None else made
-        if made is not value:
-            state = vars(made)[ROW_STATE]
-            super().copy(value, lambda inner: inner if is_related_rows(inner) else copy_field(inner), made)
-            vars(made)[ROW_STATE] = state
-            for name in [name for name, inner in vars(made).items() if is_related_rows(inner)]:
-                del vars(made)[name]  # it is empty, and belongs to the original
-        return made
+    def copy(self, value: Any, copy_field: Callable[[Any], Any], target: Any = None) -> Any:
+        target = self.new(value) if target is None else target
+        if target is not value:  # For a row that cannot be sent, `new` returns the row itself.
+            state = vars(target)[ROW_STATE]
+            super().copy(value, lambda inner: inner if is_related_rows(inner) else copy_field(inner), target)
+            vars(target)[ROW_STATE] = state  # The copy must not share the original's tie to its session.
+            for name in [name for name, inner in vars(target).items() if is_related_rows(inner)]:
+                del vars(target)[name]  # The collection is empty, and belongs to the original.
+        return target
 
 
 @functools.lru_cache(maxsize=1024)
@@ -145,10 +149,11 @@ def layout_of(cls: type) -> Layout | None:
         return None
     if hasattr(cls, EXTRA_KEY) and getattr(cls, "model_config", {}).get("extra") == "allow":
         names += (EXTRA_KEY,)
-    members = (each for base in reversed(cls.__mro__) for each in vars(base).items())
+    members = (member for base in reversed(cls.__mro__) for member in vars(base).items())
     slots = {name: member for name, member in members if isinstance(member, types.MemberDescriptorType)}
-    get = operator.attrgetter(*names, *["__class__"] * (2 - len(names)))  # it returns a tuple only for two or more
-    if hasattr(cls, "__struct_fields__"):  # msgspec creates no empty objects
+    padding = ["__class__"] * (2 - len(names))  # attrgetter only returns a tuple for two or more names.
+    get = operator.attrgetter(*names, *padding)
+    if hasattr(cls, "__struct_fields__"):  # msgspec cannot create empty objects.
         return Layout(names, slots, copy.copy, get)
     if is_row_class(cls):  # A row that cannot be sent is not copied, so that the codec reports its problem.
         return _RowLayout(names, slots, lambda row: row if row_problem(row, names) else empty_row(row), get)
@@ -172,30 +177,30 @@ def copied(value: Any, originals: dict[int, Any]) -> Any:
     """
     if type(value) in IMMUTABLE:
         return value
-    made: Any
+    clone: Any
     if (layout := layout_of(type(value))) is not None:  # type: ignore[arg-type]
-        made = layout.copy(value, lambda inner: copied(inner, originals))
+        clone = layout.copy(value, lambda inner: copied(inner, originals))
     elif (custom := custom_type_of(value)) is not None:
         if custom.message is not None:
             return custom.message.copy(value)
         return custom.decode(copied(custom.encode(value), {}))
     elif isinstance(value, _SEQUENCES):
-        made = list(value) if are_immutable(value) else [copied(inner, originals) for inner in value]
+        clone = list(value) if are_immutable(value) else [copied(inner, originals) for inner in value]
         if isinstance(value, tuple):
-            return tuple.__new__(type(value), made)
+            return tuple.__new__(type(value), clone)
         if isinstance(value, deque):
-            made = deque(made, value.maxlen)
+            clone = deque(clone, value.maxlen)
     elif isinstance(value, (dict, Mapping)):
-        made = value.copy() if type(value) in COLLECTIONS else dict(value)  # type: ignore[attr-defined]
-        if not are_immutable(made.values()):
+        clone = value.copy() if type(value) in COLLECTIONS else dict(value)  # type: ignore[attr-defined]
+        if not are_immutable(clone.values()):
             for key, inner in value.items():
-                made[key] = copied(inner, originals)
+                clone[key] = copied(inner, originals)
     elif isinstance(value, memoryview):
         return memoryview(bytearray(value))
     else:
         return copy.copy(value) if isinstance(value, (set, bytearray)) or is_array(value) else value
-    originals[id(made)] = value
-    return made
+    originals[id(clone)] = value
+    return clone
 
 
 def are_immutable(values: Iterable[Any]) -> bool:
@@ -229,22 +234,25 @@ def restored(saved: Any, originals: Mapping[int, Any]) -> Any:
     return value
 
 
-def difference(one: Any, other: Any) -> str | None:
-    """Return the path of the first difference between two values, such as ``[0].price``; None if they are equal."""
-    if one is other:
+def difference(first: Any, second: Any) -> str | None:
+    """Return the path of the first difference between two values, such as ``[0].price``; None if they are equal.
+
+    The path is empty if the values differ as a whole.
+    """
+    if first is second:
         return None
-    if type(one) not in IMMUTABLE:
-        layout = layout_of(type(one))  # type: ignore[arg-type]
-        if layout is not None and type(one) is type(other):
-            return _field_difference(layout, one, other)
-        if (custom := custom_type_of(one)) is not None and custom is custom_type_of(other):
+    if type(first) not in IMMUTABLE:
+        layout = layout_of(type(first))  # type: ignore[arg-type]
+        if layout is not None and type(first) is type(second):
+            return _field_difference(layout, first, second)
+        if (custom := custom_type_of(first)) is not None and custom is custom_type_of(second):
             content = custom.encode if custom.message is None else custom.message.content
-            return None if difference(content(one), content(other)) is None else ""
-        if isinstance(one, _SEQUENCES) and isinstance(other, _SEQUENCES):
-            return _sequence_difference(one, other)
-        if isinstance(one, Mapping) and isinstance(other, Mapping):
-            return _mapping_difference(one, other)
-    return None if _are_equal(one, other) else ""
+            return None if difference(content(first), content(second)) is None else ""
+        if isinstance(first, _SEQUENCES) and isinstance(second, _SEQUENCES):
+            return _sequence_difference(first, second)
+        if isinstance(first, Mapping) and isinstance(second, Mapping):
+            return _mapping_difference(first, second)
+    return None if _are_equal(first, second) else ""
 
 
 class Copier(Protocol):
@@ -253,50 +261,51 @@ class Copier(Protocol):
     def copied(self, value: Any, originals: dict[int, Any], /) -> Any:
         """See :func:`copied`."""
 
-    def difference(self, one: Any, other: Any, /) -> str | None:
+    def difference(self, first: Any, second: Any, /) -> str | None:
         """See :func:`difference`."""
 
 
 COPIER: Copier = types.SimpleNamespace(copied=copied, difference=difference)
 
 
-def _field_difference(layout: Layout, one: Any, other: Any) -> str | None:
-    first = layout.values(one)
-    second = layout.values(other)
+def _field_difference(layout: Layout, first: Any, second: Any) -> str | None:
+    first_values = layout.values(first)
+    second_values = layout.values(second)
+    if not all(map(operator.is_, first_values, second_values)):
+        for name, path in zip(layout.names, map(difference, first_values, second_values), strict=False):
+            if path is not None:
+                return f".{name}{path}"
+    return None
+
+
+def _sequence_difference(first: Any, second: Any) -> str | None:
+    if len(first) != len(second):
+        return ""
     if not all(map(operator.is_, first, second)):
-        for name, found in zip(layout.names, map(difference, first, second), strict=False):
-            if found is not None:
-                return f".{name}{found}"
+        for index, path in enumerate(map(difference, first, second)):
+            if path is not None:
+                return f"[{index}]{path}"
     return None
 
 
-def _sequence_difference(one: Any, other: Any) -> str | None:
-    if len(one) != len(other):
+def _mapping_difference(first: Mapping[Any, Any], second: Mapping[Any, Any]) -> str | None:
+    if first.keys() != second.keys() or (type(first) is OrderedDict and list(first) != list(second)):
         return ""
-    if not all(map(operator.is_, one, other)):
-        for index, found in enumerate(map(difference, one, other)):
-            if found is not None:
-                return f"[{index}]{found}"
+    for key, inner in first.items():
+        path = difference(inner, second[key])
+        if path is not None:
+            return f"[{key!r:.40}]{path}"
     return None
 
 
-def _mapping_difference(one: Mapping[Any, Any], other: Mapping[Any, Any]) -> str | None:
-    if one.keys() != other.keys() or (type(one) is OrderedDict and list(one) != list(other)):
-        return ""
-    for key, inner in one.items():
-        found = difference(inner, other[key])
-        if found is not None:
-            return f"[{key!r:.40}]{found}"
-    return None
-
-
-def _are_equal(one: Any, other: Any) -> bool:
+def _are_equal(first: Any, second: Any) -> bool:
+    """Compare two values that have neither fields nor elements. Unlike with ``==``, a NaN equals a NaN."""
     try:
-        if is_array(one) or is_array(other):
-            return is_array(one) and is_array(other) and _are_equal_arrays(one, other)
-        if type(one) is type(other) and _has_no_value(one):
-            return difference(_state(one), _state(other)) is None
-        return bool(one == other or (one != one and other != other))  # noqa: PLR0124 - NaN
+        if is_array(first) or is_array(second):
+            return is_array(first) and is_array(second) and _are_equal_arrays(first, second)
+        if type(first) is type(second) and _has_no_value(first):
+            return difference(_state(first), _state(second)) is None
+        return bool(first == second or (first != first and second != second))  # noqa: PLR0124 - NaN
     except (ValueError, ArithmeticError):  # an array that cannot be sent, or a signalling NaN
         return False
 
@@ -315,9 +324,9 @@ def _state(value: Any) -> Any:
         return None
 
 
-def _are_equal_arrays(one: Any, other: Any) -> bool:
-    """Compare element type, shape, order and content."""
-    first = pack_array(one)
-    second = pack_array(other)
+def _are_equal_arrays(first_array: Any, second_array: Any) -> bool:
+    """Compare the element type, shape, order and content of two arrays."""
+    first = pack_array(first_array)
+    second = pack_array(second_array)
     chunks = (slice(start, start + _CHUNK) for start in range(0, len(first.data), _CHUNK))
     return first == second and all(bytes(first.data[chunk]) == bytes(second.data[chunk]) for chunk in chunks)

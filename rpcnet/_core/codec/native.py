@@ -144,7 +144,9 @@ class NativeCodecs:
 
     def __init__(self, engine: Engine | None, conversions: Conversions, max_depth: int) -> None:
         self.engine = engine
-        self._whole, self._planner = conversions, Planner(conversions)
+        self._whole = conversions
+        """The conversions that do all the work in Python, without pieces."""
+        self._planner = Planner(conversions)
         sizer = conversions.sizer
         depth = min(max_depth, _MAX_DEPTH)
         self._limits = Limits(max_depth=depth, max_bytes=sizer.max_bytes, bulky_elements=sizer.max_count)
@@ -176,14 +178,14 @@ class NativeCodecs:
         limits = attrs.evolve(self._limits, reads_zones=has_zones)
         plan = join(list(map(self._planner.of, annotations)))
         codec = self.engine(plan, limits)
-        is_complete = not self._planner.cannot_decode(plan)
-        if is_complete and not self._planner.may_not_encode(plan):
+        decodes_everything = not self._planner.cannot_decode(plan)
+        if decodes_everything and not self._planner.may_not_encode(plan):
             return Native(codec, codec), conversions
 
         # Sending needs the Python codec for some parts, so its conversions must leave the pieces to the native one.
         split = self._split.of_each(annotations)
-        conversions = [attrs.evolve(whole, pack=one.pack) for whole, one in zip(conversions, split, strict=True)]
-        if is_complete:
+        conversions = [attrs.evolve(whole, pack=shared.pack) for whole, shared in zip(conversions, split, strict=True)]
+        if decodes_everything:
             return Native(codec, codec, self._packed), conversions
 
         # Receiving needs it too.

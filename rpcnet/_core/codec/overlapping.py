@@ -20,7 +20,7 @@ from __future__ import annotations
 import collections.abc
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, NamedTuple
 
 from rpcnet._types.annotations import describe, extra_of, fields_of, shared_types
 from rpcnet._types.forms import Form
@@ -31,23 +31,41 @@ _Outcomes = dict[tuple[int, int], tuple[Any, Any]]
 """From the ids of a ``_Choice`` and of a value, to that value and the result of ``_Choice._attempt``."""
 _outcomes: ContextVar[_Outcomes | None] = ContextVar("rpcnet outcomes of unions", default=None)
 _WRONG_LITERAL = 1000
-"""A wrong literal counts like so many wrong keys: it usually is the tag of another member."""
+"""The distance for a wrong literal. It outweighs wrong keys, because a literal usually identifies its member."""
+
+
+class _Candidate(NamedTuple):
+    """A member of the union."""
+
+    distance: Callable[[Any], int]
+    tag: str
+    pack: Pack
+    keys: frozenset[str]
+    """The names of its fields; empty unless it is a typed dict."""
 
 
 def overlapping_pack(members: Mapping[Any, Conversion], tags: Mapping[Any, str], by_type: Pack) -> Pack:
-    """Return the packer of a union; ``by_type`` packs the values whose type belongs to one member."""
+    """Return the function that packs the values of a union with tags.
+
+    Args:
+        members: the conversion of each member.
+        tags: the tag of each member.
+        by_type: packs the values whose type belongs to only one member.
+    """
+
+    def candidate(member: Any) -> _Candidate:
+        return _Candidate(_distance(member), tags[member], members[member].pack, _keys(member))
+
     choices = {
-        kind: _Choice(
-            [(_distance(one), tags[one], members[one].pack, _keys(one)) for one in sorted(alike, key=_is_general)]
-        )
+        kind: _Choice([candidate(member) for member in sorted(alike, key=_is_general)])
         for kind, alike in shared_types(members).items()
     }
-    own = [kind for kind in (describe(member).type for member in members) if kind not in choices]
+    unshared = [kind for kind in (describe(member).type for member in members) if kind not in choices]
 
     def pack(value: Any) -> Any:
         choice = choices.get(type(value))
-        if choice is None and type(value) not in own:
-            choice = next((one for kind, one in choices.items() if isinstance(value, kind)), None)
+        if choice is None and type(value) not in unshared:  # It may be of a subclass of a shared type.
+            choice = next((shared for kind, shared in choices.items() if isinstance(value, kind)), None)
         return by_type(value) if choice is None else choice.pack(value)
 
     return pack if choices else by_type
@@ -71,7 +89,7 @@ def _large_floats(packed: Any) -> int:
     """Count the floats in packed data that may be rounded ints. Below 2**53, a float holds every int exactly."""
     if type(packed) in (list, tuple, dict):
         return sum(map(_large_floats, packed.items() if type(packed) is dict else packed))
-    return type(packed) is float and abs(packed) >= 2**53
+    return 1 if type(packed) is float and abs(packed) >= 2**53 else 0
 
 
 def _distance(member: Any) -> Callable[[Any], int]:
@@ -99,8 +117,8 @@ def _distance(member: Any) -> Callable[[Any], int]:
 class _Choice:
     """Chooses among the members that share one Python type."""
 
-    def __init__(self, members: list[tuple[Callable[[Any], int], str, Pack, frozenset[str]]]) -> None:
-        self._members = members
+    def __init__(self, candidates: list[_Candidate]) -> None:
+        self._candidates = candidates
 
     def pack(self, value: Any) -> Any:
         """Return ``[tag, packed value]``, or raise ``Mismatch``."""
@@ -113,20 +131,21 @@ class _Choice:
             finally:
                 _outcomes.reset(token)
         if key not in outcomes:
-            outcomes[key] = value, self._attempt(value)  # with the value, whose id must not be reused
-        outcome = outcomes[key][1]
+            outcomes[key] = value, self._attempt(value)  # The value is kept alive, so that its id is not reused.
+        _, outcome = outcomes[key]
         if type(outcome) is tuple:
             raise Mismatch(*outcome)
         return outcome
 
     def _attempt(self, value: Any) -> list[Any] | tuple[str, str]:
-        """Return the packed value, or the problem and the path for the member that came closest."""
-        distances = [distance(value) for distance, _, _, _ in self._members]
+        """Return the list ``[tag, packed value]``, or the tuple ``(problem, path)`` if no member accepts the value."""
+        distances = [candidate.distance(value) for candidate in self._candidates]
         least = min(distances)
         problems = []
         best: list[Any] = []
         best_keys = None
-        for distance, (_, tag, pack, keys) in zip(distances, self._members, strict=True):
+        for distance, (_, tag, pack, keys) in zip(distances, self._candidates, strict=True):
+            # After a success, a further member is only tried if it might avoid rounding.
             if distance == least and (not best or (keys == best_keys and _large_floats(best))):
                 try:
                     packed = [tag, pack(value)]

@@ -53,25 +53,25 @@ def ownership(value: list[object]) -> Callable[[object], bool]:
 
 
 def _owned_by(owners: list[object]) -> set[int]:
-    """Return the ids of the objects that can only be reached through some others."""
-    found: dict[int, object] = {}
+    """Return the ids of the objects that can only be reached through ``owners``. The list is used up."""
+    met: dict[int, object] = {}
     counts = Counter[int]()
     owned = set[int]()
-    while COUNTS_ARE_EXACT and owners and len(found) < _MOST:
-        for key in _note_inner(owners.pop(), found):
+    while COUNTS_ARE_EXACT and owners and len(met) < _MOST:
+        for key in _note_inner(owners.pop(), met):
             counts[key] += 1
-            is_complete = sys.getrefcount(found[key]) - _REFERENCES == counts[key]
-            if is_complete and not weakref.getweakrefcount(found[key]):
+            is_complete = sys.getrefcount(met[key]) - _REFERENCES == counts[key]
+            if is_complete and not weakref.getweakrefcount(met[key]):
                 owned.add(key)
-                owners.append(found[key])
+                owners.append(met[key])
     return owned
 
 
-def _note_inner(owner: object, found: dict[int, object]) -> list[int]:
-    """Note the objects to which another one refers, and return their ids, but no reference to them."""
+def _note_inner(owner: object, met: dict[int, object]) -> list[int]:
+    """Add the objects to which ``owner`` refers to ``met``. Return only their ids, so that no reference remains."""
     inner = _inner(owner)
-    found.update((id(each), each) for each in inner)
-    return [id(each) for each in inner]
+    met.update((id(referent), referent) for referent in inner)
+    return [id(referent) for referent in inner]
 
 
 def _inner(owner: object) -> list[object]:

@@ -99,8 +99,11 @@ class Planner:
     def without_constraints(self, described: Annotation) -> Plan:
         """Return the plan for an annotation, apart from the constraints on its outermost level."""
         if described not in self._made:
-            self._made[described] = forward = plans.Forward()
-            self._made[described] = forward.target = self._make(described)
+            # A class or an alias that contains itself finds this stand-in while its plan is being made.
+            forward = plans.Forward()
+            self._made[described] = forward
+            forward.target = self._make(described)
+            self._made[described] = forward.target
         return self._made[described]
 
     def _hashable(self, annotation: Any) -> Plan:
@@ -111,7 +114,8 @@ class Planner:
         return functools.reduce(_checked, constraints_of(annotation), scalar)
 
     def _make(self, described: Annotation) -> Plan:
-        kind, arguments = described.type, described.arguments
+        kind = described.type
+        arguments = described.arguments
         match described.form:
             case Form.ANY:
                 return plans.AnyData()
@@ -134,7 +138,9 @@ class Planner:
         return self._composite(described)
 
     def _composite(self, described: Annotation) -> Plan:
-        kind, arguments = described.type, described.arguments
+        """Return the plan for a container, a union or a class."""
+        kind = described.type
+        arguments = described.arguments
         match described.form:
             case Form.LIST if kind in (list, collections.abc.Sequence):
                 return plans.List(self.of(arguments[0]), takes_list=True, takes_tuple=kind is not list)
@@ -207,7 +213,8 @@ class Planner:
         # msgspec structs and pydantic dataclasses remain.
         can_read = _has_plain_attributes(cls, model.fields)
         if validation is Validation.TYPES:
-            return plans.Attributes(can_read, lambda found: cls(**found), constructor=_constructor(cls, model.fields))
+            constructor = _constructor(cls, model.fields)
+            return plans.Attributes(can_read, lambda values: cls(**values), constructor=constructor)
         if any(map(_runs_code, (part for field in model.fields.values() for part in parts(field.annotation)))):
             return None  # The library may create the inner objects again, which would run their code.
         return plans.Attributes(can_read, model.build, check=_sender_check(cls, model))
@@ -219,12 +226,12 @@ def union_plan(described: Annotation, of: Callable[[Any, str | None], Plan]) -> 
     members = {strip(member): of(member, tags.get(strip(member))) for member in union_members(described.type)}
     by_class = members_by_class(members)
     by_wire = members_by_wire(members)
-    found = []
+    planned = []
     for member, plan in members.items():
         classes = [kind for kind, chosen in by_class.items() if chosen == member]
         wire = wire_types(member) if tags else [kind for kind, chosen in by_wire.items() if chosen == member]
-        found.append(plans.Member(plan, classes, [kind for kind in wire if kind in _WIRE_TYPES], tags.get(member)))
-    return plans.Union(found)
+        planned.append(plans.Member(plan, classes, [kind for kind in wire if kind in _WIRE_TYPES], tags.get(member)))
+    return plans.Union(planned)
 
 
 def in_sent_order(fields: Mapping[str, Field]) -> list[Field]:
@@ -258,9 +265,10 @@ def _layout(cls: Any) -> plans.Layout | None:
     layout = layout_of(cls)
     if layout is None or caches_hash(cls) or has_iterators(cls) or _has_properties(cls, layout.names):
         return None
-    is_pydantics = getattr(getattr(cls, "__getattr__", None), "__module__", "pydantic.main") == "pydantic.main"
-    are_visible = all(inspect.getattr_static(cls, name) is slot for name, slot in layout.slots.items())
-    if not is_pydantics or not are_visible or _is_python(cls, "__getattribute__"):
+    # pydantic's own `__getattr__` is harmless.
+    getattr_module = getattr(getattr(cls, "__getattr__", None), "__module__", "pydantic.main")
+    slots_are_visible = all(inspect.getattr_static(cls, name) is slot for name, slot in layout.slots.items())
+    if getattr_module != "pydantic.main" or not slots_are_visible or _is_python(cls, "__getattribute__"):
         return None
     has_dict = cls.__dictoffset__ != 0
     is_in_dict = has_dict and all(type(inspect.getattr_static(cls, name, None)) in IMMUTABLE for name in layout.names)

@@ -85,12 +85,13 @@ class OuterCopy:
                 return _copy_or_keep(custom.copy, value)
             return _copy_or_keep(shared_copy, value) if _is_buffer(value) else value
         self._left -= len(value)
-        made = value.copy()
-        is_mapping = isinstance(made, dict)
-        if kind is not set and len(made) <= _FEW_ELEMENTS and not are_immutable(made.values() if is_mapping else made):
-            for key, inner in list(made.items() if is_mapping else enumerate(made)):
-                made[key] = self.of(inner, depth - 1)
-        return made
+        clone = value.copy()
+        is_mapping = isinstance(clone, dict)
+        is_short = kind is not set and len(clone) <= _FEW_ELEMENTS  # The elements of a set are immutable.
+        if is_short and not are_immutable(clone.values() if is_mapping else clone):
+            for key, inner in list(clone.items() if is_mapping else enumerate(clone)):
+                clone[key] = self.of(inner, depth - 1)
+        return clone
 
 
 class _DeepCopy:
@@ -103,7 +104,10 @@ class _DeepCopy:
 
     def __init__(self, copy_buffer: Callable[[Any], Any], *, may_block: bool) -> None:
         self._copy_buffer = copy_buffer
-        self._elements = self._objects = math.inf if may_block else BULKY_ELEMENTS
+        self._elements_left = math.inf if may_block else BULKY_ELEMENTS
+        """How many more elements of containers may be copied."""
+        self._objects_left = self._elements_left
+        """How many more objects may be copied, apart from mutable containers."""
         self._copies: dict[int, Any] = {}
         """The copies by the ids of their originals, so that an object that occurs twice is copied once."""
         self._originals: list[object] = []
@@ -114,19 +118,21 @@ class _DeepCopy:
         kind = type(value)
         if kind in IMMUTABLE:
             return value
-        if (made := self._copies.get(id(value))) is not None:
-            return made
+        if (clone := self._copies.get(id(value))) is not None:
+            return clone
         if hasattr(kind, "__del__") or isinstance(value, enum.Enum):
             return value
-        self._objects -= kind not in _CONTAINERS
-        if self._objects < 0:
+        if kind not in _CONTAINERS:
+            self._objects_left -= 1
+        if self._objects_left < 0:
             raise Bulky
         self._originals.append(value)
         if (layout := layout_of(kind)) is not None:  # type: ignore[arg-type]
-            made = self._copies[id(value)] = layout.new(value)  # first, because a field may refer back to its object
-            return layout.copy(value, self.of, made)
-        made = self._copies[id(value)] = self._without_fields(value)
-        return made
+            # The copy is recorded before it is filled, because a field may refer back to its object.
+            clone = self._copies[id(value)] = layout.new(value)
+            return layout.copy(value, self.of, clone)
+        clone = self._copies[id(value)] = self._without_fields(value)
+        return clone
 
     def _without_fields(self, value: Any) -> Any:
         """Copy a value that is not sent as its fields."""
@@ -143,11 +149,12 @@ class _DeepCopy:
         """
         if custom.message is not None:
             return _copy_or_keep(custom.message.copy, value)
-        if custom.count_objects(value) > self._elements:
+        if custom.count_objects(value) > self._elements_left:
             raise Bulky
         if custom.least_bytes(value) > _MOST_TEXT_BYTES:
             return _copy_or_keep(copy.deepcopy, value)
-        outer, self._copy_buffer = self._copy_buffer, own_copy  # `decode` may write to them
+        outer = self._copy_buffer
+        self._copy_buffer = own_copy  # `decode` may write to the buffers, so they must not be shared.
         try:
             sent = custom.encode(value)
             clone = custom.decode(self.of(sent))
@@ -163,8 +170,8 @@ class _DeepCopy:
         return _copy_or_keep(copy.deepcopy, value)
 
     def _container(self, value: Any) -> Any:
-        self._elements -= len(value)
-        if self._elements < 0:
+        self._elements_left -= len(value)
+        if self._elements_left < 0:
             raise Bulky
         if isinstance(value, tuple):
             kind = type(value)
@@ -182,7 +189,8 @@ class _DeepCopy:
         return clone
 
     def _each(self, values: Any) -> list[Any]:
-        return [self.of(inner) for inner in (values if self._elements < math.inf else paced(values))]
+        """Copy the elements of a container. Without a limit, this may take long, so it lets other threads run."""
+        return [self.of(inner) for inner in (values if self._elements_left < math.inf else paced(values))]
 
 
 def copy_of_arguments(value: Any) -> Any:

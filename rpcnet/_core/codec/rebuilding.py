@@ -53,7 +53,8 @@ class Rebuilder:
         self._copied = copier.copied
         self._difference = copier.difference
         self._name = cls.__name__
-        self._model, self._read = model, field_reader(cls)
+        self._model = model
+        self._read = field_reader(cls)
         self._build = model.build
         self._content = model.content
         restores = model.has_code and model.can_restore
@@ -74,14 +75,20 @@ class Rebuilder:
         # Do what the receiver will do.
         model = self._model
         sent = content if len(content) == len(packed) else {name: content[name] for name in packed}
-        made = self.make(self._copied(sent | dumped if dumped else sent, {}) if model.has_code else sent)
-        arrived = self._content(made)
+        inputs = sent | dumped if dumped and model.has_code else sent
+        rebuilt = self.make(self._copied(inputs, {}) if model.has_code else inputs)
+        arrived = self._content(rebuilt)
+
+        # Delegated fields have a comparison of their own, so the general one below must find them equal.
         if dumped:
             for name in dumped:
-                self._check_delegated(name, sent[name], self._read(made, name))
-            sent, arrived = sent | dumped, arrived | dumped
-        if model.has_code or sent != arrived:  # without code, the objects inside the fields are the same ones
-            added = {name: MISSING for name in arrived if name not in content}  # unset before the validators ran
+                self._check_delegated(name, sent[name], self._read(rebuilt, name))
+            sent = sent | dumped
+            arrived = arrived | dumped
+
+        # Without code, the objects inside the fields are the same objects, so `!=` is enough to notice a change.
+        if model.has_code or sent != arrived:
+            added = {name: MISSING for name in arrived if name not in content}  # fields that validators have set
             changes = self._changes(added | sent, arrived)
             if changes:
                 self._reject(self._repeated(changes, arrived), _CHANGES)
@@ -90,9 +97,9 @@ class Rebuilder:
 
         # Attributes that are not sent must have the values that the receiver's object gets anyway.
         if model.private is not None:
-            own = model.private(value)
-            other = model.private(made)
-            lost = self._changes(dict.fromkeys(other, MISSING) | own, other)
+            before = model.private(value)
+            after = model.private(rebuilt)
+            lost = self._changes(dict.fromkeys(after, MISSING) | before, after)
             kind = "private" if model.knows_unset else "extra"
             self._reject(lost, f"does not send {kind} attributes, and this one would be lost; make it a field")
 
@@ -139,23 +146,24 @@ class Rebuilder:
             return False
         return self._difference(new, computed.get(name, MISSING)) is None
 
-    def _rebuild(self, found: dict[str, Any]) -> Any:
+    def _rebuild(self, fields: dict[str, Any]) -> Any:
+        """Create an object, and undo the conversions that its code has repeated."""
         originals: dict[int, Any] = {}
-        sent = found if IMMUTABLE.issuperset(map(type, found.values())) else self._copied(found, originals)
-        made = self._build(found)
-        now = self._content(made)
+        sent = fields if IMMUTABLE.issuperset(map(type, fields.values())) else self._copied(fields, originals)
+        instance = self._build(fields)
+        now = self._content(instance)
         changes = self._changes(sent, now)
-        repeated = changes and self._repeated(changes, now)
-        if not repeated:
-            return made
-        if self._has_arguments(repeated):
-            repeated = changes
-        for name in repeated:
-            object.__setattr__(made, name, restored(sent[name], originals))
-        self._reject(
-            self._changes({name: sent[name] for name in repeated}, self._content(made)), _CHANGES
-        )  # by a property
-        return made
+        to_undo = self._repeated(changes, now) if changes else changes
+        if not to_undo:
+            return instance
+        if self._has_arguments(to_undo):
+            to_undo = changes  # The other changes may follow from the converted argument.
+        for name in to_undo:
+            object.__setattr__(instance, name, restored(sent[name], originals))
+        # If a field is a property, its setter may have converted the value yet again.
+        remaining = self._changes({name: sent[name] for name in to_undo}, self._content(instance))
+        self._reject(remaining, _CHANGES)
+        return instance
 
     def _repeated(self, changes: dict[str, str], now: dict[str, Any]) -> dict[str, str]:
         """Return those changes that are conversions: the code changes these fields again if it runs on ``now``."""
@@ -191,15 +199,15 @@ class Rebuilder:
             raise Mismatch(f"{self._name} {problem}", path if name == EXTRA_KEY else f".{name}{path}")
 
 
-def _is_equal(one: Any, other: Any) -> bool:
+def _is_equal(first: Any, second: Any) -> bool:
     try:
-        return bool(one == other)
+        return bool(first == second)
     except Exception:  # noqa: BLE001 - code of the application
         return False
 
 
-def _is_same_text(one: Any, other: Any) -> bool:
+def _is_same_text(first: Any, second: Any) -> bool:
     """Return whether two strings, or two lists of them, only differ in case and in surrounding whitespace."""
-    if type(one) is type(other) is list:
-        return len(one) == len(other) and all(map(_is_same_text, one, other))
-    return type(one) is type(other) is str and one.strip().casefold() == other.strip().casefold()
+    if type(first) is type(second) is list:
+        return len(first) == len(second) and all(map(_is_same_text, first, second))
+    return type(first) is type(second) is str and first.strip().casefold() == second.strip().casefold()

@@ -94,9 +94,10 @@ class Mismatch(Exception):
             return cls(f"expected {names}, whose own fields would be lost; to send both, annotate a union of them")
         if kind.__name__ != expected.__name__:
             return cls.of(expected.__name__, value)
-        one = _full_name(expected)
-        other = _full_name(kind)
-        return cls(f"expected {one}, got {other}{', from a second import of its module' if one == other else ''}")
+        wanted = _full_name(expected)
+        got = _full_name(kind)
+        reason = ", from a second import of its module" if wanted == got else ""
+        return cls(f"expected {wanted}, got {got}{reason}")
 
     def inside(self, step: str) -> Mismatch:
         """Put the step of an enclosing level, such as ``[3]`` or ``.name``, before the path. Return the exception."""
@@ -176,7 +177,8 @@ def _plain(kind: type) -> Conversion:
     def pack(value: Any) -> Any:
         if isinstance(value, kind):
             return without_state(kind, value)
-        if type(value := python_number(value)) is kind:
+        value = python_number(value)
+        if type(value) is kind:
             return value
         raise Mismatch.of(name, value)
 
@@ -204,7 +206,8 @@ def _float() -> Conversion:
     def convert(value: Any, _: Any = None) -> Any:
         if isinstance(value, float):
             return without_state(float, value)
-        if not isinstance(value := python_number(value), (int, float)) or isinstance(value, bool):
+        value = python_number(value)
+        if not isinstance(value, (int, float)) or isinstance(value, bool):
             raise Mismatch.of("float", value)
         try:
             return float(value)
@@ -251,14 +254,17 @@ def _buffer(kind: type, make: Callable[[bytes | memoryview], Any]) -> Conversion
 
 
 def array_conversion(described: Annotation) -> Conversion:
-    cls, (wanted,) = described.type, described.arguments
+    """Return the conversion of an array, which checks the element type and the shape from its annotation."""
+    cls = described.type
+    (wanted,) = described.arguments
     name = cls.__name__
 
     def pack(value: Any) -> Any:
         if not isinstance(value, cls):
             advice = "; pass numpy.asarray(value)" if name == "ndarray" and value is not None else ""
             advice = data_advice(type(value)) or advice
-            raise Mismatch(Mismatch.of(name, value).problem.partition(";")[0] + advice)
+            problem, _, _ = Mismatch.of(name, value).problem.partition(";")  # without the general advice
+            raise Mismatch(problem + advice)
         try:
             packed = pack_array(value)
             wanted.check(packed.element, packed.shape)
@@ -371,9 +377,9 @@ def constrained(conversion: Conversion, constraint: Constraint) -> Conversion:
     """Return a conversion that also checks a constraint on the values that arrive."""
 
     def unpack(value: Any, _: Any) -> Any:
-        found = conversion.unpack(value, None)
+        unpacked = conversion.unpack(value, None)
         try:
-            return constraint.apply(found)
+            return constraint.apply(unpacked)
         except Exception as error:  # noqa: BLE001 - validators are user code
             place, problem = explain(error)
             raise Mismatch(problem, place) from None
@@ -425,7 +431,8 @@ def any_conversion(max_depth: int, sizer: MessageSizer, *, is_forwarded: bool) -
             value = _with_plain_keys(value)
         if not is_sent and kind is dict and UNSET_KEY in value:
             drop_unset_key(value)
-        found = value
+        # Elements rarely change. If one does, the sender copies the container, and the receiver modifies its own.
+        result = value
         for step, inner in value.items() if kind is dict else enumerate(value):
             if type(inner) not in PLAIN_TYPES:
                 try:
@@ -433,10 +440,10 @@ def any_conversion(max_depth: int, sizer: MessageSizer, *, is_forwarded: bool) -
                 except Mismatch as mismatch:
                     raise mismatch.inside(f"[{step!r:.40}]") from None
                 if checked is not inner:  # an array, a buffer or a subclass of a builtin
-                    if is_sent and found is value:
-                        found = dict(value) if kind is dict else list(value)
-                    found[step] = checked
-        return found
+                    if is_sent and result is value:
+                        result = dict(value) if kind is dict else list(value)
+                    result[step] = checked
+        return result
 
     return Conversion(
         _PLAIN,
@@ -495,7 +502,11 @@ def _as_builtin(value: Any) -> Any:
 
 
 def _scalar(value: Any, _: Any = None, expected: str = "None, bool, int, float, str or bytes") -> Any:
-    if type(value) in _PLAIN or type(value := python_number(value)) in _PLAIN:
+    """Pack or unpack a value that must be a plain scalar. ``expected`` is for the error message."""
+    if type(value) in _PLAIN:
+        return value
+    value = python_number(value)
+    if type(value) in _PLAIN:
         return value
     if isinstance(value, (int, float, str, bytes)):
         return _as_builtin(value)
@@ -507,10 +518,10 @@ ANY_SCALAR = Conversion(_PLAIN, _scalar, _scalar)
 
 
 def _with_plain_keys(value: dict[Any, Any]) -> dict[Any, Any]:
-    found = {_scalar(key, None, "a key of plain data"): inner for key, inner in value.items()}
-    if len(found) != len(value):
+    converted = {_scalar(key, None, "a key of plain data"): inner for key, inner in value.items()}
+    if len(converted) != len(value):
         raise Mismatch("expected plain data, got two keys with the same encoding")
-    return found
+    return converted
 
 
 def is_closed_flag(cls: type[enum.Enum]) -> bool:
@@ -522,9 +533,14 @@ def is_closed_flag(cls: type[enum.Enum]) -> bool:
 
 
 def has_unknown_bits(value: int, mask: int) -> bool:
-    """Return whether a number has bits outside a mask; negative numbers count down from the highest bit."""
-    bits = (1 << mask.bit_length()) - 1
-    return not ~bits <= value <= bits or bool(value & (bits ^ mask))
+    """Return whether a number has bits outside a mask.
+
+    As in ``enum.Flag``, a negative number stands for its two's complement, within the width of the mask.
+    """
+    all_bits = (1 << mask.bit_length()) - 1
+    is_in_range = ~all_bits <= value <= all_bits
+    gaps = all_bits ^ mask
+    return not is_in_range or bool(value & gaps)
 
 
 def enum_conversion(cls: type[enum.Enum]) -> Conversion:

@@ -99,25 +99,36 @@ class SplitConversions(Conversions):
         return attrs.evolve(super().hashable(annotation), pack=self._whole.hashable(annotation).pack)
 
     def _make(self, described: Annotation) -> Conversion:
-        made = super()._make(described)
+        conversion = super()._make(described)
         plan = self._planner.without_constraints(described)
         # A piece must have no arrays, because their elements do not count towards the size at which cbor.py stops.
         if described.form not in (*_SCALARS, Form.UNION) and not self._planner.may_not_encode(plan):
-            made = attrs.evolve(made, pack=self._or_encoded(self._whole.without_constraints(described).pack, plan))
-        return attrs.evolve(made, unpack=_or_decoded(made.unpack)) if _is_decoded(plan, self._planner) else made
+            conversion = attrs.evolve(
+                conversion, pack=self._or_encoded(self._whole.without_constraints(described).pack, plan)
+            )
+        return (
+            attrs.evolve(conversion, unpack=_or_decoded(conversion.unpack))
+            if _is_decoded(plan, self._planner)
+            else conversion
+        )
 
     def _or_encoded(self, pack: Pack, plan: Plan) -> Pack:
-        sizer, tally, used = self.sizer, self.sizer.tally, self.sizer.encoded_bytes
-        encoder = functools.cache(lambda: self._encoder(plan))  # the pieces inside others rarely need one
+        """Return a function that lets the native codec encode a value, and falls back to ``pack``."""
+        sizer = self.sizer
+        tally = sizer.tally
+        encoded_bytes = sizer.encoded_bytes
+        # The codec is created on first use, because a piece inside another piece rarely needs its own.
+        encoder = functools.cache(lambda: self._encoder(plan))
 
         def pack_piece(value: Any) -> Any:
-            if used.count < PIECES_BYTES:
-                piece = encoder()(value)
+            if encoded_bytes.count < PIECES_BYTES:
+                piece = encoder()(value)  # its bytes, and the number of its elements
                 if piece is not NotImplemented and tally.count + piece[1] <= sizer.max_count:
-                    tally.count += piece[1]
-                    used.count += len(piece[0])
-                    return Encoded(piece[0])
-                used.count += _DECLINED_BYTES
+                    data, elements = piece
+                    tally.count += elements
+                    encoded_bytes.count += len(data)
+                    return Encoded(data)
+                encoded_bytes.count += _DECLINED_BYTES
             return pack(value)
 
         return pack_piece
@@ -154,8 +165,11 @@ class SplitPlanner:
         if described.form is Form.CUSTOM or (described.form is Form.CLASS and is_root_model(described.type)):
             return self.of(_root(described), may_be_piece=may_be_piece)
         if described not in self._made:
-            self._made[described] = forward = plans.Forward()
-            self._made[described] = forward.target = self._packed(described)
+            # A class or an alias that contains itself finds this stand-in while its plan is being made.
+            forward = plans.Forward()
+            self._made[described] = forward
+            forward.target = self._packed(described)
+            self._made[described] = forward.target
         return self._made[described]
 
     def _packed(self, described: Annotation) -> Plan:
@@ -172,10 +186,10 @@ class SplitPlanner:
                 # The plan for arguments gives a list of fixed length, which is what a packed tuple is.
                 return plans.Arguments([self.of(argument) for argument in arguments], len(arguments))
             case Form.DICT:
-                kind = describe(arguments[0]).type  # cbor2 only reads other keys if an annotation has them
-                return plans.Dict(
-                    plans.Plain(kind) if kind in (str, bytes) else plans.AnyScalar(), self.of(arguments[1])
-                )
+                # cbor2 only reads other keys than text and bytes if an annotation has them.
+                key_type = describe(arguments[0]).type
+                key_plan = plans.Plain(key_type) if key_type in (str, bytes) else plans.AnyScalar()
+                return plans.Dict(key_plan, self.of(arguments[1]))
             case Form.UNION:
                 return self._union(described)
             case Form.CLASS:

@@ -45,9 +45,10 @@ LONG_MESSAGE = 1 << 20
 LONG_STRING = 64 << 10
 """A message that consists of one string of bytes is :class:`Parts` above this size."""
 
-_TAG = 6
 _BYTES = 2
+_TEXT = 3
 _LIST = 4
+_TAG = 6
 """Major types of CBOR (RFC 8949, 3.1)."""
 _BY_ROW = 40
 _BY_COLUMN = 1040
@@ -67,8 +68,11 @@ def _tag_of(code: str, *, is_little: bool) -> int:
     """Return the tag for a code of kind and size, such as ``f4``. Its bits are defined in RFC 8746, 2.1."""
     kind = code[0]
     size = int(code[1])
-    exponent = size.bit_length() - (2 if kind == "f" else 1)
-    return 64 + 16 * (kind == "f") + 8 * (kind == "i") + 4 * (is_little and size > 1) + exponent
+    float_bit = 16 if kind == "f" else 0
+    signed_bit = 8 if kind == "i" else 0
+    little_endian_bit = 4 if is_little and size > 1 else 0
+    size_bits = size.bit_length() - (2 if kind == "f" else 1)  # They count up from 2 bytes for floats, else from 1.
+    return 64 + float_bit + signed_bit + little_endian_bit + size_bits
 
 
 def tags_of(element: str) -> list[int]:
@@ -230,10 +234,11 @@ def _read_named(pair: object, _: bool) -> TypedArray:  # noqa: FBT001 - cbor2's 
     """Decode ``[name, numbers]``, in which the numbers stand for elements of another type, such as ``str[5]``."""
     match pair:
         case [str() as name, TypedArray(shape=(count,)) as numbers]:
-            if _NUMBERS.get(TEXT_ELEMENTS.get(name.partition("[")[0], "")) == numbers.element:
+            base_name = name.partition("[")[0]
+            if _NUMBERS.get(TEXT_ELEMENTS.get(base_name, "")) == numbers.element:
                 return attrs.evolve(numbers, element=name, shape=(count_texts(name, numbers),))
-            code = ELEMENTS.get(name.partition("[")[0], "")
-            width = 2 if name.startswith("complex") else 1
+            code = ELEMENTS.get(base_name, "")
+            width = 2 if name.startswith("complex") else 1  # numbers for each element
             is_known = name in ELEMENTS or _UNIT.fullmatch(name) is not None
             if is_known and _NUMBERS[code] == numbers.element and count % width == 0:
                 return attrs.evolve(numbers, element=name, shape=(count // width,))
@@ -423,10 +428,15 @@ def drop_start(body: bytearray, count: int) -> None:
 
 
 def _string_start(first: bytes | memoryview, size: int) -> int:
-    """Return where the string begins in a message that is one long string or a list with one; 0 for any other."""
-    at = int(first[0] == _ONE_ELEMENT)
-    start = at + _LONG_HEADS.get(first[at], 0) if at < len(first) else 0
-    return start if at < start <= len(first) and int.from_bytes(first[at + 1 : start]) == size - start else 0
+    """Return where the string's content begins if a message is one long string, or a list with one; otherwise 0.
+
+    ``first`` is the first part of the message, which must have the whole head. ``size`` is the message's length.
+    """
+    head_start = 1 if first[0] == _ONE_ELEMENT else 0
+    start = head_start + _LONG_HEADS.get(first[head_start], 0) if head_start < len(first) else 0
+    has_long_head = head_start < start <= len(first)
+    fills_message = has_long_head and int.from_bytes(first[head_start + 1 : start]) == size - start
+    return start if fills_message else 0
 
 
 def own_body(data: memoryview) -> ReceivedParts | LongBody:
@@ -460,15 +470,15 @@ def heads(message: bytearray | Parts, at: int = 0) -> Iterator[tuple[int, int, i
             window = bytes(message[at : at + _WINDOW_BYTES])
             base = at
         major = window[at - base] >> 5
-        length = window[at - base] & 31
+        argument = window[at - base] & 31
         end = at + 1
-        if length > 27:
+        if argument > 27:  # an indefinite length, or a reserved value
             return
-        if length > 23:
-            end += 1 << (length - 24)
-            length = int.from_bytes(window[at + 1 - base : end - base])
-        yield at, major, length, end
-        at = end + length if major in (_BYTES, _BYTES + 1) else end
+        if argument > 23:  # The real argument follows, in 1, 2, 4 or 8 bytes.
+            end += 1 << (argument - 24)
+            argument = int.from_bytes(window[at + 1 - base : end - base])
+        yield at, major, argument, end
+        at = end + argument if major in (_BYTES, _TEXT) else end
 
 
 def long_strings(message: bytearray | Parts) -> Iterator[tuple[int, int, int, bool]]:
@@ -488,19 +498,21 @@ def _cut_out(body: bytearray, *, buffers: bool) -> tuple[bytes, list[bytes | sli
     """
     view = memoryview(body)
     parts: list[bytes | bytearray] = []
-    found: list[bytes | slice] = []
+    strings: list[bytes | slice] = []
     at = 0
-    for head, start, end, is_typed in long_strings(body):
-        parts += body[at:head], placeholder(len(found))
-        if is_typed:
-            aligned = start & -ALIGNMENT  # the heads before the string make room for that
-            found.append(place := slice(aligned, aligned + end - start))
+    for head, start, end, is_array_data in long_strings(body):
+        parts += body[at:head], placeholder(len(strings))
+        if is_array_data:
+            # Move the elements down to an aligned address. That only overwrites their own tag and head.
+            aligned = start & -ALIGNMENT
+            place = slice(aligned, aligned + end - start)
             view[place] = view[start:end]
+            strings.append(place)
         else:
-            found.append(slice(start, end) if buffers else bytes(view[start:end]))
+            strings.append(slice(start, end) if buffers else bytes(view[start:end]))
         at = end
     parts.append(body[at:])
-    return b"".join(parts), found
+    return b"".join(parts), strings
 
 
 def putting_back(strings: list[Any]) -> Mapping[int, Callable[[Any, bool], object]]:
@@ -512,7 +524,8 @@ def _put_back(strings: list[Any], index: object, is_key: bool) -> object:  # noq
     """Decode a placeholder. A peer could send that tag too, so each string is handed out only once."""
     if not isinstance(index, int) or not 0 <= index < len(strings) or strings[index] is None:
         raise ValueError("CBOR tags are not allowed")
-    string, strings[index] = strings[index], None
+    string = strings[index]
+    strings[index] = None
     return bytes(string) if is_key else string
 
 

@@ -60,8 +60,10 @@ If the result has changed after a message was packed, the message has zones. Oth
 
 
 def datetime_text(value: dt.datetime) -> str:
-    """Pack a datetime."""
-    if (zone := value.tzinfo) is None or zone is dt.UTC or (key := key_of(zone)) is None:
+    """Return the text of a datetime, as a :class:`ZonedText` if the receiver can find its zone by a key."""
+    zone = value.tzinfo
+    key = None if zone is None or zone is dt.UTC else key_of(zone)
+    if key is None:
         return value.isoformat()
     text = ZonedText(value.isoformat())
     text.zone = (key, value.fold)
@@ -146,11 +148,13 @@ def _marked(value: Any, trailer: Any) -> Any:
     """Return the first item of a message with the zones from its trailer; unchanged if the trailer is invalid."""
     match trailer:
         case [list() as listed, list() as steps, name] if name == _NAME and len(steps) % 2 == 0:
+            skips = steps[::2]
+            indexes = steps[1::2]
             are_counts = {int}.issuperset(map(type, _each(steps))) and min(_each(steps), default=0) >= 0
-            if are_counts and all(map(_is_zone, _each(listed))) and max(_each(steps[1::2]), default=0) < len(listed):
+            if are_counts and all(map(_is_zone, _each(listed))) and max(_each(indexes), default=0) < len(listed):
                 zones = [(key, fold) for key, fold in _each(listed)]
-                whole = [value]
-                _Marker(zip(steps[::2], map(zones.__getitem__, steps[1::2]), strict=True)).mark(whole)
+                whole = [value]  # The value itself may be the string to replace.
+                _Marker(zip(skips, map(zones.__getitem__, indexes), strict=True)).mark(whole)
                 return whole[0]
     return value
 
