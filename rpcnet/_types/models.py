@@ -171,7 +171,7 @@ def _aliases_of_keys(cls: Any, hints: Mapping[str, Any]) -> frozenset[str]:
     generator = config_of(cls).get("alias_generator")
     if generator is None:
         return declared
-    generated = []
+    generated: list[Any] = []
     for name in hints:  # The generator is a function, or an `AliasGenerator` with several aliases for each name.
         generated += [generator(name)] if callable(generator) else generator.generate_aliases(name)
     return declared.union(alias for alias in generated if isinstance(alias, str))
