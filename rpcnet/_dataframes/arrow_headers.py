@@ -1,4 +1,6 @@
-"""Checks the headers of an Arrow IPC stream before pyarrow interprets them; pyarrow has no options for this.
+"""Checks the headers of an Arrow IPC stream from a peer before pyarrow interprets them. pyarrow has no such options.
+
+A stream consists of messages: a schema, its dictionaries, and *batches* of rows. Each message has a header and a body.
 
 The rules of this file:
 
@@ -36,7 +38,7 @@ _MOST_FIELDS = 7
 
 
 class _Table:
-    """A table of FlatBuffers: an object whose fields have numbers."""
+    """A table of FlatBuffers. It begins with the distance to a list that has the offset of each numbered field."""
 
     __slots__ = ("_offsets", "data", "start")
 
@@ -109,7 +111,7 @@ def _check_messages(stream: memoryview) -> int:
         elif kind == _BATCH:
             values += _count_values(header, body_bytes)
             has_batch = True
-        elif header.number(0, "q") in dictionaries and not header.number(2, "B"):
+        elif header.number(0, "q") in dictionaries and not header.number(2, "B"):  # its id, and isDelta
             dictionaries.remove(header.number(0, "q"))
             values += _count_values(header.required(1), body_bytes)
         else:
@@ -143,7 +145,7 @@ def _messages(stream: memoryview) -> Iterator[tuple[int, _Table, int]]:
 
 def _count_values(batch: _Table, body_bytes: int) -> int:
     """Check a batch, and return the number of its values at all levels."""
-    if batch.table(3) is not None:
+    if batch.table(3) is not None:  # Field 0 is the length, 1 has the nodes, 2 the buffers, and 3 the compression.
         raise ValueError("it is compressed")
     sizes = [size for _, size in struct.iter_unpack("<QQ", batch.vector(2, 16))]
     if sum(sizes) > body_bytes:
@@ -177,6 +179,7 @@ class _SchemaCheck:
         return self._dictionaries
 
     def _check_field(self, field: _Table) -> None:
+        """Check a Field. Its field 0 is the name, 2 and 3 are the type, 4 is the dictionary, and 6 the metadata."""
         name = self._counted(field.vector(0)).decode(errors="replace")
         kind = field.number(2, "B")
         if kind > _LAST_PLAIN_TYPE:
@@ -199,6 +202,7 @@ class _SchemaCheck:
         return keys
 
     def _counted(self, text: bytes) -> bytes:
+        """Deduct a string from the size of the schema, which only runs out if strings are used repeatedly."""
         self._bytes_left -= 4 + len(text)
         if self._bytes_left < 0:
             raise ValueError("its schema uses the same bytes several times")

@@ -1,7 +1,8 @@
 """Arrow tables, which are sent in the streaming format of Arrow IPC, and fully validated when they arrive.
 
-Views may overlap, so validating them could take quadratic time. Those of text and bytes are sent as plain strings, with
-a mark in the metadata of their field.
+In Arrow's *view* types (``string_view``, ``binary_view``), each value is a reference into shared memory. Views may
+overlap, so validating them could take quadratic time. They are therefore sent as plain strings, with a mark in the
+metadata of their field, from which the receiver turns them into views again.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Measures how a frame would grow, without expanding it: by nulls and ranges, which take no space, and repetition."""
+"""Measures how much a data frame would grow if it were expanded, for example into JSON, without expanding it.
+
+A short message can stand for a huge frame in two ways. *Free values* take no space: a range, or an Arrow column of
+nulls, is only a length. *Repeated bytes* are sent once but appear in many rows, such as the label of a category. Both
+are counted here, so that a frame can be refused before it fills the memory.
+"""
 
 from __future__ import annotations
 
@@ -17,10 +22,11 @@ from .arrow_tables import arrays_in
 from .common import json_cell
 
 _LONGEST_ESCAPE = 6
+"""JSON may need this many characters for one byte of text."""
 
 
 def free_values(value: Any) -> int:
-    """Return the values in an array or a container, minus those that its bytes explain."""
+    """Return the number of values in an array or a container, minus ``VALUES_PER_BYTE`` for each byte that it takes."""
     if value is None or isinstance(value, (str, int, float)):
         return -1
     if isinstance(value, (list, tuple, dict)):
@@ -33,7 +39,7 @@ def free_values(value: Any) -> int:
 
 
 def _in_array(array: Any) -> int:
-    """Count for numpy or pandas."""
+    """Do the work of :func:`free_values` for an array of numpy, or a column or an index of pandas."""
     if hasattr(type(array), "levels"):  # its tuples would repeat them
         return free_values(list(array.codes))
     if hasattr(array.dtype, "pyarrow_dtype"):
@@ -96,6 +102,7 @@ def _arrow_bytes(array: Any, *, is_repeated: bool) -> int:
             return own + _label_bytes(inner[0], positions)
     elif getattr(kind, "mode", "") == "dense" and len(array):
         positions = np.asarray(array.offsets).astype(np.int64) << 8 | np.asarray(array.type_codes)
+    # `times` is how often the most used inner value occurs.
     times = int(np.unique(positions, return_counts=True)[1].max(initial=1))
     return own + times * sum(_arrow_bytes(one, is_repeated=is_repeated or times > 1) for one in inner)
 

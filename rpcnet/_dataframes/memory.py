@@ -39,7 +39,10 @@ def memory_bytes(buffer: Any) -> int:
 
 
 def stacked(arrays: list[Any]) -> Any:
-    """Return new arrays of one length and dtype as the rows of one; without a copy if evenly spaced, or mapped."""
+    """Return received arrays of one length and dtype as the rows of a two-dimensional array.
+
+    No copy is needed if the arrays are evenly spaced in one message, or if they are in files that can be mapped.
+    """
     first = arrays[0]
     if len(arrays) == 1:
         return detached(first)[None]

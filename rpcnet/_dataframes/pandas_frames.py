@@ -1,4 +1,9 @@
-"""The frames and series of pandas. Columns and axes are sent separately; see ``pandas_columns.py``."""
+"""Converts the frames and series of pandas to typed dicts that rpcnet can send, and back.
+
+``_types/custom_types.py`` uses ``TYPES``, at the end of this file. Each typed dict has two forms. Programs send the
+exact form, a tuple under the key ``pandas`` or ``pandas_series``, whose columns and axes ``pandas_columns.py`` packs.
+JSON has a readable form with ``columns``, ``index`` and ``data``, which loses the dtypes. Decoding accepts both.
+"""
 
 import contextlib
 import operator
@@ -67,6 +72,7 @@ class PandasSeries(TypedDict, total=False):
 
 
 def _pack_head(value: Any, cls: type) -> tuple[Any, Any]:
+    """Pack what frames and series have in common: their ``attrs`` and their index."""
     check_class(value, cls)
     if not value.flags.allows_duplicate_labels:
         raise TypeError("its flags would be lost; use set_flags(allows_duplicate_labels=True)")
@@ -195,6 +201,7 @@ def _decode_series(sent: PandasSeries) -> Any:
 
 
 def _count_objects(value: Any) -> int:
+    """Return how many cells are Python objects, which encoding has to visit one by one."""
     dtypes = [value.index.dtype, *(column_dtypes(value) if value.ndim == 2 else [value.dtype])]
     columns = sum(isinstance(one, np.dtypes.ObjectDType) for one in dtypes) - isinstance(value.index, pd.MultiIndex)
     return len(value) * columns

@@ -1,1 +1,5 @@
-"""JSON for the values of a method: for the command line, the HTTP gateway, and the nodes behind a gateway."""
+"""JSON for the values of a method: for the command line, the HTTP gateway, and the nodes behind a gateway.
+
+A caller without the service's classes converts JSON by the method's description (``values.py``), and makes a *JSON
+call* (``gateway_codec.py``). The node, which has the classes, writes the JSON of the result (``node_codec.py``).
+"""

@@ -44,6 +44,7 @@ _OF_DEFAULTS = (bool, str, list, dict, Decimal, Path, dt.datetime, dt.date, dt.t
 """The types of defaults that count as an annotation, subclasses first."""
 _BOOLEANS = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
 _LOSES_ZERO = re.compile(r"\d+\.\d+0")
+"""Matches a text such as the version ``3.10``, which would become ``3.1`` as a number."""
 _SHORTEST_SECRET = 4
 """Shorter values are likely to be in a message by chance."""
 
@@ -69,6 +70,7 @@ def converted_arguments(spec: str, found: Any, arguments: Arguments) -> Argument
 
 
 def _argument(spec: str, found: Any, name: str, parameter: inspect.Parameter, text: str) -> object:
+    """Convert the text of one argument, by its parameter's annotation or else by its default."""
     if parameter.annotation is not parameter.empty:
         return _typed(spec, name, _annotation(spec, found, parameter), text)
     default = parameter.default
@@ -108,7 +110,7 @@ def _typed(spec: str, name: str, annotation: Any, text: str) -> object:
 
 
 def _without(text: str, problem: str) -> str:
-    """Return a problem without the values in a text, which a validator may have repeated too."""
+    """Return an error message without the values in the argument's text. A validator may have quoted them too."""
     try:
         values = list(_values_in(json.loads(text, parse_int=str, parse_float=str)))
     except (ValueError, RecursionError):
@@ -161,6 +163,7 @@ def _method_for(spec: str, name: str, annotation: Any) -> MethodDefinition:
 
 
 def _convert(text: str, method: MethodDefinition) -> object:
+    """Convert a text as a real call would: encode it as ``rpcnet call`` does, and decode it as the handler does."""
     description = describe_method(method)
     config = RpcConfig()
     described = read_description(description)

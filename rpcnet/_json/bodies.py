@@ -1,10 +1,13 @@
-"""The bodies of JSON calls: those whose results and errors the node writes as JSON. See docs/protocol.md.
+"""The format of *JSON calls*, in which the node writes results and errors as JSON. See docs/protocol.md.
+
+The arguments begin with a *head* of three bytes: ``0x42``, the number of the JSON style, and whether the arguments are
+*separate*. A result is JSON text inside a CBOR tag, or plain data after the marker ``DATA``.
 
 The rules of this file:
 
-* Ordinary arguments are an array. Those of a JSON call start with a string of two bytes, so a node that does not know
-  such calls refuses them, and a worker process recognizes them without help from its node.
-* JSON is marked as such, so neither side can take an ordinary value for it, whatever middleware has returned.
+* Ordinary arguments are a CBOR array, whereas the head is a CBOR string. So a node that does not know JSON calls
+  refuses them, and a worker process recognizes them without help from its node.
+* JSON is marked as such, so neither side can take an ordinary value for JSON, whatever middleware has returned.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ _HEADS = {
     for is_separate in (False, True)
 }
 _TEXT = b"\xd9\x01\x06\x5a"
-"""CBOR's tag for embedded JSON, 262, and the start of a string of bytes whose length takes four."""
+"""CBOR's tag for embedded JSON, 262, and the first byte of a string whose length follows in four bytes."""
 DATA = b"\xd9\xd9\xf7"
 """CBOR's tag 55799. It precedes plain data that the gateway only has to write as JSON."""
 

@@ -1,4 +1,7 @@
-"""Describe the JSON of a service, in the process that has its classes.
+"""Describes the JSON of a service as JSON Schema, for a gateway's OpenAPI. It runs in the node, which has the classes.
+
+A class has two schemas, one for requests (``is_input``) and one for results. A *written* annotation still has all its
+metadata, such as constraints and descriptions. A class *hides* a value if it excludes, masks or rewrites it in JSON.
 
 The rules of this file:
 
@@ -94,12 +97,15 @@ class _Describer:
     def __init__(self, style: Style) -> None:
         self._style = style
         self._keys: dict[tuple[Annotation, bool], str] = {}
+        """The key in ``schemas`` of each class and enum, by its description and ``is_input``."""
         self._wholes: dict[tuple[int, int, bool], tuple[Schema, bool]] = {}
+        """The cache of ``_whole``."""
         self._generated: dict[tuple[Any, bool], Any] = {}
+        """The root schema and the named schemas that pydantic has generated, by adapter and ``is_input``."""
         self.schemas: dict[str, Schema] = {}
 
     def method(self, method: MethodDefinition) -> JsonMethod:
-        inputs = {one.name: one.annotation for one in method.parameters}
+        inputs = {parameter.name: parameter.annotation for parameter in method.parameters}
         aliases = {
             alias: name
             for name in inputs
@@ -115,7 +121,10 @@ class _Describer:
             if is_pydantic or message_readers(annotation):
                 as_json.append(name)
         return JsonMethod(
-            {one.name: schemas[one.name] | self._parameter_default(one, method) for one in method.parameters},
+            {
+                parameter.name: schemas[parameter.name] | self._parameter_default(parameter, method)
+                for parameter in method.parameters
+            },
             schemas.get(method.requests_name, {}),
             self._whole(method, method.result, method.written("return"), is_input=False)[0],
             {error.__name__: self._whole(method, error, error, is_input=False)[0] for error in method.raises},
@@ -151,6 +160,7 @@ class _Describer:
         return self._default(default, parameter.annotation, method.written(parameter.name))
 
     def _default(self, default: Any, annotation: Any, written: Any) -> Schema:
+        """Return ``{"default": ...}``; empty if there is no default, or if it might reveal something hidden."""
         if default is None:
             return {"default": None} if _allows_none(annotation) else {}
         if default is attrs.NOTHING or isinstance(default, attrs.Factory) or comes_from(default, "msgspec"):  # type: ignore[arg-type]
@@ -189,7 +199,7 @@ class _Describer:
     # --- by rpcnet
 
     def _value(self, annotation: Any, written: Any, *, is_input: bool, is_free: bool) -> Schema:
-        """Return the schema of a value, which is free if it is not a field of one of pydantic's classes."""
+        """Return the schema of a value. ``is_free`` says that the value is not a field of one of pydantic's classes."""
         adapter = customising_adapter(written) if is_free and not is_input else None
         if adapter is not None:
             return self._from_pydantic(adapter, is_input=False) | notes_of(outermost(written)[1])
@@ -241,6 +251,7 @@ class _Describer:
         return scalar_schema(describe_type(kind), self._style) | ({"format": formats[0]} if formats else {})
 
     def _named(self, described: Annotation, *, is_input: bool) -> Schema:
+        """Return a reference to the schema of a class or an enum, which is added to ``schemas`` on first use."""
         if (described, is_input) not in self._keys:
             wanted = key_of(described.class_name) + INPUT * is_input
             keys = itertools.chain([wanted], (f"{wanted}-{number}" for number in itertools.count(2)))
@@ -258,15 +269,15 @@ class _Describer:
         if not is_input and (layout.is_customised or (is_root and layout.fields["root"].is_customised)):
             return self._from_pydantic(layout.adapter, is_input=False)
         fields = {
-            (one.aliases[0] if one.aliases and is_fastapi else name) if is_input else one.key: one
-            for name, one in layout.fields.items()
-            if is_input or not one.is_excluded
+            (field.aliases[0] if field.aliases and is_fastapi else name) if is_input else field.key: field
+            for name, field in layout.fields.items()
+            if is_input or not field.is_excluded
         }
-        properties = {key: self._field(one, layout, is_input=is_input) for key, one in fields.items()}
+        properties = {key: self._field(field, layout, is_input=is_input) for key, field in fields.items()}
         if is_root:
             return properties["root"]
         required = [
-            key for key, one in fields.items() if not one.field.is_optional and (is_input or not one.exclude_if)
+            key for key, field in fields.items() if not field.field.is_optional and (is_input or not field.exclude_if)
         ]
         for key in () if is_input else layout.computed.values():
             properties[key] = self._from_pydantic(layout.adapter, is_input=False, field=key)

@@ -1,4 +1,11 @@
-"""The contract and the codec with which a gateway and ``rpcnet call`` make JSON calls; see ``bodies.py``."""
+"""The contract and the codec with which a gateway or ``rpcnet call`` makes *JSON calls*.
+
+In a JSON call, the node writes the result as JSON, because only the node has the classes. This side only has the
+method's description. ``bodies.py`` has the format, and ``node_codec.py`` the other side.
+
+Usually the arguments are one ordinary list. If an argument is omitted, or is JSON that the node reads itself, they are
+*separate*: each is then None, JSON text, or the bytes of its own encoding.
+"""
 
 from __future__ import annotations
 
@@ -129,7 +136,7 @@ class GatewayCodec(VariantCodec):
         if is_separate:
             pairs = zip(self.definition.parameters, args, strict=False)
             args = tuple([self._separate(parameter, value, may_block=may_block) for parameter, value in pairs])
-        # By the timing of a shared argument, one HTTP client could learn what another has sent.
+        # Long arguments are never shared between calls: from the timing, one HTTP client could learn what another sent.
         body: bytes | Parts = unshared(super().encode_arguments(args, kwargs, may_block))
         head = self._heads[is_separate]
         return cast(bytes, body.after(head)) if isinstance(body, Parts) else head + body
@@ -148,6 +155,7 @@ class GatewayCodec(VariantCodec):
         return super().key_in(rule, args, kwargs)
 
     def _separate(self, parameter: Parameter, value: object, *, may_block: bool) -> str | bytes | None:
+        """Return what is sent for one separate argument."""
         if value is Omitted.OMITTED:
             return None
         if parameter.name in self._as_json:
@@ -186,7 +194,7 @@ class GatewayCodec(VariantCodec):
         text = embedded(fields)
         if declared is None or text is None or declared.status not in Status.__members__:
             return None
-        if name not in self._error_classes:  # a name of it or of its fields is not plain
+        if name not in self._error_classes:  # The contract has no class if a name in the error is no identifier.
             self._error_classes[name] = type(name, (ApplicationError,), {"status": Status[declared.status]})
         cls = self._error_classes[name]
         data = json_data(json.loads(text), self._style)

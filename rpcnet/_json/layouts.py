@@ -1,4 +1,9 @@
-"""The layout of a class in JSON: which fields it shows, under which names, and who writes them."""
+"""The *layout* of a class in JSON: which fields it shows, under which names, and who writes them.
+
+pydantic, msgspec and dataclasses each declare this in their own way. :func:`layout_of` turns all of them into one
+:class:`Layout`, which the writers, the readers and the OpenAPI description share. A field or a class is *customised* if
+the application has defined a serializer for it. Only pydantic's *adapter* (its ``TypeAdapter``) may write it then.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +60,7 @@ class JsonField:
 
 @attrs.frozen(eq=False)
 class Layout:
-    """A class."""
+    """How JSON shows the objects of a class."""
 
     fields: Mapping[str, JsonField]
     adapter: Any = None
@@ -185,7 +190,7 @@ def own_doc(cls: type) -> str:
 
 
 def json_classes(names: Mapping[Annotation, str], style: Style) -> dict[str, JsonClass]:
-    """Return the other ways in which requests may write some classes, by their names, if they have any."""
+    """Return, by class name, the other forms that requests may use for a class, such as aliases, if it has any."""
     return {name: found for one, name in names.items() if (found := _class_of(one, style)) != JsonClass()}
 
 

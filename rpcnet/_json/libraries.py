@@ -1,9 +1,11 @@
-"""What pydantic, msgspec and protobuf know about the JSON of an annotation.
+"""Asks pydantic, msgspec and protobuf what they know about the JSON of an annotation.
+
+The codecs see annotations without their metadata, but JSON depends on it: aliases, serializers, excluded fields. So
+this file works with *written* annotations, as they are in the source code. An *adapter* is pydantic's ``TypeAdapter``.
 
 The rules of this file:
 
 * The libraries are recognized by the modules of classes, and only imported for annotations that use them.
-* "Written" annotations are those of the source code, with all their metadata.
 * If pydantic runs code of the application to write a value, the value is *customised*: only pydantic may write it.
 """
 
@@ -58,12 +60,12 @@ def is_pydantic_class(cls: Any) -> bool:
 
 def has_validator_methods(cls: Any) -> bool:
     """Return whether a class has methods with ``@field_validator`` or ``@model_validator``."""
-    members = (one for base in cls.__mro__ for one in vars(base).values())
+    members = (member for base in cls.__mro__ for member in vars(base).values())
     return any(
-        "Validator" in type(one.decorator_info).__name__
-        if type(one).__name__ == "PydanticDescriptorProxy"
-        else type(one).__name__ == "DecoratorInfos" and (one.field_validators or one.model_validators)
-        for one in members
+        "Validator" in type(member.decorator_info).__name__
+        if type(member).__name__ == "PydanticDescriptorProxy"
+        else type(member).__name__ == "DecoratorInfos" and (member.field_validators or member.model_validators)
+        for member in members
     )
 
 
@@ -119,8 +121,8 @@ def written_extra(described: Annotation) -> Any:
 
 def setting_of(written: Any, name: str) -> Any:
     """Return a setting from pydantic's ``Field`` on the outermost level of an annotation; None if it has none."""
-    settings = (getattr(one, name, None) for one in reversed(outermost(written)[1]) if is_field_info(one))
-    return next((one for one in settings if one is not None), None)
+    settings = (getattr(item, name, None) for item in reversed(outermost(written)[1]) if is_field_info(item))
+    return next((item for item in settings if item is not None), None)
 
 
 def input_names(alias: Any) -> tuple[str, ...]:
@@ -134,19 +136,19 @@ def adapter_of(written: Any) -> Any:
     library = pydantic()
     kind, metadata = outermost(written)
     marks: list[Any] = []
-    for one in metadata:  # outside a class, pydantic warns about a Field with a default or an alias
-        if not is_field_info(one):
-            marks.append(one)
+    for mark in metadata:  # outside a class, pydantic warns about a Field with a default or an alias
+        if not is_field_info(mark):
+            marks.append(mark)
         else:
-            marks += one.metadata
-            marks += [] if one.discriminator is None else [library.Field(discriminator=one.discriminator)]
-    # A class refuses the settings, unless it is inside something else.
+            marks += mark.metadata
+            marks += [] if mark.discriminator is None else [library.Field(discriminator=mark.discriminator)]
+    # TypeAdapter refuses a `config` if its type is a class with settings of its own. The NewType hides the class.
     config = library.ConfigDict(arbitrary_types_allowed=True)
     return library.TypeAdapter(typing.NewType("Value", Annotated[kind, None, *marks]), config=config)
 
 
 def whole_adapter(annotation: Any, written: Any) -> Any | None:
-    """Return the adapter for an annotation that uses pydantic, and has nothing that pydantic lacks; otherwise None."""
+    """Return an adapter if an annotation uses pydantic, and pydantic can convert all of it; otherwise None."""
     is_class = annotation is written and isinstance(written, type)  # other annotations may be equal but not alike
     return _class_adapter(written) if is_class else _whole_adapter(annotation, written)
 
@@ -178,6 +180,7 @@ def _whole_adapter(annotation: Any, written: Any) -> Any | None:
 
 
 def _is_beyond_pydantic(part: Annotation) -> bool:
+    """Return whether pydantic cannot convert a type, or could not do so within rpcnet's limits."""
     if part.form is Form.CUSTOM:
         return not comes_from(part.type, "pydantic")
     if part.form is Form.CLASS:
@@ -230,6 +233,7 @@ def serializer_of(adapter: Any) -> Any:
 
 
 def _with_list_schemas(schema: Any) -> Any:
+    """Return a copy of a core schema in which each ``Iterable`` is a list."""
     if type(schema) in (list, tuple):
         return type(schema)(map(_with_list_schemas, schema))
     if type(schema) is not dict:

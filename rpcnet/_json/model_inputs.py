@@ -1,16 +1,17 @@
-"""Gives validators the input that they get in FastAPI, although the gateway has converted the request.
+"""Gives validators the input that they would get in FastAPI, although the gateway has already converted the request.
 
-The ordinary codec creates objects from the inside out. A validator with ``mode="before"`` would get inner models and
-members of enums, and a check that looks for dicts and text would be skipped.
+The ordinary codec creates objects from the inside out. A validator with ``mode="before"`` would then get inner models
+and members of enums, and a check that looks for dicts and text would be skipped. The classes here extend the codec's
+conversions, which *unpack* the plain data of a message. A field is *seen* if such a validator can see its input.
 
 The rules of this file:
 
-* A field whose input code of the application can see becomes JSON data again, and pydantic validates all of it at once.
+* A seen field is turned into JSON data again, and pydantic validates the whole object at once.
 * A value that pydantic would not read back from JSON, such as bytes or an array, is given as an object.
-* Validators may rely on objects, which they get from stubs; see ``text_inputs.py``.
-* A validator outside pydantic's classes gets objects from stubs, and may rely on that. So it runs on both forms.
+* A validator may also rely on getting objects, as it does in calls from stubs. So both forms are tried; see
+  ``text_inputs.py``. That includes validators in annotations outside pydantic's classes.
 * The types of values are checked as strictly as by the ordinary codec, and have the same limits.
-* With ``RpcConfig.validate_once``, validators only get the JSON data; see ``OnceConversions``.
+* With ``RpcConfig.validate_once``, validators run only once, on the JSON data; see ``OnceConversions``.
 """
 
 from __future__ import annotations
@@ -89,7 +90,7 @@ def fields_seen_as_input(described: Annotation) -> frozenset[str]:
 
 
 def _fields_validated_together(described: Annotation) -> frozenset[str]:
-    """Return all fields of a class with any validator: pydantic runs those of an inner model again for its object."""
+    """Return all fields of a class that has any validator. Given an object, pydantic would run its validators again."""
     cls = described.type
     is_class = described.form is Form.CLASS and not is_row_class(described.type)
     has_code = is_class and has_validator(cls) and validates_by_name() and runs_code(cls)
@@ -97,7 +98,7 @@ def _fields_validated_together(described: Annotation) -> frozenset[str]:
 
 
 def _has_one_validator(cls: type) -> bool:
-    """Return whether a validator can get objects without a second one missing their dicts."""
+    """Return whether at most one validator sees the input, so that giving it objects hides nothing from another."""
     return has_validator(cls) and sum(map(gets_input, class_parts(cls))) < 2
 
 
@@ -130,6 +131,7 @@ class _ModelConversions(Conversions):
         return Conversion(usual.exact, usual.pack, unpack) if described.form is Form.CLASS else usual
 
     def _validated(self, packed: Any, described: Annotation, seen: frozenset[str]) -> Any:
+        """Create an object from packed data, giving its validators the ``seen`` fields as JSON data."""
         inner, read = seen & self._inner(described), self._reader(described).read
         data = self._object(copied_data(packed) if inner else packed, described, seen)
         tries_objects = inner and self._for_data is not self
@@ -145,7 +147,7 @@ class _ModelConversions(Conversions):
         return made
 
     def _objects(self, packed: Any, described: Annotation, names: frozenset[str]) -> dict[str, Any]:
-        """Return those of some fields that are valid on their own, as a stub would send them."""
+        """Return the named fields as objects, as a stub would send them. Fields that are invalid alone are left out."""
         given = {"root": packed} if is_root_model(described.type) else packed
         found = {}
         for name, convert in self._converters(described, frozenset()).items():
@@ -159,6 +161,7 @@ class _ModelConversions(Conversions):
         return found
 
     def _value(self, annotation: Any, packed: Any) -> Any:
+        """Unpack a value into its objects, as the ordinary codec does."""
         return self.of(annotation).unpack(packed, None)
 
     def _data(self, annotation: Any, packed: Any) -> Any:
@@ -204,6 +207,7 @@ class _ModelConversions(Conversions):
         return found
 
     def _scalar(self, described: Annotation, packed: Any) -> Any:
+        """Unpack a single value. If pydantic reads the same value from its JSON, return a ``Text`` with both forms."""
         value = self.without_constraints(described).unpack(packed, None)
         data = str(value) if type(value) is uuid.UUID else packed
         if data is not value and type(data) in (str, int) and described.form is not Form.CUSTOM:
@@ -214,6 +218,7 @@ class _ModelConversions(Conversions):
         return value
 
     def _object(self, packed: Any, described: Annotation, seen: frozenset[str] | None) -> Any:
+        """Return the input for a class. The ``seen`` fields become JSON data; None stands for all fields."""
         converters = self._converters(described, seen)
         extra = extra_of(described)
         is_root = is_root_model(described.type)
@@ -317,6 +322,7 @@ def _rejection(described: Annotation, mismatch: Mismatch) -> Mismatch:
 
 
 def _checking_reader(annotation: Any, *, once: bool = False) -> PydanticReader | None:
+    """Return a reader that runs the validators of an annotation; None if pydantic does not support it."""
     try:
         if validates_by_name():
             return PydanticReader(annotation, adapter_of(for_pydantic(annotation)), is_converted=True, once=once)

@@ -1,13 +1,18 @@
-"""The codec with which a node serves JSON calls; see ``bodies.py``.
+"""The codec with which a node serves *JSON calls*: calls from a gateway or ``rpcnet call`` that ask for JSON results.
+
+Only the node has the classes of a service, so only it knows which fields they hide or rename in JSON. It therefore
+writes the JSON itself (``writers.py``). Most arguments arrive already converted by the caller. Some arrive as JSON
+text, for pydantic to read (``readers.py``). ``bodies.py`` has the format, and ``gateway_codec.py`` the other side.
 
 The rules of this file:
 
-* Every result and error passes the ordinary codec first, so the same values are refused as for any other caller, and
-  the same ones are bulky.
-* Arrays and bytes are several times as long in JSON, so a long result that may have them is sent as plain data.
-* The items of a stream of bytes are sent as they are, unless they are secret or customised.
+* Every result and error is first encoded by the ordinary codec. So the same values are refused as for any other caller,
+  and the same values count as *bulky*, that is, too large to be converted in the event loop.
+* Arrays and bytes are several times as long in JSON. So a long result that may contain them is sent as plain CBOR data,
+  which the gateway writes as JSON.
+* The items of a stream of bytes are sent as they are, unless they are secret or have a serializer of the application.
 * Callers do not have the classes of protobuf messages, so an argument with messages arrives as JSON. It is converted
-  here as a gateway converts other arguments, and then decoded like them.
+  here in the way that a gateway converts other arguments, and is then decoded like them.
 * Writers and readers are created when they are first used, which is inside a call, so an error only ends that call.
 """
 
@@ -53,7 +58,7 @@ _LONG_BYTES = 64 << 10
 _SHORT_BYTES = 256
 """A shorter result is not searched for vectors."""
 _MOST_GROWTH = 8
-"""JSON is rarely so many times as long as CBOR."""
+"""JSON is rarely more than this many times as long as the CBOR of the same value."""
 _ENDS_LINES = re.compile("\x85|\u2028|\u2029".encode())
 _LIKE_REPR = re.compile(r"[\w.]+\(")
 
@@ -91,7 +96,7 @@ class NodeCodec(VariantCodec):
         rest = bytes(body[HEAD_BYTES:])
         if head is None:
             raise self._refusal("the arguments are not those of a JSON call")
-        if not head[1]:
+        if not head[1]:  # The arguments are not separate, so they are one ordinary list.
             return self._inputs.arguments.decode(rest)  # type: ignore[no-any-return]
         return list(map(self._argument, self.definition.parameters, self._untyped.decode_arguments(rest)))
 
@@ -100,7 +105,7 @@ class NodeCodec(VariantCodec):
         return self._for_validators(self.definition) or self
 
     def _for_validators(self, method: MethodDefinition) -> MethodCodec | None:
-        """Return the codec for what a gateway has converted; None if no validator would see a difference."""
+        """Return a codec that gives validators JSON data, as FastAPI does; None if no validator could tell."""
         annotations = [method.requests, *(one.annotation for one in method.parameters)]
         if not any(is_seen_as_input(each, once=self._once) for each in annotations):
             return None
@@ -109,6 +114,7 @@ class NodeCodec(VariantCodec):
         return MethodCodec(method, conversions, native, max_depth=self._depth, max_bytes=self._limit)
 
     def _argument(self, parameter: Parameter, sent: object) -> object:
+        """Decode a separate argument, which is JSON text (str), CBOR (bytes), or omitted (None)."""
         if isinstance(sent, str):
             return self._from_json(parameter.name, parameter.annotation, sent, never_ran=True)
         if isinstance(sent, bytes):
@@ -171,6 +177,7 @@ class NodeCodec(VariantCodec):
         raise Mismatch("is JSON for pydantic or protobuf, which this version of the method does not use")
 
     def _reader_with_messages(self, name: str, annotation: Any) -> Callable[[str | bytes], Any]:
+        """Return a reader that converts the JSON and encodes it as a gateway would, and then decodes that."""
         receiver = self._codec_for_one(name, annotation)
         sender = self._compile(attrs.evolve(self._untyped.definition, parameters=(Parameter(name, Any),)))
         method, names = method_with_names(receiver.definition)
@@ -195,6 +202,7 @@ class NodeCodec(VariantCodec):
 
     @functools.cached_property
     def _untyped(self) -> MethodCodec:
+        """The codec of this method with ``Any`` for every annotation, which passes plain data through."""
         parameters = tuple(attrs.evolve(one, annotation=Any) for one in self.definition.parameters)
         return self._compile(attrs.evolve(self.definition, parameters=parameters, result=Any, raises=()))
 
@@ -211,6 +219,7 @@ class NodeCodec(VariantCodec):
             return self._result_as_json(value, size, may_block=may_block)
 
     def _result_as_json(self, value: object, size: int, *, may_block: bool) -> bytes:
+        """Return the body for a valid result, whose ordinary encoding has ``size`` bytes."""
         if self._streams_bytes:
             return self._untyped.encode_result(str(self._write(value)).encode())
         if self._dump is not None:

@@ -1,12 +1,18 @@
-"""Let pydantic read the JSON of an argument, as it does in FastAPI.
+"""Lets pydantic read the JSON of an argument, as it does in FastAPI.
+
+rpcnet accepts more than pydantic does: a field may come under its name or its alias, and the member of a union may be
+*named*, as in ``["Circle", {"radius": 1}]``. pydantic does not understand named members. So :class:`PydanticReader`
+first replaces each such pair by its *bare* value, or by the finished object if pydantic might choose another member.
 
 The rules of this file:
 
-* Fields are accepted by name and by alias, and a member of a union also as ``[name, value]``.
-* A field must not come under both its name and an alias: middleware in another process may have checked the first.
-* If a recursive union would take pydantic too long, its members are chosen by their literals, from the inside out.
-* None of this may skip a check: validators that see the input must accept it with aliases and bare members.
-* pydantic builds sets and dicts from any numbers, so those that were chosen to have one hash are refused first.
+* A field must not come under both its name and an alias. Middleware in another process may have checked one of the two
+  values, while pydantic would use the other.
+* If a recursive union would take pydantic too long (see ``_types/union_work.py``), its members are chosen here by their
+  literal fields, and created from the inside out.
+* None of this may skip a check. Validators that see the raw input must also accept it in the form that FastAPI would
+  give them, with aliases and bare members.
+* pydantic builds sets and dicts from any numbers, so numbers that were chosen to have one hash are refused first.
 """
 
 from __future__ import annotations
@@ -42,10 +48,11 @@ class _Create(enum.Enum):
 
     NONE = enum.auto()
     MISTAKEN = enum.auto()
-    """The named ones that pydantic would take for another member."""
+    """The named members that pydantic would take for another member."""
     NAMED = enum.auto()
+    """All named members."""
     BY_LITERALS = enum.auto()
-    """Also each dict whose literals fit only one member."""
+    """All named members, and each dict whose literal fields fit only one member."""
 
 
 class PydanticReader:
@@ -67,7 +74,8 @@ class PydanticReader:
         self._parses_text = "json" in kinds
         found = list(parts(annotation))
         unions = (part for part in found if part.form is Form.UNION)
-        self._members = {one: _by_tag(one) for one in unions if union_tags(one.arguments)}
+        self._members = {union: _by_tag(union) for union in unions if union_tags(union.arguments)}
+        """For each union whose members have names: these members by name."""
         self._names = {tag for members in self._members.values() for tag in members}
         self._layout = functools.cache(lambda described: layout_of(described, Style.FASTAPI))
         unchecked = [] if is_converted else found
@@ -76,6 +84,7 @@ class PydanticReader:
         self._of_member = functools.cache(lambda member: validator(adapter_of(member)))
         self._make = with_shared_limit(self._made) if self._validator.is_limited and not is_converted else self._made
         self._seen_as_input = {part["type"] for part in CoreSchema(adapter.core_schema).seen_as_input()}
+        """The types of the parts of pydantic's schema whose raw input a validator can see."""
         omit = pydantic().OnErrorOmit
         self._hashed = [
             (part.form, validator(adapter_of(types.GenericAlias(list, omit[part.arguments[0]]))))
@@ -83,6 +92,7 @@ class PydanticReader:
             if part.form in (Form.SET, Form.DICT) and describe(part.arguments[0]).type not in (str, bytes)
             if (part.form, describe(part.arguments[0]).form) != (Form.DICT, Form.ANY)  # keys stay text
         ]
+        """For each set or dict with keys that could collide: its form, and a validator that converts a list of keys."""
 
     def read(self, data: Any) -> Any:
         """Return the object for JSON data, which it may change.
@@ -106,6 +116,7 @@ class PydanticReader:
             raise Mismatch(problem, place) from error
 
     def _made(self, data: Any) -> Any:
+        """Validate data, and choose the members of unions here if pydantic would take too long."""
         try:
             has_names = self._names and any(map(self._is_named, containers_in(data)))
             return self._with_named_members(data) if has_names else self._validator(data)
@@ -115,6 +126,7 @@ class PydanticReader:
         return self._validator(self._with_members(data, self._described, _Create.BY_LITERALS))
 
     def _with_named_members(self, data: Any) -> Any:
+        """Validate data that has ``[name, value]`` in it, without hiding that input from validators."""
         if not self._seen_as_input:
             return self._validator(self._with_members(data, self._described, _Create.NAMED))
         bare, exact = (
@@ -122,6 +134,7 @@ class PydanticReader:
         )
         if difference(exact, bare) is None:
             return self._validator(exact)
+        # Some members had to become objects, in which a validator may miss something. So validate the bare form too.
         checked = self._validator(copied_data(bare))
         made = self._validator(exact)
         missed = differing_paths(checked, made) if self._seen_as_input & _UNIONS else None
@@ -136,9 +149,9 @@ class PydanticReader:
         """Check every long container: validators and aliases may move it to any place."""
         for container in containers_in(data, also_in_text=self._parses_text):
             if len(container) > MAX_COLLISIONS:
-                distinct = list({repr(one): one for one in container}.values())
+                distinct = list({repr(item): item for item in container}.values())
                 for form, validator in self._hashed:
-                    _check_collisions([hash(one) for one in validator(distinct) if type(one) not in _HOLDING], form)
+                    _check_collisions([hash(item) for item in validator(distinct) if type(item) not in _HOLDING], form)
 
     def _check_aliases(self, data: Any, described: Annotation) -> None:
         """Refuse a field that is given twice. In a union, that applies to every member that the data could be."""
@@ -197,14 +210,17 @@ class PydanticReader:
         return lambda _: arguments[-1] if fits else None
 
     def _member(self, data: Any, union: Annotation, create: _Create) -> Any:
+        """Do the work of ``_with_members`` for the data of a union."""
         member = self._members.get(union, {}).get(data[0]) if self._is_named(data) else None
         if member is not None:
             data = data[1]
         else:
-            fitting = [one for one in union.arguments if describe(one).form in _HOLDING[type(data)]]
+            fitting = [option for option in union.arguments if describe(option).form in _HOLDING[type(data)]]
             if len(fitting) == 1:
                 return self._with_members(data, describe(fitting[0]), create)
-            fitting = [one for one in fitting if type(data) is dict and self._fits_literals(data, describe(one))]
+            fitting = [
+                option for option in fitting if type(data) is dict and self._fits_literals(data, describe(option))
+            ]
             if len(fitting) != 1:
                 return data
             member = fitting[0]
@@ -225,7 +241,7 @@ class PydanticReader:
         return type(data) is dict and [one for one in fitting if self._fits_literals(data, one)] == [describe(member)]
 
     def _is_mistaken(self, data: Any, member: Any, union: Annotation) -> bool:
-        """Return whether pydantic would take the data of a member for that of another one."""
+        """Return whether pydantic would choose another member of the union for the bare data of this member."""
         if self._is_evident(data, member, union):
             return False
         try:
@@ -244,9 +260,9 @@ class PydanticReader:
             return True
         return all(
             data[key] in map(sent_literal, literal.arguments)
-            for name, one in self._layout(member).fields.items()
-            if (literal := describe(one.field.annotation)).form is Form.LITERAL
-            for key in (name, *one.aliases)
+            for name, field in self._layout(member).fields.items()
+            if (literal := describe(field.field.annotation)).form is Form.LITERAL
+            for key in (name, *field.aliases)
             if key in data
         )
 
@@ -261,7 +277,7 @@ _HOLDING: dict[type, tuple[Form, ...]] = {
 
 def _aliases_in(layout: Layout) -> list[tuple[str, str]]:
     """Return the name and an alias of each field, except for names that are the alias of another field."""
-    pairs = [(name, alias) for name, one in layout.fields.items() for alias in one.aliases if alias != name]
+    pairs = [(name, alias) for name, field in layout.fields.items() for alias in field.aliases if alias != name]
     taken = {alias for _, alias in pairs}
     return [pair for pair in pairs if pair[0] not in taken]
 

@@ -19,6 +19,7 @@ from .services import JsonMethod
 from .values import TooDeep, Values, read_json
 
 _ALSO_TEXT = ("null", "NaN", "Infinity", "-Infinity")
+"""In a query, these values are strings if the parameter accepts strings, although JSON would read them otherwise."""
 
 
 def parse(data: bytes, max_depth: int) -> Any:
@@ -37,9 +38,9 @@ class RequestReader:
     """Reads the requests for one method. All methods raise ``InvalidInput`` if a request does not match it.
 
     Args:
-        method: its description.
-        values: converts its values.
-        described: the description of its JSON.
+        method: the description of the method.
+        values: converts the values of its types.
+        described: the description of its JSON, which says which parameters the node reads itself (``as_json``).
         fills_gaps: whether the node applies the defaults of arguments that are omitted before others.
     """
 

@@ -1,4 +1,4 @@
-"""The parts of JSON Schema that describe rpcnet's own JSON, and the handling of named schemas.
+"""The building blocks of the JSON Schemas in a gateway's OpenAPI document, and the merging of named schemas.
 
 The rules of this file:
 
@@ -45,6 +45,7 @@ def _array(kind: TypeSchema, style: Style) -> Schema:
         word = "bool" if kinds == {"bool"} else "any"
     schema = element = scalar_schema(TypeSchema(word), style)
     if kind.shape is None:
+        # Without a shape, the value may be an element, or a list of such values.
         schema = {}
         for _ in range(_DIMENSIONS + 1 if element else 0):
             schema = {"anyOf": [{"type": "array", "items": schema}, *element.get("anyOf", [element])]}
@@ -119,12 +120,14 @@ def adopt(
         root: the schema with the references.
         name_of: returns the wanted name of a copy, given that of the original.
     """
+    # Find all named schemas that the root needs. `numbers` has the suffix of each copy's name; 1 means none.
     numbers = dict[str, int]()
     waiting = list(_references(root))
     while waiting:
         if (name := waiting.pop()) not in numbers and name in source:
             numbers[name] = 1
             waiting += _references(source[name])
+    # Renaming one schema changes the schemas that refer to it, so repeat until no name clashes.
     while True:
         keys = {name: name_of(name) + (f"-{number}" if number > 1 else "") for name, number in numbers.items()}
         copies = {name: _renamed(source[name], keys) for name in numbers}

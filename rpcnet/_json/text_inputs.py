@@ -1,11 +1,16 @@
-"""Validates dates, enums and the like for validators that expect their text, as in FastAPI, or objects, as from a stub.
+"""Validates dates, enums and inner models for validators that may expect either JSON data or objects.
+
+A validator with ``mode="before"`` gets ``"2030-01-02"`` in FastAPI, but ``date(2030, 1, 2)`` in a call from a stub. If
+it was written for one form, it may fail on the other, or silently skip its check. rpcnet cannot know which form it
+expects, so it validates several times. In the input, a :class:`Text` holds both forms of such a value.
 
 The rules of this file:
 
-* The text comes first. Objects only replace it if a validator cannot read it at all.
-* Then each type is tried as objects, and what validators do to those counts too.
-* It does not count if they do the same to a made-up object: they only take text.
-* Inner models are dicts. If validators would refuse or change a value only as an object, the request is refused.
+* The first run uses the text. Objects only replace the text if a validator cannot read it at all.
+* Then the values of each type are tried as objects. If validators refuse or change an object, that counts too.
+* It does not count if they do the same to a made-up ``object()``. That only shows that they take nothing but text.
+* Inner models are given as dicts. If validators would refuse or change a value only in an object, the request is
+  refused.
 """
 
 from __future__ import annotations
@@ -63,7 +68,7 @@ class _Unknown:
 
 
 def filled(data: Any, objects: Mapping[Text, Any]) -> Any:
-    """Return a copy with these objects, and with the JSON of every other ``Text``."""
+    """Return a copy of the data in which each ``Text`` is its entry in ``objects``, or else its JSON form."""
     if type(data) is dict:
         return {filled(key, objects): filled(inner, objects) for key, inner in data.items()}
     if type(data) is list:
@@ -72,12 +77,15 @@ def filled(data: Any, objects: Mapping[Text, Any]) -> Any:
 
 
 def read_in_both_forms(read: Callable[[Any], Any], data: Any) -> Any:
-    """Return the object for data that may have ``Text`` in it; raises ``Mismatch``."""
+    """Validate data that may contain ``Text`` with ``read``, and return the object; raises ``Mismatch``.
+
+    ``kept`` collects the values that are known to be needed as objects.
+    """
     kinds: dict[type, dict[Text, Any]] = {}
     for container in containers_in([data]):
-        for one in container.values() if type(container) is dict else container:
-            if type(one) is Text:
-                kinds.setdefault(type(one.value), {})[one] = one.value
+        for item in container.values() if type(container) is dict else container:
+            if type(item) is Text:
+                kinds.setdefault(type(item.value), {})[item] = item.value
     every = {text: text.value for objects in kinds.values() for text in objects}
     kept, read = dict[Text, Any](), isolated(read, filled(data, every)) if kinds else read
 
@@ -85,11 +93,12 @@ def read_in_both_forms(read: Callable[[Any], Any], data: Any) -> Any:
         return outcome(read, filled(data, kept | objects))
 
     made = run({})
-    if kinds and _cannot_read(made):
+    if kinds and _cannot_read(made):  # Find the types whose text cannot be read, even if all others are objects.
         for kind, objects in list(kinds.items()):
             if _cannot_read(run({text: text.value for text in every.keys() - objects.keys()})):
                 kept |= kinds.pop(kind)
         made = run({})
+    # A shortcut: if all objects together change nothing, the types need not be tried one by one.
     if len(kinds) > 1 and not isinstance(made, Exception) and not differing_paths(made, run(every)):
         return made
     for objects in kinds.values():
@@ -101,7 +110,10 @@ def read_in_both_forms(read: Callable[[Any], Any], data: Any) -> Any:
 
 
 def check_inner_objects(read: Callable[[Any], Any], data: Any, objects: dict[str, Any], made: Any) -> None:
-    """Raise ``SkippedCheck`` if validators only act on these fields as objects, given what they made of the data."""
+    """Raise ``SkippedCheck`` if validators only check inner models when they get them as objects.
+
+    ``data`` has the fields as JSON data, ``made`` is its result, and ``objects`` has some of the fields as objects.
+    """
 
     def run(fields: dict[str, Any]) -> Any:
         return outcome(read_in_both_forms, read, fields.get("root", data) if is_root else data | fields)
@@ -151,7 +163,10 @@ def _as_dicts(value: Any) -> Any:
 
 
 def _counts(made: Any, other: Any, objects: dict[Text, Any], run: Callable[[dict[Text, Any]], Any]) -> bool:
-    """Return whether validators have refused or changed one of these objects, but not its text."""
+    """Return whether validators refuse or change one of these objects, although they have accepted its text.
+
+    ``made`` is the result with the text, and ``other`` is the result or the exception with the objects.
+    """
     if isinstance(other, Exception):
         return _refuses(other, run, dict.fromkeys(objects, object()))
     found = {each.path: str(each.first) for each in differences(made, other)}
@@ -169,13 +184,14 @@ def _counts(made: Any, other: Any, objects: dict[Text, Any], run: Callable[[dict
 
 
 def _refuses(error: Exception, run: Callable[[dict[Any, Any]], Any], made_up: dict[Any, Any]) -> bool:
-    """Return whether the error of a run with objects is about their values."""
+    """Return whether the error of a run with objects is about their values: made-up objects give other errors."""
     if isinstance(_cause(error), LOOKUP_ERRORS) or isinstance(run({}), Exception):  # a token may only be valid once
         return False
     return not error_types(_cause(error)) <= error_types(_cause(run(made_up)))
 
 
 def _cannot_read(made: Any) -> bool:
+    """Return whether the outcome of a run is an error that shows that a validator did not expect this text."""
     errors = [_cause(one.get("ctx", {}).get("error")) for one in error_details(_cause(made))]
     return isinstance(_cause(made), (TypeError, AttributeError)) or any(_OTHER_FORMAT.match(str(one)) for one in errors)
 

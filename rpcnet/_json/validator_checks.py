@@ -1,10 +1,13 @@
-"""Looks at the validators of a service when its node starts, for ``RpcConfig.validate_once``.
+"""Examines the validators of a service when its node starts, because of ``RpcConfig.validate_once``.
+
+A pydantic validator that sees the raw input may look for the name of a field or for its alias. By default, a node
+validates a request from the gateway in several forms to satisfy both. With ``validate_once``, it uses only aliases.
 
 The rules of this file:
 
-* With the setting, validators only get aliases. One that looks for the name of a field would skip its check silently,
-  so the node does not start. Only strings that the validator or its helpers have as constants are found.
-* Without it, the log names the classes whose validators may run several times for one request.
+* With the setting, a validator that looks for the name of an aliased field would silently skip its check, so the node
+  refuses to start. The search only finds names that the validator or its helpers have as string constants.
+* Without the setting, a warning names the classes whose validators may run several times for one request.
 """
 
 from __future__ import annotations
@@ -102,7 +105,7 @@ def _function_of(part: Schema) -> Any:
 
 
 def _aliases_below(schema: CoreSchema, validator: Schema) -> dict[str, list[Any]]:
-    """Return the aliases in the input of a validator, by the names that are never a key there."""
+    """Return the aliases of the fields in a validator's input, by name. Names that do occur as keys are left out."""
     aliases = dict[str, list[Any]]()
     keys = set[Any]()
     for part in schema.reachable(validator):
@@ -133,6 +136,7 @@ def _strings_of(function: Any) -> set[str]:
 
 
 def _references(value: Any, owner: Any) -> Iterator[Any]:
+    """Yield the objects to which a value refers. ``owner`` is the validator's class, whose attributes it may use."""
     if type(value) in (tuple, list, set, frozenset, dict):
         yield from value
         yield from value.values() if type(value) is dict else ()

@@ -1,4 +1,8 @@
-"""Convert values between the user and the network: text and JSON in, JSON out, by the types of a method.
+"""Converts between JSON and the values that are sent, using only the description of a method and not its classes.
+
+A gateway and ``rpcnet call`` do not have the application's code. They get a ``MethodSchema`` from the node, in which a
+``TypeSchema`` (called ``kind`` here) describes each type. :class:`Values` follows it to turn the user's JSON or text
+into the plain data that the codec sends, and the received data into JSON.
 
 The rules of this file:
 
@@ -6,15 +10,16 @@ The rules of this file:
   class is an object; a set is a list; a float that is not finite is ``"NaN"``, ``"Infinity"`` or ``"-Infinity"``. Keys
   that are not strings are written as JSON within the key. An array is nested lists, which needs numpy; it gets
   a type of elements that holds the numbers.
-* An enum is written as its value; its name is accepted too, and for a flag ``"READ|WRITE"``. A union member that is
-  sent with a name is ``[name, value]``; the value alone is accepted if only one member fits. In a union, the member
-  of the exact JSON type wins, so that no value changes. ``2.0`` is accepted as an int.
+* An enum is written as its value. Its name is accepted too, and for a flag a text such as ``"READ|WRITE"``.
+* If the members of a union look alike on the wire, each is sent with its name (its *tag*), and is written as ``[name,
+  value]``. The value alone is accepted if only one member fits. If several fit, the member with the exact JSON type
+  wins, so that no value changes. ``2.0`` is accepted as an int.
 * A command-line argument is read as JSON if that fits the type, and as plain text otherwise: ``7`` is a number or a
   string, whichever is expected.
 * Outgoing values must match their type; errors name the path, the expected and the actual value. Incoming values are
   shown even if they do not fit: the node may be newer than its description.
 * A protobuf message has protobuf's canonical JSON. Only a process with its class can convert that.
-* Where a secret is expected, errors only name the type of the value.
+* Where a secret is expected, errors only name the type of the value, and do not quote it.
 * JSON may come from the web, so the time and memory for a conversion are proportional to its size.
 """
 
@@ -80,14 +85,14 @@ def read_json(text: str, max_depth: int | None = None) -> Any:
 
 
 def is_deeper(text: str, value: Any, max_depth: int) -> bool:
-    """Return whether the value of a JSON text has more than so many levels of lists and objects."""
+    """Return whether ``value``, which was parsed from ``text``, nests deeper than ``max_depth`` lists and objects."""
     if text.count("[") + text.count("{") <= max_depth:
         return False
     level = [value]
     for _ in range(max_depth):
-        containers = (one.values() if type(one) is dict else one for one in level if type(one) in (list, dict))
+        containers = (item.values() if type(item) is dict else item for item in level if type(item) in (list, dict))
         level = list(itertools.chain.from_iterable(containers))
-    return any(type(one) in (list, dict) for one in level)
+    return any(type(item) in (list, dict) for item in level)
 
 
 def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
@@ -133,12 +138,12 @@ def is_large(value: object) -> bool:
     waiting = [value]
     count = 0
     while waiting:
-        one = waiting.pop()
-        count += len(one) if isinstance(one, (list, dict)) else getattr(one, "size", 0)  # the size of an array
+        item = waiting.pop()
+        count += len(item) if isinstance(item, (list, dict)) else getattr(item, "size", 0)  # the size of an array
         if count > _MANY_VALUES:
             return True
-        if isinstance(one, (list, dict)):
-            waiting += one.values() if isinstance(one, dict) else one
+        if isinstance(item, (list, dict)):
+            waiting += item.values() if isinstance(item, dict) else item
     return False
 
 
@@ -172,13 +177,18 @@ class Values:
         self._side = Side("server", method)
         self._for_programs = for_programs
         self._fields = {
-            name: ({one.name: one.type for one in named.fields}, {one.name for one in named.fields if one.required})
+            name: (
+                {field.name: field.type for field in named.fields},
+                {field.name for field in named.fields if field.required},
+            )
             for name, named in method.definitions.items()
         }
         """The types of the fields of each class, and the names of the required ones."""
         self._attempts: dict[tuple[int, int], tuple[Any, list[Any], tuple[str, ...]]] | None = None
+        """The cache of ``_outcome``, by the ids of value and type. Only a copy that converts one union has it."""
         self._has_secrets = any(found.secret for found in every_type(method))
         self._with_secret: dict[int, tuple[TypeSchema, bool]] = {}
+        """The cache of ``_contains_secret``, by the id of the type."""
         if any(found.exact_type == "array" for found in every_type(method)):
             with contextlib.suppress(ImportError):  # an array that arrives is an error then
                 importlib.import_module("numpy")
@@ -221,7 +231,9 @@ class Values:
             raise TooDeep("a value that nests too deeply") from None
 
     def pruned(self, value: Any, kind: TypeSchema, path: Sequence[str]) -> Any:
-        """Convert only the field at a path, which may also be written as text, and return the objects around it.
+        """Convert only the field at a path, such as a routing key, and return it inside a dict for each level.
+
+        The field may also be written as text, as in a query.
 
         Raises:
             InvalidInput: the data does not match the type on that path.
@@ -270,6 +282,7 @@ class Values:
         except InvalidInput:
             if not self._may_show_secret(value, kind):
                 raise
+        # This error is raised outside the handler, so that the original error is not attached to it.
         raise InvalidInput(f"expected {show(kind)}, got {_JSON_TYPES.get(type(value), 'a number')}")
 
     def _may_show_secret(self, value: Any, kind: TypeSchema) -> bool:
@@ -279,17 +292,19 @@ class Values:
         return self._has_secrets and type(value) not in (list, dict) and self._contains_secret(kind)
 
     def _contains_secret(self, kind: TypeSchema) -> bool:
+        """Return whether a type is secret, or has a secret part at any depth."""
         if id(kind) not in self._with_secret:
             waiting = [kind]
             seen = set[str]()
             while waiting and not waiting[-1].secret:
-                one = waiting.pop()
-                waiting += one.items
-                if one.type == "class" and one.name not in seen:
-                    seen.add(one.name)
-                    waiting += self._fields[one.name][0].values()
-                    waiting += filter(None, [self._side.named(one).extra])
-            self._with_secret[id(kind)] = kind, bool(waiting)  # with the type, whose id must not be reused
+                part = waiting.pop()
+                waiting += part.items
+                if part.type == "class" and part.name not in seen:
+                    seen.add(part.name)
+                    waiting += self._fields[part.name][0].values()
+                    waiting += filter(None, [self._side.named(part).extra])
+            # The loop has only left something in `waiting` if it found a secret. The entry keeps the type's id in use.
+            self._with_secret[id(kind)] = kind, bool(waiting)
         return self._with_secret[id(kind)][1]
 
     def _message_from_json(self, value: Any, kind: TypeSchema) -> bytes:
@@ -316,6 +331,7 @@ class Values:
         return converted
 
     def _key(self, text: str, kind: TypeSchema) -> Any:
+        """Convert a key, which JSON always has as text, even if it stands for a number."""
         try:
             return self._from_json(text, kind)
         except InvalidInput:
@@ -325,6 +341,7 @@ class Values:
         found = self._by_name(value, kind) if kind.name in self._classes else _of_type(dict, value, kind)
         types, required = self._fields[kind.name]
         extra = self._side.method.definitions[kind.name].extra
+        # Unknown fields are only accepted by a class with extra fields, and never under rpcnet's own key.
         if not required <= found.keys() or not (found.keys() <= types.keys() or (extra and UNSET_KEY not in found)):
             raise self._wrong_fields(found, kind)
         converted = {}
@@ -370,7 +387,7 @@ class Values:
         return found
 
     def _is_named_by(self, value: Any, kind: TypeSchema) -> bool:
-        """Return whether an object has the tag of a class, or the values of its literal fields, and has any."""
+        """Return whether an object identifies its class: by msgspec's tag, or by at least one literal field."""
         if kind.type != "class" or type(value) is not dict:
             return False
         forms = self._classes.get(kind.name, JsonClass())
@@ -408,8 +425,10 @@ class Values:
         raise InvalidInput(f"expected {show(kind)}, a sum of {', '.join(names)}, got {_got(value)}")
 
     def _union_from_json(self, value: Any, kind: TypeSchema) -> Any:
+        """Convert the value of a union. If the union has tags, the result is ``[tag, converted value]``."""
         if self._attempts is None and type(value) in (list, dict):
-            remembering = copy.copy(self)  # other threads may use this object
+            # This is the outermost union. The cache goes into a copy, because other threads may use this object.
+            remembering = copy.copy(self)
             remembering._attempts = {}  # noqa: SLF001 - the same class
             return remembering._union_from_json(value, kind)  # noqa: SLF001
         if not kind.tags:
@@ -420,13 +439,17 @@ class Values:
                 return None
             case [str() as tag, inner] if tag in tagged and not self._is_own_array(value, tagged[tag]):
                 return [tag, _at("[1]", self._from_json, inner, tagged[tag])]
+
+        # The value has no tag, so find the members that accept it.
         fitting = {tag: wire for tag, member in tagged.items() for wire in self._attempt(value, member)}
         if kind.format == "overlapping" and type(value) in (list, dict) and len(fitting) > 1:
+            # The first member counts, unless a member with the same keys leaves the value unchanged, neither rounding
+            # a number nor reading text as Base64.
             first = next(iter(fitting))
             alike = (tag for tag in fitting if self._keys(tagged[tag]) == self._keys(tagged[first]))
-            best = next((tag for tag in alike if fitting[tag] == value), first)  # neither rounded nor read as Base64
+            best = next((tag for tag in alike if fitting[tag] == value), first)
             return [best, fitting[best]]
-        if len(fitting) > 1 and (self._for_programs or _is_whole(value)):
+        if len(fitting) > 1 and (self._for_programs or _is_whole(value)):  # Prefer the member of the exact JSON type.
             exact = _EXACT.get(type(value))
             fitting = {tag: wire for tag, wire in fitting.items() if tagged[tag].exact_type == exact} or fitting
         named = [] if fitting else [tag for tag, member in tagged.items() if self._is_named_by(value, member)]
@@ -441,7 +464,7 @@ class Values:
         return list(*fitting.items())
 
     def _is_own_array(self, pair: list[Any], kind: TypeSchema) -> bool:
-        """Return whether what looks like ``[name, value]`` is the tag and the first field of a class."""
+        """Return whether what looks like ``[name, value]`` is really a msgspec struct written as ``[tag, field]``."""
         forms = self._classes.get(kind.name)
         is_alike = forms is not None and forms.is_array and forms.tag is not None and forms.tag[1] == pair[0]
         return is_alike and not (type(pair[1]) is dict and self._attempt(pair[1], kind))
@@ -458,9 +481,9 @@ class Values:
 
     def _blame(self, value: Any, members: Sequence[TypeSchema]) -> None:
         """Raise the error of the member for which a value was evidently meant, if there is one."""
-        meant = [one for one in members if one.type != "none"]
+        meant = [member for member in members if member.type != "none"]
         if len(meant) > 1:
-            meant = [one for one in meant if _is_meant_for(one, value)]
+            meant = [member for member in meant if _is_meant_for(member, value)]
         if len(meant) == 1:
             problem, path = self._outcome(value, meant[0])[2]
             if path or problem != _wrong_type(value, meant[0]).problem:  # otherwise the whole union says more
@@ -471,9 +494,9 @@ class Values:
         return self._outcome(value, kind)[1]
 
     def _outcome(self, value: Any, kind: TypeSchema) -> tuple[Any, list[Any], tuple[str, ...]]:
-        """Return the value, the result of :meth:`_attempt`, and the problem with its path if there is one.
+        """Try to convert a value. Return the value, a list with the result if any, and ``(problem, path)`` if none.
 
-        Outcomes are remembered. Otherwise each level of nested unions would double the work.
+        Outcomes are cached. Otherwise each level of nested unions would double the work.
         """
         attempts = self._attempts if self._attempts is not None and type(value) in (list, dict) else {}
         key = id(value), id(kind)
@@ -531,9 +554,9 @@ class Values:
                     member = self.to_json(inner, kind.items[kind.tags.index(tag)])
                     return member if self._has_bare_unions else [tag, member]
             return plain(value)
-        for one in kind.items:
-            if type(value) in _WIRE_TYPES.get(one.type, ()):
-                return self.to_json(value, one)
+        for member in kind.items:
+            if type(value) in _WIRE_TYPES.get(member.type, ()):
+                return self.to_json(value, member)
         return plain(value)
 
 
@@ -541,6 +564,7 @@ _ANY = TypeSchema("any")
 _JSON_TYPES = {type(None): "null", bool: "a boolean", str: "a string", list: "a list", dict: "an object"}
 _MANY_VALUES = 10_000
 _MAX_PADDING = 32
+"""An array of text with a fixed width may be at most this many times as large as its strings."""
 _NOT_FINITE = {"nan": "NaN", "inf": "Infinity", "-inf": "-Infinity"}
 _ELEMENT = re.compile(r"NaT|-?[0-9]+(-[0-9]+){0,2}([T ][0-9:.]+)?|\(?[-+.0-9aefin]*j?\)?")
 """An element of an array that is text: a date or time without a zone, or a complex number."""
@@ -571,6 +595,7 @@ def _is_meant_for(member: TypeSchema, value: Any) -> bool:
 
 
 def _looseness(member: TypeSchema, value: Any) -> int:
+    """Return the rank at which a member of a union is tried for a value; the lowest rank comes first."""
     is_exact_number = type(value) is not str and member.exact_type == _EXACT.get(type(value))
     return -1 if is_exact_number else _LOOSE.get(member.exact_type, 0)
 
@@ -656,6 +681,7 @@ def _bytes(value: Any, kind: TypeSchema) -> bytes:
 
 
 def _array(value: Any, kind: TypeSchema, *, rounds: bool) -> Any:
+    """Convert nested lists to an ndarray, with the first type of element that the annotation allows and that fits."""
     try:
         numpy = importlib.import_module("numpy")
     except ImportError:
@@ -665,17 +691,18 @@ def _array(value: Any, kind: TypeSchema, *, rounds: bool) -> Any:
         text = next((name for name in ("object", "str", "bytes") if name in kind.elements), None)
         if text is not None and {str}.issuperset(map(type, typed.flat)):
             return typed if text == "object" else _padded(numpy, typed, text)
-        numbers = [_element(one) for one in typed.flat]
+        numbers = [_element(item) for item in typed.flat]
         usual = numpy.array(numbers).dtype.name
     except (ValueError, TypeError, OverflowError, RuntimeError):
         raise _wrong_type(value, kind) from None
+    # Try the type that numpy would choose, if it is allowed, and then the allowed types from the widest down.
     numeric = [name for name in kind.elements or ("int64", "uint64", "float64") if name in ELEMENTS]
     elements = sorted(numeric, key=lambda name: -numpy.dtype(name).itemsize)
     for element in (usual, *elements) if usual in (numeric if kind.elements else ELEMENTS) else elements:
         errors = numpy.errstate(all="raise", under="ignore")
         with contextlib.suppress(ValueError, TypeError, ArithmeticError, Warning), errors:
             found = numpy.array(numbers, element)
-            is_rounded = rounds and found.dtype.kind == "f" and not any(isinstance(one, str) for one in numbers)
+            is_rounded = rounds and found.dtype.kind == "f" and not any(isinstance(number, str) for number in numbers)
             if is_rounded or found.dtype.kind in "mM" or found.tolist() == numbers or all(map(_holds, found, numbers)):
                 return found.reshape(typed.shape)
     raise InvalidInput(f"expected {show(kind)}, got elements that it cannot hold")
@@ -683,8 +710,8 @@ def _array(value: Any, kind: TypeSchema, *, rounds: bool) -> Any:
 
 def _padded(numpy: Any, texts: Any, element: str) -> Any:
     """Return an array in which each string takes as much memory as the longest one."""
-    strings = [one if element == "str" else _bytes(one, TypeSchema("bytes")) for one in texts.flat]
-    lengths = [len(one) + 1 for one in strings]
+    strings = [string if element == "str" else _bytes(string, TypeSchema("bytes")) for string in texts.flat]
+    lengths = [len(string) + 1 for string in strings]
     if max(lengths, default=0) * len(lengths) > _MAX_PADDING * sum(lengths):
         raise InvalidInput(f"its longest string may be {_MAX_PADDING} times as long as the average")
     found = numpy.array(strings, element)
@@ -698,12 +725,12 @@ def _element(value: Any) -> Any:
     if isinstance(value, decimal.Decimal) or value in _NOT_FINITE.values():
         return _float(value, TypeSchema("float"))
     if isinstance(value, (int, float)) or (isinstance(value, str) and len(value) <= 64 and _ELEMENT.fullmatch(value)):
-        return value  # numpy would give every element the size of the longest text
+        return value  # Long text is refused, because numpy would give every element the size of the longest.
     raise TypeError("not an element")
 
 
 def _holds(stored: Any, typed: Any) -> bool:
-    """Return whether an element is the number that was typed. A float32 holds 0.1, because it is printed as 0.1."""
+    """Return whether a stored element is the number that the user wrote. A float32 holds 0.1, as it prints as 0.1."""
     if isinstance(typed, str):
         return bool(stored.dtype.kind == "c" and complex(str(stored)) == complex(typed))
     if stored.item() == typed or (math.isnan(typed) and stored != stored):  # noqa: PLR0124 - NaN

@@ -1,4 +1,7 @@
-"""Convert the objects of an application to the data of their JSON, in the process that has their classes.
+"""Converts the objects of an application to the data of their JSON, in the process that has their classes.
+
+A *writer* is a function that does this for one annotation. pydantic itself writes each part that is *customised*, that
+is, for which the application has defined a serializer. A *style* is rpcnet's own JSON or FastAPI's; see ``styles.py``.
 
 The rules of this file:
 
@@ -90,7 +93,7 @@ class Writers:
         self._conversions = Conversions(sys.maxsize)
 
     def of(self, annotation: Any, written: Any) -> Write:
-        """Return the writer for an annotation, given as the codecs see it and as it was written."""
+        """Return a writer. ``annotation`` is what the codecs see, and ``written`` still has all its metadata."""
         adapter = customising_adapter(written)
         return self._of(annotation) if adapter is None else dumping(adapter, by_alias=self._style is Style.FASTAPI)
 
@@ -167,8 +170,11 @@ class Writers:
         is_root = is_root_model(described.type)
         if layout.is_customised or (is_root and layout.fields["root"].is_customised):
             return dumping(layout.adapter, by_alias=is_fastapi)
-        shown = [(name, one) for name, one in layout.fields.items() if not one.is_excluded]
-        steps = [(name, one.key, self._field(one, layout), _omission(one, layout, self._style)) for name, one in shown]
+        shown = [(name, field) for name, field in layout.fields.items() if not field.is_excluded]
+        steps = [
+            (name, field.key, self._field(field, layout), _omission(field, layout, self._style))
+            for name, field in shown
+        ]
         if is_root:
             write_root = steps[0][2] or _same
             return lambda value: write_root(value.root)
@@ -233,7 +239,7 @@ def _masked_bytes(secret: Any) -> str:
 
 
 def _omission(field: JsonField, layout: Layout, style: Style) -> Callable[[Any], object] | None:
-    """Return a function that says whether a value of a field is left out; None if none is."""
+    """Return a function that says whether a value of a field is left out; None if no value ever is."""
     default = field.default
     if comes_from(default, "msgspec") and field.field.may_be_absent:
         return lambda value: value is default  # UNSET
@@ -251,6 +257,10 @@ def _object(
     *,
     by_alias: bool,
 ) -> Write:
+    """Return the writer of an object, which becomes a dict.
+
+    Each step is ``(name, key in JSON, writer, is_omitted)`` for one field. If the writer is None, pydantic writes it.
+    """
     delegated = {name for name, _, write, _ in steps if write is None} | set(layout.computed)
     dump = dumping(layout.adapter, by_alias=by_alias) if delegated else None
     defaults = {name: field.default for name, field in layout.fields.items()}

@@ -1,13 +1,17 @@
 """Checks whether a client and a server with different versions of a contract are compatible.
 
+Both sides describe the method (see ``schema.py``), and the two descriptions are compared once in each direction. In
+each direction, one side is the *writer* and the other the *reader*. A difference is either a *problem*, which prevents
+calls, or a *warning*.
+
 The rules of this file:
 
 * Each side must be able to read everything that the other may write, by the rules of ``codec/method_codec.py`` and
   ``codec/conversion.py``: the server reads arguments and request items; the client reads results, items and errors.
-* Arguments have positions on the wire, not names. A parameter may be renamed, but two that both sides know must not be
-  swapped.
+* Arguments have positions on the wire, not names. A parameter may be renamed, but two parameters that both sides know
+  must not be swapped.
 * A parameter that only one side knows must be optional there. A server that does not know it rejects the calls that use
-  it. A field that only the reader knows must be optional; one that only the writer knows is ignored.
+  it. A field that only the reader knows must be optional, and a field that only the writer knows is ignored.
 * The reader may accept more than the writer sends. Types are compared by their encoding: a date or an enum can be read
   as ``str``, and an int as a float. A union whose members are sent with names does not match a single member.
 * Two protobuf messages must have the same full name. Their fields are not compared, because field numbers govern their
@@ -110,7 +114,7 @@ def _is_plain_data(found: TypeSchema) -> bool:
 
 
 def _types_of(written: FieldSchema, read: FieldSchema) -> tuple[TypeSchema, TypeSchema]:
-    """Return the types to compare: those of 0.4.0 if one side has the field as in that release."""
+    """Return the types to compare. If one side has the field as 0.4.0 has it, both use their types for that release."""
     if written.older_type == read.type or read.older_type == written.type:
         return written.older_type or written.type, read.older_type or read.type
     return written.type, read.type
@@ -138,9 +142,12 @@ class _Comparison:
         self._reader = reader
         self._name = name
         self._reads_keys = reader.reads_other_keys()
+        """Whether the reader accepts map keys other than text and bytes. If not, it cannot even skip such a map."""
         self._classes_with_keys = writer.classes_with_other_keys()
         self._ignores_extra = False
+        """Whether the warning about ignored extra fields has been given."""
         self._seen: dict[tuple[str, str], None] = {}
+        """The names of the pairs of classes and enums that have been compared. This ends the recursion."""
 
     def parameters(self) -> None:
         """Compare the arguments that a client sends with those that a server accepts."""
@@ -170,6 +177,7 @@ class _Comparison:
                 )
 
     def compare(self, path: str, written: TypeSchema, read: TypeSchema) -> None:
+        """Compare the writer's type with the reader's type at one place, which ``path`` names for the messages."""
         if len(self.problems) >= MAX_PROBLEMS:
             return
         if (read.type == "any" and not _is_plain_data(written)) or bool(written.tags) is not bool(read.tags):
@@ -179,6 +187,7 @@ class _Comparison:
                 self._alternative(path, one, read)
 
     def _alternative(self, path: str, written: TypeSchema, read: TypeSchema) -> None:
+        """Check that the reader accepts one member of the writer's union, or a type that is no union."""
         values = self._writer.finite(written)
         if values is not None:
             self._values(path, written, read, values)
@@ -235,7 +244,7 @@ class _Comparison:
         return not flag.open and not mask_of(flag) & ~mask_of(self._reader.named(read))
 
     def _meaning(self, path: str, written: TypeSchema, read: TypeSchema) -> None:
-        """Compare two types of single values, if the reader accepts the encoding of the writer."""
+        """Warn if a single value means something else to the reader, who is known to accept its encoding."""
         if written.type == read.type == "enum":
             self._members(path, written, read)
             return

@@ -1,18 +1,22 @@
-"""Schemas: the parameters and results of a method as plain data that can be printed, sent and compared.
+"""Describes the parameters, results and errors of a method as plain data that can be printed, sent and compared.
+
+Such a *description* lets a client check that its contract is compatible with a server's, and lets a gateway call a
+method without having its classes. In the code, it is a :class:`MethodSchema`, with a :class:`TypeSchema` for each type.
 
 The rules of this file:
 
 * A description contains everything that affects the wire format and nothing else: no docstrings, no modules, and no
   distinction between types with the same encoding, such as list and Sequence.
 * Classes and enums are listed by name under ``definitions``, and types refer to them, so a class may contain itself. If
-  two classes have the same name, they get different ones, consistently in all methods of a service.
-* Descriptions are self-contained: that of a service has one for each method, with its own definitions.
-* Where an alias contains itself, the repetition is described as ``any``. The conversion still checks its values.
-* Types that released versions do not know are described as ``str`` with a format, which those ignore.
+  two classes have the same name, the later one gets a number, consistently in all methods of a service.
+* The description of each method is self-contained, with its own definitions, even inside the description of a service.
+* Where an alias contains itself, the repetition is described as ``any``. The codec still checks its values.
+* A type that released versions do not know is described as ``str`` with a ``format``, which those versions ignore.
 * A protobuf message is described as ``bytes`` with its full name. Released versions ignore the name, so they can call
   the method with a class that they have registered as ``bytes``.
-* 0.4.0 sends some fields without their frames, messages and arrays of text. In plain data, the ``type`` of such a field
-  is what that release expects, and ``full_type`` is the real one.
+* 0.4.0 sends some fields without their data frames, protobuf messages and arrays of text. In plain data, the ``type``
+  of such a field is what that release expects, and ``full_type`` is the real type. is what that release expects, and
+  ``full_type`` is the real one.
 * The same classes write and read descriptions, including those from peers. Invalid ones are rejected with the place of
   the error.
 """
@@ -60,6 +64,7 @@ _MAX_DEPTH = 64
 _MAX_PLACE = 120
 """How many characters of an invalid description an error message shows."""
 _PARTS = {"list": 1, "set": 1, "dict": 2}
+"""How many ``items`` each kind of container has. Tuples and unions have any number, and other types have none."""
 _FORMATS = (*(name for name, scalar in SCALARS.items() if scalar.is_format), "array")
 """Types that are described as ``str`` with this format."""
 _COMPOUNDS = ("literal", "enum", "class", "list", "set", "tuple", "dict", "union")
@@ -357,7 +362,7 @@ class _Shared:
     conversions: Conversions = attrs.field(factory=lambda: Conversions(_MAX_DEPTH))
     """For defaults. Compiling them again for each field would take minutes if many classes refer to each other."""
     defined: dict[Annotation, tuple[NamedSchema, list[Annotation]]] = attrs.field(factory=dict)
-    """The classes and enums that have been described, each with those that its fields name."""
+    """The classes and enums that have been described, each with the classes and enums that its fields mention."""
 
 
 class _Describer:
@@ -368,6 +373,7 @@ class _Describer:
         self._default = functools.partial(_default, shared.conversions)
         self._defined = shared.defined
         self._mentioned: list[Annotation] = []
+        """The classes and enums that the fields of the class that is being defined have mentioned so far."""
         self._definitions: dict[str, NamedSchema] = {}
 
     def method(self, definition: MethodDefinition) -> MethodSchema:
@@ -425,6 +431,7 @@ class _Describer:
                 return TypeSchema(word, items=tuple(map(inner, described.arguments)))
 
     def _named(self, described: Annotation) -> str:
+        """Return the name of a class or an enum, and add it and everything that it mentions to the definitions."""
         if described not in self._names:
             taken = dict.fromkeys(self._names.values())
             number = 1

@@ -1,11 +1,14 @@
-"""The wire formats of the types in a description.
+"""Says how the types in the description of a method look on the wire, for comparing two contracts.
+
+Two different types can be compatible because they are sent alike, such as an enum of strings and ``str``. So this file
+answers two questions about a ``TypeSchema``: which CBOR items are written for it, and which items does it accept?
 
 The rules of this file:
 
-* Each CBOR item has a kind, as distinguished in ``codec/conversion.py``. A union reads an item with the member of that
-  kind; an int is read as a float if no member is an int.
-* A type with few values is represented by the list of its values; any other type has one kind.
-* A union member that is sent with its name is a pair of name and value.
+* Each CBOR item has a *kind*: none, bool, int, float, text, bytes, list, map or array. A union reads an item with the
+  member of that kind. An int is read as a float if no member is an int.
+* A *finite* type, such as a literal, is represented by the list of its values. Any other type has a single kind.
+* A union member that is sent with its name (its *tag*) is treated as a tuple of that name and the value.
 """
 
 from __future__ import annotations
