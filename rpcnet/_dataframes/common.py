@@ -1,4 +1,7 @@
-"""What the kinds of frames share: errors that name a column, and the rows of their JSON."""
+"""Helpers that pandas, Polars and Arrow share: errors that name a column, and the JSON form of a frame.
+
+The JSON form is ``{"columns": ["a", "b"], "data": [[1, 2], [3, 4]]}``, with one list for each row.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,8 @@ class naming:  # noqa: N801 - like contextlib's own; a generator would take seve
         pass
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        if isinstance(error, Exception) or type(error).__name__ == "PanicException":  # that of Polars is no Exception
+        # The PanicException of Polars does not derive from Exception.
+        if isinstance(error, Exception) or type(error).__name__ == "PanicException":
             raise ValueError(f"{self._place}: {error}") from None
 
 
@@ -34,7 +38,7 @@ def check_class(value: object, cls: type) -> None:
 
 
 def json_cell(cell: Any) -> Any:
-    """Return a cell as plain data: a missing one as None, and what JSON lacks as text."""
+    """Return a cell as plain data. A missing value becomes None, and a type that JSON lacks becomes text."""
     if type(cell).__name__ in ("NAType", "NaTType") or (isinstance(cell, float) and math.isnan(cell)):
         return None
     if cell is None or isinstance(cell, (int, float, str, bytes)):

@@ -1,4 +1,4 @@
-"""Gives a frame that arrives the blocks of the one that was sent, as pickle does.
+"""Gives a pandas frame that arrives the same internal blocks as the frame that was sent, as pickle does.
 
 pandas keeps columns of one dtype together in blocks of two dimensions. Programs notice that: ``frame.values`` is only a
 view of a single block, and operations on rows or groups take time for each block.
@@ -18,10 +18,10 @@ import pandas as pd
 from .memory import stacked
 
 MAX_BLOCKS = 50
-"""With more, a frame arrives with one block for each dtype: pandas is slow with many, and warns above 100."""
+"""A frame with more blocks arrives with one for each dtype. pandas is slow with many blocks, and warns above 100."""
 _IS_PANDAS_2 = pd.__version__.startswith("2.")
 _INTERNALS = import_module("pandas.core.internals" if _IS_PANDAS_2 else "pandas.api.internals")
-"""Those of pandas 2 no longer change, and those of later versions are public."""
+"""The functions that create blocks. They are private in pandas 2, which no longer changes, and public after that."""
 _UNITS = ("s", "ms", "us", "ns")
 
 
@@ -44,23 +44,24 @@ def column_dtypes(frame: Any) -> Any:
 def block_numbers(frame: Any, dtypes: Any) -> list[int] | None:
     """Return the number of each column's block, from the left; None if the receiver should join them by dtype."""
     try:
-        blocks = frame._mgr.blknos.tolist()  # noqa: SLF001 - see above
+        blocks = frame._mgr.blknos.tolist()  # noqa: SLF001 - no public API has the blocks
     except AttributeError:
         return None
     plain = {block: dtype for block, dtype in zip(blocks, dtypes, strict=True) if isinstance(dtype, np.dtype)}
     if len(plain) > MAX_BLOCKS or len(set(plain.values())) == len(plain):
         return None
     numbers = {block: number for number, block in enumerate(plain)}
-    return [numbers.get(block, 0) for block in blocks]  # a column of another kind always has its own
+    return [numbers.get(block, 0) for block in blocks]  # A column with a dtype of pandas always has its own block.
 
 
 def frame_of(columns: list[Any], numbers: list[Any] | None, index: Any, labels: Any) -> Any:
     """Return a frame. The caller must check the lengths of the columns, which pandas does not do here."""
     if numbers is None:
         numbers = [0] * len(columns)
-    elif len(numbers) != len(columns) or not all(type(one) is int and 0 <= one < MAX_BLOCKS for one in numbers):
+    elif len(numbers) != len(columns) or not all(type(block) is int and 0 <= block < MAX_BLOCKS for block in numbers):
         raise ValueError("its blocks are malformed")
     columns = list(map(_in_supported_unit, columns))
+    # Group the positions of the columns: ndarrays by block number and dtype, and every other column alone.
     places: dict[Any, list[int]] = {}
     for place, (number, column) in enumerate(zip(numbers, columns, strict=True)):
         places.setdefault((number, column.dtype) if type(column) is np.ndarray else place, []).append(place)

@@ -1,12 +1,17 @@
-"""The columns, axes and cells of pandas as plain data; docs/reference/frames.md has the grammar.
+"""Converts the columns, axes and cells of pandas to plain data (*packs* them), and back.
+
+A column of plain numbers is packed as its ndarray. Any other column, axis or special cell becomes a list that starts
+with a word for its kind, such as ``["masked", numbers, mask]``. docs/reference/frames.md has the whole grammar. An
+*axis* is the index of the rows or of the columns, and a *level* is a level of a MultiIndex, or a list of categories.
 
 The rules of this file:
 
-* What is packed arrives equal. Everything else is rejected by the sender.
-* The sender's errors quote labels and types, but no cells, because the caller reads why a result is rejected.
-* Classes and dtypes are chosen here, and never looked up by a name from a peer. Nor is pandas' Arrow metadata read.
+* Whatever is packed arrives equal. The sender rejects everything else.
+* The sender's errors quote labels and types, but no cells, because the caller may read why a result is rejected.
+* The data comes from a peer. So classes and dtypes are chosen here, and never looked up by a name in the data. pandas'
+  own Arrow metadata is not read either.
 * Unpacking takes memory in proportion to the message. Ranges and Arrow's nulls take no space, and are not expanded.
-* A peer can choose numbers whose hashes collide, so only text and short containers are hashed.
+* A peer can choose numbers whose hashes collide, so only text and short containers are ever hashed.
 """
 
 from __future__ import annotations
@@ -44,6 +49,7 @@ _YEAR_NANOSECONDS = 366 * 86_400 * 10**9
 _FREQUENCY = re.compile(r"-?[0-9]{0,18}[A-Za-z]{1,4}(-[A-Z0-9]{1,4}){0,4}")
 _OFFSET = re.compile(r"UTC|[-+][0-9]{2}:[0-9]{2}")
 _PYTZ_YEARS = dt.datetime.fromisoformat("1901-12-14"), dt.datetime.fromisoformat("2037-12-31")
+"""The range in which pytz knows the changes of a zone's offset."""
 _LAST_ODD_OFFSET = dt.datetime.fromisoformat("1972-01-08")
 """Since then, the offsets of all zones are whole minutes."""
 _MASKED = {"b": pd.arrays.BooleanArray, "f": pd.arrays.FloatingArray, **dict.fromkeys("iu", pd.arrays.IntegerArray)}
@@ -89,11 +95,12 @@ def pack_column(values: Any, depth: int = MAX_CELL_DEPTH) -> Any:
             return ["arrow", _arrow_stream(pa.table({"values": pa.array(array)}))]
     if type(array) in _MASKED.values():
         return ["masked", array.to_numpy(dtype.numpy_dtype, na_value=dtype.type(0)), array.isna()]
-    shown = "Sparse" if isinstance(dtype, pd.SparseDtype) else dtype  # its name has the value of most cells
+    shown = "Sparse" if isinstance(dtype, pd.SparseDtype) else dtype  # Its full name would quote the fill value.
     raise TypeError(f"the dtype {shown} is not supported; convert it with astype()")
 
 
 def _arrow_stream(single: Any) -> Any:
+    """Return the bytes of the Arrow stream for a table with a single column."""
     validate(single)
     joined = in_one_chunk(_with_known_zones(single))
     if joined.field(0).type != single.field(0).type:
@@ -135,6 +142,7 @@ def unpack_column(sent: Any) -> Any:
 
 
 def _vector(sent: Any, kinds: str) -> Any:
+    """Check that received data is a flat array of one of these dtype kinds, and copy it if it is a small part."""
     return detached(_checked_vector(sent, kinds))
 
 
@@ -152,12 +160,12 @@ def _categorical_dtype(labels: Any, *, ordered: bool) -> Any:
     """Return the dtype for distinct labels. Its constructor would hash them, so it is only the fallback."""
     if labels.hasnans:
         raise ValueError("a category is missing")
-    getattr(labels, "_cache", {})["is_unique"] = True  # or pandas 2.2 would hash them all the same
+    getattr(labels, "_cache", {})["is_unique"] = True  # Otherwise pandas 2.2 would hash the labels anyway.
     return getattr(pd.CategoricalDtype, "_from_fastpath", pd.CategoricalDtype)(labels, ordered)
 
 
 def _codes(sent: Any, labels: Any) -> Any:
-    """Check positions among labels, which pandas uses without checking bounds."""
+    """Check and return the codes, which are positions in ``labels`` or -1. pandas does not check their bounds."""
     codes = _vector(sent, "i")
     if len(codes) and not -1 <= codes.min() <= codes.max() < len(labels):
         raise ValueError("a code has no label")
@@ -172,11 +180,15 @@ def _ends(sent: Any) -> Any:
 
 
 def _pack_objects(cells: Any, depth: int) -> list[Any]:
-    """Pack text or dates as arrays if they have at most one kind of missing value; other objects one by one."""
+    """Pack a column of objects: text or dates as arrays, and anything else cell by cell.
+
+    The arrays can only represent one kind of missing value, such as None or NaN.
+    """
     kinds = set(map(type, cells))
     present = kinds - set(map(type, _MISSING))
     if len(kinds) <= 2 and present in ({str}, {dt.date}):
         mask = pd.isna(cells)
+        # NaN is a float, so the column may also have floats that are not missing.
         if kinds == present or set(map(type, cells[~mask])) == present:
             missing = pack_cell(next(iter(cells[mask]), None))
             if str in present:
@@ -187,7 +199,7 @@ def _pack_objects(cells: Any, depth: int) -> list[Any]:
 
 def _missing(sent: Any) -> Any:
     missing = unpack_cell(sent)
-    if not any(missing is one for one in _MISSING):
+    if not any(missing is known for known in _MISSING):
         raise ValueError("its missing value is malformed")
     return missing
 
@@ -200,7 +212,7 @@ def _dates(missing: Any, days: Any, mask: Any) -> Any:
 
 
 def _pack_text(text: Any) -> list[Any]:
-    """Return the lengths of strings, their UTF-8, and which are missing."""
+    """Return three arrays for Arrow strings: their lengths, their UTF-8, and the mask of missing values or None."""
     if isinstance(text, pa.ChunkedArray):
         text = text.chunk(0) if text.num_chunks == 1 else text.combine_chunks()
     mask = None
@@ -242,11 +254,11 @@ def _text_dtype(storage: str, *, has_na: bool) -> Any:
 
 
 def _text_objects(text: Any, missing: Any) -> Any:
-    """Return text as objects. If a sample repeats, equal rows share one, which makes the column smaller and faster."""
+    """Return Arrow strings as Python objects. If a sample has repetitions, equal rows share one object."""
     cells = np.asarray(text)
     samples = cells[:_SAMPLE], cells[:: len(cells) // _SAMPLE + 1]
     if any(len(set(sample)) < 0.99 * len(sample) for sample in samples):
-        seen: dict[str, str] = {}  # the hash of pyarrow has no secret seed
+        seen: dict[str, str] = {}  # pyarrow could find the repetitions too, but a peer can make its hashes collide.
         cells = np.fromiter(map(seen.setdefault, cells, cells), object, len(cells))
     return np.where(np.asarray(text.is_null()), np.array(missing, object), cells)
 
@@ -329,15 +341,16 @@ def _pack_frequency(labels: Any) -> str | None:
 
 
 def _set_frequency(labels: Any, name: str) -> None:
+    """Give an index the frequency that was sent, after a quick check that its labels can have that frequency."""
     if not isinstance(labels, (pd.DatetimeIndex, pd.TimedeltaIndex)) or not _FREQUENCY.fullmatch(name):
         raise ValueError("its frequency is malformed")
     offset = to_offset(name)
-    if len(labels):  # shift() would create every label between the ends
+    if len(labels):  # If the ends are too far apart, a later shift() would create every label between them.
         step = offset.nanos if isinstance(offset, (pd.offsets.Tick, pd.offsets.Day)) else offset.n * _YEAR_NANOSECONDS
         span = (int(labels.asi8[-1]) - int(labels.asi8[0])) * pd.Timedelta(1, labels.unit).value
         if abs(span) > 2 * len(labels) * abs(step):
             raise ValueError(f"its labels do not have the frequency {name}")
-    # The setter hashes the labels, or computes each of them again in Python.
+    # Bypass the setter, which hashes the labels, or computes each of them again in Python.
     (labels if hasattr(labels, "_freq") else labels.array)._freq = offset  # noqa: SLF001
     if labels.freq is None:
         labels.freq = name
@@ -434,6 +447,7 @@ def _check_level(labels: Any) -> Any:
 
 
 def _are_distinct(labels: Any) -> bool:
+    """Return whether no label repeats. Many labels that are not text are sorted, because hashing them is not safe."""
     if isinstance(labels, pd.CategoricalIndex):
         labels = pd.Index(labels.codes)
     if labels.dtype == object:
@@ -455,7 +469,7 @@ def pack_cell(cell: Any, depth: int = MAX_CELL_DEPTH) -> Any:
     """Pack a label, a name, ``attrs``, or a value in a column of objects."""
     kind = type(cell)
     if kind is str:
-        cell.encode()  # the codec would not name the column of a lone surrogate
+        cell.encode()  # This raises for a lone surrogate. If the codec found it later, it could not name the column.
     if cell is None or kind in (str, float, bool, bytes) or (kind is int and cell.bit_length() <= _MAX_INTEGER_BITS):
         return cell
     if kind in (dt.date, decimal.Decimal, uuid.UUID, complex):
@@ -485,7 +499,7 @@ def _pack_scalar(cell: Any) -> list[Any]:
     match kind:
         case dt.datetime | dt.time:
             sent = [kind.__name__, cell.isoformat(), _pack_zone(cell.tzinfo), cell.fold]
-            _unpack_scalar(sent)
+            _unpack_scalar(sent)  # This raises if the receiver would reject the value.
             return sent
         case dt.timedelta:
             return ["timedelta", cell // dt.timedelta.resolution]
@@ -555,6 +569,7 @@ def _in_zone(fixed: Any, zone: Any, fold: int) -> Any:
 
 
 def _hashable(keys: Any) -> Any:
+    """Return the keys of a dict or the elements of a set, or raise ``ValueError`` if hashing them could take long."""
     if len(keys) > MAX_HASHED and set(map(type, keys)) != {str}:
         raise ValueError(f"a set or dict with more than {MAX_HASHED} keys must only have text as keys")
     _comparable(keys)
@@ -562,14 +577,17 @@ def _hashable(keys: Any) -> Any:
 
 
 def _comparable(keys: Any) -> list[Any]:
-    """Reject keys that are slow to compare. Return them without numpy's scalars, which turn a tuple into an array."""
+    """Reject keys that are slow to compare, and return the keys with builtins in place of numpy's scalars.
+
+    Comparing such a scalar with a tuple would turn the tuple into an array.
+    """
     members = 0
 
     def plain(key: Any) -> Any:
         nonlocal members
         if type(key) is frozenset:
             inner = list(map(plain, key))
-            members += sum(type(one) is not str for one in inner)
+            members += sum(type(member) is not str for member in inner)
         if members > MAX_HASHED or isinstance(key, pd.CategoricalDtype):
             raise ValueError(f"keys cannot be categorical dtypes, or sets with over {MAX_HASHED} values besides text")
         if type(key) is tuple:

@@ -1,10 +1,14 @@
-"""The frames and series of Polars, which are sent as Arrow tables.
+"""Converts the frames and series of Polars to Arrow tables for sending, and back; see ``arrow_tables.py``.
 
-Polars only gets the types and the metadata that it writes itself. It would expand others, such as a dictionary of long
-lists, far beyond the size of the message.
+``_types/custom_types.py`` uses ``TYPES``, at the end of this file. JSON has a readable form instead, with ``columns``
+and ``data``, and decoding accepts both forms. A *free value* takes no space in a message, as a null does in Arrow.
 
-A call of Polars costs as much as thousands of values, so all columns are converted together. Only after a failure are
-they converted one by one, to find the column.
+The rules of this file:
+
+* A table from a peer only reaches Polars if it has types and metadata that Polars writes itself. Polars would expand
+  other types, such as a dictionary of long lists, far beyond the size of the message.
+* A call into Polars costs as much as thousands of values, so all columns are converted together. Only after a failure
+  are they converted one by one, to name the column in the error.
 """
 
 import contextlib
@@ -74,7 +78,10 @@ def _encode(frame: Any) -> memoryview:
 
 
 def _naming_columns(convert: Callable[[Any], Any], whole: Any, names: list[str], single: Callable[[int], Any]) -> Any:
-    """Convert a frame or a table. If that fails, raise the error of the first column that fails alone."""
+    """Return ``convert(whole)``. If that fails, raise the error of the first column that fails alone.
+
+    ``single`` takes the position of a column, and returns a frame or a table with only that column.
+    """
     try:
         with naming("its columns"):
             return convert(whole)
@@ -86,7 +93,7 @@ def _naming_columns(convert: Callable[[Any], Any], whole: Any, names: list[str],
 
 
 def _table(frame: Any) -> Any:
-    """Return a table, if Polars reads that back with the same dtypes."""
+    """Return a frame as an Arrow table, or raise ``TypeError`` if Polars would not read the same dtypes back."""
     dtypes = frame.dtypes
     table = None if any(isinstance(dtype, pl.Object) for dtype in dtypes) else _exported(frame)
     if table is None or _imported(table.slice(0, 0)).dtypes != dtypes:
@@ -142,7 +149,7 @@ def _has_text(dtype: Any) -> bool:
 
 
 def _least_bytes(value: Any) -> int:
-    """Return the size of all text and bytes. After a join, many rows share the same."""
+    """Return the size of all text and bytes in the rows. That can far exceed their memory, as after a join."""
     frame = value.to_frame() if isinstance(value, pl.Series) else value
     columns = [frame.to_series(at) for at, dtype in enumerate(frame.dtypes) if _has_text(dtype)]
     with contextlib.suppress(ValueError), naming("its text"):  # encoding reports what is wrong
@@ -155,7 +162,7 @@ def _least_bytes(value: Any) -> int:
 def _decode(stream: memoryview) -> Any:
     table = decode_table(stream).replace_schema_metadata()
     size = memory_bytes(stream)
-    is_shared = size == 0
+    is_shared = size == 0  # The stream is a repeated argument, in memory that worker processes share.
     if is_shared:
         # Only columns below a quarter of the average are copied: each job would pay for more.
         size = 2 * stream.nbytes // max(table.num_columns, 2)
@@ -180,6 +187,7 @@ def _detached(table: Any, message_bytes: int) -> Any:
 
 
 def _imported(table: Any) -> Any:
+    """Return an Arrow table as a frame, if Polars can safely read all its types."""
     for field in (inner for column in table.schema for inner in fields_in(column)):
         kind = field.type
         if pa.types.is_float16(kind) and not _HAS_FLOAT16:

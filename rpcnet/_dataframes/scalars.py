@@ -1,4 +1,7 @@
-"""The scalars of numpy and pandas as annotations. Each is sent as the equal builtin, and accepts that too."""
+"""Lets annotations name the scalars of numpy and pandas, such as ``np.float32`` or ``pd.Timestamp``.
+
+Each is sent as the equal builtin, and the sender may also pass that builtin. ``_types/custom_types.py`` uses ``TYPES``.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from rpcnet._types.custom_types import NUMPY_SCALARS, CustomType
 
 
 def _number(cls: Any, value: Any) -> Any:
-    """Return a number as a scalar of numpy, which would wrap around or become infinite if it is too large."""
+    """Return a number as a scalar of numpy. A number that is too large is rejected: numpy would change it."""
     if issubclass(cls, np.integer):
         limits = np.iinfo(cls)
         if not limits.min <= value <= limits.max:

@@ -47,7 +47,7 @@ def read_service(description: Mapping[str, Any]) -> ServiceSchema:
     match description:
         case {"name": str() as name, "version": int() as version, "methods": dict() as methods}:
             return ServiceSchema(
-                name, version, {method: read_method(each, f"{name}.{method}") for method, each in methods.items()}
+                name, version, {method: read_method(data, f"{name}.{method}") for method, data in methods.items()}
             )
     raise Unreadable("the node's answer is not a description of a service")
 
@@ -84,10 +84,10 @@ def service_text(service: ServiceSchema, nodes: Sequence[str] = ()) -> str:
     shown = service.methods.values()
     on = f", on {', '.join(nodes)}" if nodes else ""
     lines = [f"service {service.name}, version {service.version}{on}"]
-    lines += [f"  {line}" for each in shown for line in _method_lines(each)]
+    lines += [f"  {line}" for method in shown for line in _method_lines(method)]
     seen: dict[str, None] = {}
-    for each in shown:
-        for definition in _definitions(each):
+    for method in shown:
+        for definition in _definitions(method):
             seen.setdefault("\n".join(definition))
     return "\n\n".join(["\n".join(lines), *seen])
 

@@ -23,27 +23,28 @@ _LENGTHS = {"string": "Length", "array": "Items", "object": "Properties"}
 
 
 def _marks(metadata: Iterable[Any]) -> Iterator[Any]:
-    for one in metadata:
-        if isinstance(one, Constraint) or is_field_info(one):
-            yield from _marks(one.metadata)
-        if comes_from(one, "pydantic", "annotated_types", "msgspec"):
-            yield one
+    """Yield the metadata of the known libraries, including what a ``Field`` or a ``Constraint`` contains."""
+    for item in metadata:
+        if isinstance(item, Constraint) or is_field_info(item):
+            yield from _marks(item.metadata)
+        if comes_from(item, "pydantic", "annotated_types", "msgspec"):
+            yield item
 
 
 def notes_of(metadata: Iterable[Any]) -> Schema:
     """Return the keywords that explain a value."""
-    found: Schema = {}
+    keywords: Schema = {}
     for mark in _marks(metadata):
         if isinstance(description := getattr(mark, "description", None), str):
-            found["description"] = description
+            keywords["description"] = description
         if isinstance(examples := getattr(mark, "examples", None), list) and _is_json(examples):
-            found["examples"] = examples
+            keywords["examples"] = examples
         if getattr(mark, "deprecated", None):
-            found["deprecated"] = True
+            keywords["deprecated"] = True
         for name in ("json_schema_extra", "extra_json_schema"):
             if isinstance(extra := getattr(mark, name, None), dict) and _is_json(extra):
-                found |= extra
-    return found
+                keywords |= extra
+    return keywords
 
 
 def constrained(schema: Schema, metadata: Iterable[Any]) -> Schema:
@@ -51,18 +52,18 @@ def constrained(schema: Schema, metadata: Iterable[Any]) -> Schema:
     marks = list(_marks(metadata))
     if "anyOf" in schema and marks:
         return {**schema, "anyOf": [constrained(member, marks) for member in schema["anyOf"]]}
-    found = dict(schema)
+    result = dict(schema)
     kind = schema.get("type")
     for mark in marks:
         if kind in ("integer", "number", ["string", "number"]):
             bounds = ((keyword, getattr(mark, name, None)) for name, keyword in _BOUNDS.items())
-            found |= {keyword: _number(bound) for keyword, bound in bounds if _is_number(bound)}
+            result |= {keyword: _number(bound) for keyword, bound in bounds if _is_number(bound)}
         elif isinstance(kind, str) and kind in _LENGTHS and schema.keys().isdisjoint(("enum", "contentEncoding")):
             lengths = ((end, getattr(mark, f"{end}_length", None)) for end in ("min", "max"))
-            found |= {end + _LENGTHS[kind]: length for end, length in lengths if length is not None}
+            result |= {end + _LENGTHS[kind]: length for end, length in lengths if length is not None}
             if kind == "string" and (pattern := getattr(mark, "pattern", None)) is not None:
-                found["pattern"] = getattr(pattern, "pattern", pattern)
-    return found
+                result["pattern"] = getattr(pattern, "pattern", pattern)
+    return result
 
 
 def _is_number(value: Any) -> bool:

@@ -180,9 +180,8 @@ class _ModelConversions(Conversions):
         elif form is Form.UNION and kind in (dict, list) and (member := members_by_wire(arguments).get(kind)):
             return self._data(member, packed)
         elif form is Form.DICT and kind is dict:
-            self._value(
-                types.GenericAlias(dict, (strip(arguments[0]), None)), dict.fromkeys(packed)
-            )  # checks the hashes
+            # Unpacking the keys alone checks their hashes.
+            self._value(types.GenericAlias(dict, (strip(arguments[0]), None)), dict.fromkeys(packed))
             items = ((key, arguments[1], one) for key, one in packed.items())
             return dict(zip([self._data(arguments[0], key) for key in packed], self._each(items), strict=True))
         elif form is Form.TUPLE and kind is list and len(packed) == len(arguments):
@@ -255,7 +254,7 @@ class InputConversions(_ModelConversions):
 
     def __init__(self, max_depth: int, max_bytes: int, *, tries_objects: bool = True) -> None:
         super().__init__(max_depth, max_bytes, tries_objects=tries_objects)
-        # With these conversions, each level of a recursive class could double the work.
+        # If the extra runs used this object's own conversions, each level of a recursive class could double the work.
         once = _ModelConversions(max_depth, max_bytes, tries_objects=False)
         self._as_data, self._as_object = once._data, once._value  # noqa: SLF001 - of this file
         self._checking_reader = functools.cache(_checking_reader)

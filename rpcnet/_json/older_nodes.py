@@ -1,4 +1,7 @@
-"""Describe the JSON of a method from its ordinary description, which is all that an older node offers."""
+"""Describes the JSON of a method for OpenAPI, from its ordinary description alone.
+
+A gateway needs this for older nodes. Newer nodes describe their JSON themselves, with ``describing.py``.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""The schema of a service as CDDL (RFC 8610), for programs in other languages and for people.
+"""Writes the description of a service as CDDL (RFC 8610), the schema language of CBOR.
+
+The text is for people, and for programs in other languages. In CDDL, a *rule* defines a name, as in ``id = tstr``.
 
 The rules of this file:
 
@@ -77,9 +79,13 @@ class _Writer:
 
     def __init__(self) -> None:
         self._taken = dict.fromkeys((*_PRELUDE, *_OWN))
+        """The names of rules that are in use."""
         self._names: dict[str, str] = {}
+        """The name of the rule for each class, enum, array and message, by a text that identifies its meaning."""
         self._named: list[str] = []
+        """The text of these rules."""
         self._own: dict[str, None] = {}
+        """The rules from ``_OWN`` that are needed."""
 
     def method(self, method: MethodSchema) -> Iterator[str]:
         types = _MethodTypes(self, method)
@@ -108,7 +114,7 @@ class _Writer:
         if meaning not in self._names:
             self._names[meaning] = rule = self.fresh(name)
             place = len(self._named)
-            self._named.append("")
+            self._named.append("")  # Reserve the place, so that the rule precedes the rules that it refers to.
             self._named[place] = f"{rule} = {_MethodTypes(self, method).definition(method.definitions[name])}"
         return self._names[meaning]
 
@@ -123,8 +129,11 @@ class _Writer:
                 self._named.append(f"{rule} = {elements}")
             else:
                 sizes = (
-                    ["* uint"] if found.shape is None else ["uint" if one is None else str(one) for one in found.shape]
+                    ["* uint"]
+                    if found.shape is None
+                    else ["uint" if size is None else str(size) for size in found.shape]
                 )
+                # 40 and 1040 are the tags for the dimensions of an array, in row-major and in column-major order.
                 pair = f"[[{', '.join(sizes)}], {rule}.elements]"
                 single = f"{rule}.elements / " if found.shape is None else ""
                 self._named.append(f"{rule} = {single}#6.40({pair}) / #6.1040({pair})")
@@ -155,6 +164,8 @@ class _Writer:
 
 
 class _MethodTypes:
+    """Writes the types of one method as CDDL expressions."""
+
     def __init__(self, writer: _Writer, method: MethodSchema) -> None:
         self._writer = writer
         self._method = method
@@ -162,8 +173,8 @@ class _MethodTypes:
     def arguments(self) -> str:
         """Return the array of the arguments, with one alternative for each number of optional ones that may be sent."""
         parameters = self._method.parameters
-        entries = [f"{_identifier(one.name)}: {self.of(one.type)}" for one in parameters]
-        least = max((number for number, one in enumerate(parameters, 1) if one.required), default=0)
+        entries = [f"{_identifier(parameter.name)}: {self.of(parameter.type)}" for parameter in parameters]
+        least = max((number for number, parameter in enumerate(parameters, 1) if parameter.required), default=0)
         return "\n  / ".join(f"[{', '.join(entries[:count])}]" for count in range(least, len(entries) + 1))
 
     def record(self, fields: tuple[FieldSchema, ...]) -> str:

@@ -1,20 +1,23 @@
-"""Contracts: the codecs, descriptions and hashes of a service, from its class or from a server's description.
+"""A :class:`Contract` holds what is derived from the definition of a service: its codecs, descriptions and hashes.
+
+A *description* is a method as plain data; see ``schema.py``. Client and server compare a short hash of it first. Only
+if the hashes differ do they compare the descriptions themselves, with ``compatibility.py``.
 
 The rules of this file:
 
 * A contract is created once per class and cached as long as the class exists, so ``node.stub(Service)`` may be called
   in a loop.
-* Hashes are equal if the wire formats are the same, and the values mean the same. The names of methods, services and
-  classes are left out. The names of parameters and enum members are not sent either, but are included, so that swapped
-  ones are noticed; so are defaults. Anything without an order on the wire is sorted. Classes are numbered in order of
-  appearance, so a class may contain itself. A protobuf message counts by its full name alone.
-* Equal hashes only save the comparison of the descriptions. Released versions hash neither the names of members nor
-  defaults, so they compare the descriptions of such methods.
-* A contract that a server has described uses the server's descriptions unchanged, so it matches that server without
-  further checks. Its values are not converted: every annotation is Any, and the caller knows from the description what
-  they mean.
-* Declared errors of such a contract arrive as classes with their names. Code is generated for their fields, so names
-  that are not plain identifiers are not allowed: such errors arrive as their status.
+* Two hashes are equal if the wire formats are the same, and the values mean the same. The names of methods, services
+  and classes are left out. The names of parameters and enum members are included although they are not sent, so that
+  swapping two of them is noticed. Defaults are included too.
+* For hashing, anything that has no order on the wire is sorted. Classes are numbered in order of appearance, so a class
+  may contain itself. A protobuf message counts by its full name alone.
+* Released versions hash neither the names of members nor defaults. That only costs a comparison of the descriptions.
+* A caller without the service's class, such as a gateway, gets a contract from :func:`described_service`. It uses the
+  server's description unchanged, so it matches that server without further checks. Its values are not converted: every
+  annotation is ``Any``, and the caller knows from the description what the values mean.
+* The declared errors of such a contract are classes that are created from their names. Code is generated for their
+  fields, so all names must be plain identifiers. An error with any other name arrives only as its status.
 """
 
 from __future__ import annotations
@@ -73,11 +76,12 @@ def _hash_of(method: MethodSchema) -> str:
 
 
 class _Canonicalizer:
-    """Converts a description to its canonical form."""
+    """Converts a description to the form that is hashed, which has only what matters for compatibility."""
 
     def __init__(self, method: MethodSchema) -> None:
         self._side = Side("", method)
         self._numbers: dict[str, int] = {}
+        """The number of each class that has appeared so far, by its name."""
 
     def method(self) -> Any:
         method = self._side.method
@@ -135,23 +139,24 @@ class Contract:
     json_descriptions: dict[str, dict[str, Any]] = attrs.field(factory=dict, init=False)
     """The descriptions of its JSON by style, as far as they are known."""
     fetch_json_description: Callable[[str], Awaitable[dict[str, Any]]] | None = attrs.field(default=None, init=False)
-    """Returns that of another style, if only worker processes have the classes."""
+    """Takes a style, and fetches the description of the JSON. It is set if only worker processes have the classes."""
     reflected: dict[str, dict[str, Any]] = attrs.field(factory=dict, init=False)
     """The descriptions that peers have asked for, by the name of the service or method."""
     is_replaced: bool = attrs.field(default=False, init=False)
     """Whether :func:`use_contract` has chosen another contract for new stubs."""
     _codecs: dict[tuple[int, int, Engine | None], Mapping[str, MethodCodec]] = attrs.field(factory=dict)
     _described: Mapping[str, Mapping[str, Any]] | None = None
+    """The descriptions of the methods, if a server has provided them; otherwise they come from ``definition``."""
     asks_for_json: ClassVar[bool] = False
     """Whether its calls ask the server to answer with JSON, which older servers cannot; see ``_json/bodies.py``."""
 
     def codecs(self, max_depth: int, max_bytes: int, engine: Engine | None = None) -> Mapping[str, MethodCodec]:
         """Return the codec of each method, by name. ``engine`` is the native codec, from ``native_codec()``."""
         key = (max_depth, max_bytes, engine)
-        found = self._codecs.get(key)
-        if found is None:
-            found = self._codecs[key] = self._compile(max_depth, max_bytes, engine)
-        return found
+        codecs = self._codecs.get(key)
+        if codecs is None:
+            codecs = self._codecs[key] = self._compile(max_depth, max_bytes, engine)
+        return codecs
 
     def _compile(self, max_depth: int, max_bytes: int, engine: Engine | None) -> Mapping[str, MethodCodec]:
         return compile_service(self.definition, max_depth=max_depth, max_bytes=max_bytes, engine=engine)
@@ -182,10 +187,10 @@ _contracts: WeakKeyDictionary[type, Contract] = WeakKeyDictionary()
 
 def contract_of(definition: ServiceDefinition) -> Contract:
     """Return the contract of a service definition, creating it if necessary."""
-    found = _contracts.get(definition.contract)
-    if found is None or found.definition is not definition:
-        found = _contracts[definition.contract] = Contract(definition)
-    return found
+    contract = _contracts.get(definition.contract)
+    if contract is None or contract.definition is not definition:
+        contract = _contracts[definition.contract] = Contract(definition)
+    return contract
 
 
 def use_description(definition: ServiceDefinition, descriptions: Mapping[str, Mapping[str, Any]]) -> None:
@@ -250,6 +255,7 @@ def _parameter(field: FieldSchema) -> Parameter:
 
 
 def _error(name: str, described: ErrorSchema) -> type[ApplicationError] | None:
+    """Create the class of a described error; None if that is not possible, or not safe."""
     names = [field.name for field in described.fields]
     if described.status not in Status.__members__ or not all(map(_is_plain, (name, *names))):
         return None
