@@ -43,7 +43,8 @@ class _Table:
     __slots__ = ("_offsets", "data", "start")
 
     def __init__(self, data: bytes, start: int) -> None:
-        self.data, self.start = data, start
+        self.data = data
+        self.start = start
         offsets = start - self._read("<i", start)
         count = min(max(self._read("<H", offsets) - 3, 0) // 2, _MOST_FIELDS)
         self._offsets: tuple[int, ...] = struct.unpack_from(f"<4x{count}H", data, offsets)

@@ -193,7 +193,8 @@ def arrays_in(array: pa.Array) -> list[pa.Array]:
 
 def _joined(single: pa.Table) -> pa.Table:
     """Return a single column in one chunk, with wider indices if its chunks have too many categories together."""
-    problem, name = None, single.field(0).name
+    problem = None
+    name = single.field(0).name
     for index in (pa.int8(), pa.int16(), pa.int32(), pa.int64()):
         try:
             return _cast(single, functools.partial(_widened, index)).combine_chunks()

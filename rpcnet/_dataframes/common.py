@@ -51,7 +51,8 @@ def json_cell(cell: Any) -> Any:
         return cell.isoformat()
     if isinstance(cell, dt.timedelta):
         seconds, rest = divmod(abs(cell), dt.timedelta(seconds=1))
-        return f"{'-' * (cell.days < 0)}PT{seconds}.{rest.microseconds:06}S"
+        sign = "-" if cell.days < 0 else ""
+        return f"{sign}PT{seconds}.{rest.microseconds:06}S"
     return json_cell(cell.item()) if hasattr(cell, "item") and cell.dtype.kind in "biuf" else str(cell)
 
 

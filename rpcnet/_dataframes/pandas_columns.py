@@ -217,7 +217,8 @@ def _pack_text(text: Any) -> list[Any]:
         text = text.chunk(0) if text.num_chunks == 1 else text.combine_chunks()
     mask = None
     if text.null_count:
-        mask, text = np.asarray(text.is_null()), text.fill_null("")
+        mask = np.asarray(text.is_null())
+        text = text.fill_null("")
     _, offsets, data = text.buffers()
     ends = np.frombuffer(offsets, np.int64, len(text) + 1, 8 * text.offset) if len(text) else np.zeros(1, np.int64)
     lengths = ends[1:] - ends[:-1]
@@ -477,15 +478,16 @@ def pack_cell(cell: Any, depth: int = MAX_CELL_DEPTH) -> Any:
     if depth <= 0:
         raise ValueError(f"a value nests deeper than {MAX_CELL_DEPTH} levels")
     if kind is dict:
-        return ["dict", *(pack_cell(one, depth - 1) for key in _hashable(cell) for one in (key, cell[key]))]
+        return ["dict", *(pack_cell(inner, depth - 1) for key in _hashable(cell) for inner in (key, cell[key]))]
     if kind in (list, tuple):
-        return [kind.__name__, *(pack_cell(one, depth - 1) for one in cell)]
+        return [kind.__name__, *(pack_cell(inner, depth - 1) for inner in cell)]
     if kind in (set, frozenset):
-        return [kind.__name__, *sorted((pack_cell(one, depth - 1) for one in _hashable(cell)), key=repr)]
+        return [kind.__name__, *sorted((pack_cell(inner, depth - 1) for inner in _hashable(cell)), key=repr)]
     if isinstance(cell, ExtensionArray) or (kind is np.ndarray and cell.ndim == 1 and cell.dtype == object):
         return ["column" if kind is np.ndarray else "array", pack_column(cell, depth - 3)]
     if kind is np.ndarray or isinstance(cell, np.generic):
-        pack_array(array := np.asarray(cell))  # as for text
+        array = np.asarray(cell)
+        pack_array(array)  # This raises for an array that cannot be sent, while the column can still be named.
         return cell if kind is np.ndarray else ["numpy", array]
     if isinstance(cell, (np.dtype, ExtensionDtype)):
         return ["dtype", pack_column(np.empty(0, cell) if isinstance(cell, np.dtype) else pd.array([], cell))]

@@ -132,7 +132,8 @@ def _decode_frame(sent: PandasFrame) -> Any:
     if "pandas" not in sent:
         columns = list(map(_json_column, columns_of(sent)))
         return _frame(columns, None, _json_index(sent), _json_labels(sent["columns"]))
-    (attributes, index), (_, _, axis, values) = _unpack_head(*sent["pandas"][:2]), sent["pandas"]
+    attributes, index, axis, values = sent["pandas"]
+    attributes, index = _unpack_head(attributes, index)
     with naming("the labels of the columns"):
         labels = unpack_axis(axis)
     if isinstance(values, list) and len(values) == len(labels):
@@ -194,7 +195,8 @@ def _decode_series(sent: PandasSeries) -> Any:
     if "pandas_series" not in sent:
         return _series(_json_column(cells_of(sent)), _json_index(sent), _json_label(sent.get("name")))
     attributes, index, name, values = sent["pandas_series"]
-    (attributes, index), name = _unpack_head(attributes, index), unpack_cell(name)
+    attributes, index = _unpack_head(attributes, index)
+    name = unpack_cell(name)
     series = _series(_each_column(unpack_column, [values], [name])[0], index, name)
     series.attrs = attributes
     return series

@@ -105,7 +105,7 @@ def _table(frame: Any) -> Any:
 def _exported(frame: Any) -> Any:
     if _VERSION >= (2, 2) or not any(dtype.is_nested() for dtype in frame.dtypes):
         return frame.rechunk().to_arrow()
-    frame = pl.DataFrame({one.name: _copied(one) if one.dtype.is_nested() else one for one in frame})
+    frame = pl.DataFrame({column.name: _copied(column) if column.dtype.is_nested() else column for column in frame})
     with naming(f"Polars {pl.__version__} cannot export it; upgrade to 2.2"):
         table = frame.rechunk().to_arrow()
         for column in table.columns:
@@ -244,12 +244,15 @@ def _from_json(cells: list[Any], name: str) -> Any:
 
 
 def _spend_on(columns: Iterable[Any]) -> None:
-    values = repeated = 0
+    """Charge the free values and the repeated bytes of some columns to the size limit of the JSON."""
+    values = 0
+    repeated = 0
     for series in columns:
         if series.dtype.is_nested() or series.dtype in (pl.Categorical, pl.Enum):
             with naming(f"column {series.name!r:.60}"):
                 array = _exported(series.to_frame()).column(0)
-                values, repeated = values + free_values(array), repeated + repeated_bytes(array)
+                values += free_values(array)
+                repeated += repeated_bytes(array)
         else:
             values += len(series) * (1 if series.dtype == pl.Null else -VALUES_PER_BYTE)
     spend_on_json(values=values, repeated_bytes=repeated)

@@ -253,7 +253,7 @@ class _Describer:
     def _named(self, described: Annotation, *, is_input: bool) -> Schema:
         """Return a reference to the schema of a class or an enum, which is added to ``schemas`` on first use."""
         if (described, is_input) not in self._keys:
-            wanted = key_of(described.class_name) + INPUT * is_input
+            wanted = key_of(described.class_name) + (INPUT if is_input else "")
             keys = itertools.chain([wanted], (f"{wanted}-{number}" for number in itertools.count(2)))
             key = self._keys[described, is_input] = next(key for key in keys if key not in self.schemas)
             self.schemas[key] = {}  # a placeholder, for a class that contains itself
@@ -283,10 +283,9 @@ class _Describer:
             properties[key] = self._from_pydantic(layout.adapter, is_input=False, field=key)
             required.append(key)
         if is_fastapi and layout.tag is not None:
-            properties, required = (
-                {layout.tag[0]: choice_schema(layout.tag[1:])} | properties,
-                [layout.tag[0], *required],
-            )
+            tag_key, tag_value = layout.tag
+            properties = {tag_key: choice_schema([tag_value])} | properties
+            required = [tag_key, *required]
         if is_fastapi and layout.is_array:
             return tuple_schema(list(properties.values())) | {"minItems": len(required)}
         schema = object_schema(properties, required, is_input=is_input)

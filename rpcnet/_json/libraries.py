@@ -75,7 +75,8 @@ def outermost(written: Any) -> tuple[Any, tuple[Any, ...]]:
     while True:
         origin = typing.get_origin(written)
         if origin is Annotated:
-            written, metadata = written.__origin__, (*written.__metadata__, *metadata)
+            metadata = (*written.__metadata__, *metadata)
+            written = written.__origin__
         elif getattr(origin, "_name", None) in QUALIFIERS:
             (written,) = typing.get_args(written)
         elif isinstance(written, typing.NewType):

@@ -118,7 +118,8 @@ class _ModelConversions(Conversions):
         self._adapter = functools.cache(lambda described: adapter_of(described.type))
         self._converters = functools.cache(self._field_converters)
         self._reader = functools.cache(_reader)
-        self._seen, self._inner = functools.cache(fields_seen_as_input), functools.cache(_fields_for_objects)
+        self._seen = functools.cache(fields_seen_as_input)
+        self._inner = functools.cache(_fields_for_objects)
 
     def _make(self, described: Annotation) -> Conversion:
         usual = super()._make(described)
@@ -132,7 +133,8 @@ class _ModelConversions(Conversions):
 
     def _validated(self, packed: Any, described: Annotation, seen: frozenset[str]) -> Any:
         """Create an object from packed data, giving its validators the ``seen`` fields as JSON data."""
-        inner, read = seen & self._inner(described), self._reader(described).read
+        inner = seen & self._inner(described)  # the seen fields that contain objects
+        read = self._reader(described).read
         data = self._object(copied_data(packed) if inner else packed, described, seen)
         tries_objects = inner and self._for_data is not self
         read = isolated(read, data) if tries_objects else read
@@ -167,7 +169,9 @@ class _ModelConversions(Conversions):
     def _data(self, annotation: Any, packed: Any) -> Any:
         """Return the JSON data for a packed value, with the names of fields, and ``[name, value]`` in unions."""
         described = describe(annotation)
-        form, arguments, kind = described.form, described.arguments, type(packed)
+        form = described.form
+        arguments = described.arguments
+        kind = type(packed)
         if kind is list and form is Form.LIST and describe(arguments[0]).form is Form.PLAIN:
             return self._value(types.GenericAlias(list, strip(arguments[0])), packed)  # quicker for vectors
         if form is Form.CLASS and _is_object(packed, described):
@@ -256,7 +260,8 @@ class InputConversions(_ModelConversions):
         super().__init__(max_depth, max_bytes, tries_objects=tries_objects)
         # If the extra runs used this object's own conversions, each level of a recursive class could double the work.
         once = _ModelConversions(max_depth, max_bytes, tries_objects=False)
-        self._as_data, self._as_object = once._data, once._value  # noqa: SLF001 - of this file
+        self._as_data = once._data  # noqa: SLF001 - of this file
+        self._as_object = once._value  # noqa: SLF001 - of this file
         self._checking_reader = functools.cache(_checking_reader)
 
     def of(self, annotation: Any) -> Conversion:

@@ -110,7 +110,8 @@ class NodeCodec(VariantCodec):
         if not any(is_seen_as_input(each, once=self._once) for each in annotations):
             return None
         conversions = (OnceConversions if self._once else InputConversions)(self._depth, self._limit)
-        native, method = NativeCodecs(None, conversions, self._depth), attrs.evolve(method, result=None, raises=())
+        native = NativeCodecs(None, conversions, self._depth)
+        method = attrs.evolve(method, result=None, raises=())
         return MethodCodec(method, conversions, native, max_depth=self._depth, max_bytes=self._limit)
 
     def _argument(self, parameter: Parameter, sent: object) -> object:
@@ -281,7 +282,8 @@ class NodeCodec(VariantCodec):
 
     def message_of(self, error: ApplicationError) -> str:
         """Return the message of a declared error. If that is its repr, fields that may hide something are left out."""
-        declared, message = self._declared(error), str(error.message)
+        declared = self._declared(error)
+        message = str(error.message)
         if declared not in self._hidden:
             self._hidden[declared] = hidden_fields(describe(declared))
         fields = class_fields(declared)

@@ -79,10 +79,11 @@ class _Describer:
 
     def _named(self, name: str, *, is_input: bool) -> Schema:
         if (name, is_input) not in self._keys:
-            key = key_of(name) + INPUT * is_input
+            key = key_of(name) + (INPUT if is_input else "")
             while key in self.schemas:
                 key += "_"
-            self._keys[name, is_input], self.schemas[key] = key, {}  # a placeholder, for a class that contains itself
+            self._keys[name, is_input] = key
+            self.schemas[key] = {}  # a placeholder, for a class that contains itself
             named = self._method.definitions[name]
             if named.kind == "class":
                 self.schemas[key] = self.fields(named.fields, is_input=is_input)

@@ -68,7 +68,9 @@ class PydanticReader:
     def __init__(self, annotation: Any, adapter: Any, *, is_converted: bool = False, once: bool = False) -> None:
         validator = functools.partial(_Validator, is_converted=is_converted, once=once)
         self._once = once
-        self._described, self._validator, self._is_converted = describe(annotation), validator(adapter), is_converted
+        self._described = describe(annotation)
+        self._validator = validator(adapter)
+        self._is_converted = is_converted
         kinds = {part["type"] for part in schema_parts(adapter.core_schema)}
         self._is_lazy = "generator" in kinds
         self._parses_text = "json" in kinds
@@ -129,9 +131,8 @@ class PydanticReader:
         """Validate data that has ``[name, value]`` in it, without hiding that input from validators."""
         if not self._seen_as_input:
             return self._validator(self._with_members(data, self._described, _Create.NAMED))
-        bare, exact = (
-            self._with_members(copied(data, {}), self._described, one) for one in (_Create.NONE, _Create.MISTAKEN)
-        )
+        bare = self._with_members(copied(data, {}), self._described, _Create.NONE)
+        exact = self._with_members(copied(data, {}), self._described, _Create.MISTAKEN)
         if difference(exact, bare) is None:
             return self._validator(exact)
         # Some members had to become objects, in which a validator may miss something. So validate the bare form too.

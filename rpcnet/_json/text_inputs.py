@@ -87,7 +87,9 @@ def read_in_both_forms(read: Callable[[Any], Any], data: Any) -> Any:
             if type(item) is Text:
                 kinds.setdefault(type(item.value), {})[item] = item.value
     every = {text: text.value for objects in kinds.values() for text in objects}
-    kept, read = dict[Text, Any](), isolated(read, filled(data, every)) if kinds else read
+    kept = dict[Text, Any]()
+    if kinds:
+        read = isolated(read, filled(data, every))
 
     def run(objects: dict[Text, Any]) -> Any:
         return outcome(read, filled(data, kept | objects))
@@ -103,7 +105,8 @@ def read_in_both_forms(read: Callable[[Any], Any], data: Any) -> Any:
         return made
     for objects in kinds.values():
         if not isinstance(made, Exception) and _counts(made, other := run(objects), objects, run):
-            made, kept = other, kept | objects
+            made = other
+            kept = kept | objects
     if isinstance(made, Exception):
         raise made
     return made

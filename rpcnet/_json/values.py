@@ -373,7 +373,8 @@ class Values:
             given = dict(zip(names, value, strict=False))
             aliases = {}
         else:
-            given, aliases = _of_type(dict, value, kind), forms.aliases
+            given = _of_type(dict, value, kind)
+            aliases = forms.aliases
         found: dict[str, Any] = {}
         for key, item in given.items():
             name = aliases.get(key) or key
@@ -461,7 +462,8 @@ class Values:
                 f"{_got(value)} {which} {' and '.join(fitting) or show(kind)}: write [name, value], "
                 f"the name being one of {', '.join(tagged)}"
             )
-        return list(*fitting.items())
+        ((tag, converted),) = fitting.items()
+        return [tag, converted]
 
     def _is_own_array(self, pair: list[Any], kind: TypeSchema) -> bool:
         """Return whether what looks like ``[name, value]`` is really a msgspec struct written as ``[tag, field]``."""

@@ -61,11 +61,11 @@ def to_cddl(description: Mapping[str, Any]) -> str:
         ValueError: it is not the description of a service.
     """
     methods = description.get("methods")
-    found = [read_description(method) for method in methods.values()] if isinstance(methods, Mapping) else []
-    if not found:
+    schemas = [read_description(method) for method in methods.values()] if isinstance(methods, Mapping) else []
+    if not schemas:
         raise ValueError("not the description of a service: it has no methods")
     writer = _Writer()
-    rules = [rule for method in found for rule in writer.method(method)]
+    rules = [rule for method in schemas for rule in writer.method(method)]
     head = f"; service {_comment(description.get('name'))}, version {_comment(description.get('version'))}"
     return "\n".join([head, *rules, *writer.rest()]) + "\n"
 
@@ -104,7 +104,8 @@ class _Writer:
         base = name = ".".join(map(_identifier, wanted.split(".")))
         number = 2
         while name in self._taken:
-            name, number = f"{base}_{number}", number + 1
+            name = f"{base}_{number}"
+            number += 1
         self._taken[name] = None
         return name
 
@@ -233,11 +234,11 @@ def _meaning(method: MethodSchema, name: str) -> str:
     reached: dict[str, str] = {}
     waiting = [name]
     while waiting:
-        one = waiting.pop()
-        if one in reached:
+        current = waiting.pop()
+        if current in reached:
             continue
-        definition = method.definitions[one]
-        reached[one] = repr(definition)
+        definition = method.definitions[current]
+        reached[current] = repr(definition)
         types = [field.type for field in definition.fields]
         while types:
             found = types.pop()

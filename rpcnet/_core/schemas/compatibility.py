@@ -82,13 +82,15 @@ def changes(client: Mapping[str, Any], server: Mapping[str, Any]) -> Changes:
     Raises:
         ValueError: one of them is not the description of a method.
     """
-    one = Side("client", read_description(client))
-    other = Side("server", read_description(server))
-    if one.method.shape != other.method.shape:
-        name, shape = one.method.full_name, one.method.shape
-        return Changes([f"{name}: the client calls it as {shape}, the server serves it as {other.method.shape}"], [])
+    client_side = Side("client", read_description(client))
+    server_side = Side("server", read_description(server))
+    called = client_side.method.shape
+    served = server_side.method.shape
+    if called != served:
+        name = client_side.method.full_name
+        return Changes([f"{name}: the client calls it as {called}, the server serves it as {served}"], [])
     try:
-        return _compare(one, other)
+        return _compare(client_side, server_side)
     except RecursionError:
         raise ValueError("not the descriptions of methods: they nest too deep") from None
 
