@@ -119,7 +119,7 @@ def _metadata_files() -> Iterator[tuple[str, Path]]:
                     yield f"{_METADATA[1:]}/{project.path.name}/{name}", project.path / name
 
 
-def _modules_of_home(found: Iterable[Path], roots: list[Path]) -> list[str]:
+def _modules_of_home(modules: Iterable[Path], roots: list[Path]) -> list[str]:
     """Return the modules that were only found because the whole home directory is below a root.
 
     These are probably the user's other projects: the modules in directories from which the program has imported
@@ -131,7 +131,7 @@ def _modules_of_home(found: Iterable[Path], roots: list[Path]) -> list[str]:
         return []
     directories = [*roots, *(path.parent for path in own_module_files())]
     used = {str(directory) for directory in directories if directory not in wide}
-    return [str(path) for path in found if path.parent not in wide and not is_within(str(path), used)]
+    return [str(path) for path in modules if path.parent not in wide and not is_within(str(path), used)]
 
 
 def own_module_files() -> list[Path]:
@@ -231,7 +231,7 @@ def _environment() -> tuple[str, ...]:
     """Return the directories of the standard library and of installed packages, each with a final separator."""
     places = [sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "scripts")]
     places += [str(Path(os.__file__).parent), str(_RPCNET)]
-    for index, entry in enumerate(_absolute(str(each)) for each in sys.path):
+    for index, entry in enumerate(_absolute(str(text)) for text in sys.path):
         if holds_packages(entry, index):
             places.append(str(entry))
     return tuple(f"{place}{os.sep}" for place in places)
@@ -244,7 +244,7 @@ def _roots() -> tuple[list[Path], list[Path]]:
     roots = first
     environment = _environment()
     standard = Path(os.__file__).parent
-    for index, entry in enumerate(_absolute(str(each)) for each in sys.path):
+    for index, entry in enumerate(_absolute(str(text)) for text in sys.path):
         is_checkout = index > 0 and entry == _RPCNET.parent  # of rpcnet, whose tests are no part of the program
         if entry == standard:
             roots = later

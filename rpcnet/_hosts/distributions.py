@@ -141,18 +141,18 @@ class Distribution:
 
 def distributions() -> dict[str, Distribution]:
     """Return all distributions by their canonical names."""
-    found: dict[str, Distribution] = {}
+    by_name: dict[str, Distribution] = {}
     for distribution in _on_path():
         # The first on `sys.path` wins, unless a later one shows that the project is copied, or the first has no
         # version.
-        first = found.setdefault(distribution.name, distribution)
+        first = by_name.setdefault(distribution.name, distribution)
         if first is not distribution and not first.is_copied and (distribution.is_copied or not first.version):
-            found[distribution.name] = distribution
-    return found
+            by_name[distribution.name] = distribution
+    return by_name
 
 
 def _on_path() -> Iterator[Distribution]:
-    for index, entry in enumerate(Path(str(each)).absolute() for each in sys.path):
+    for index, entry in enumerate(Path(str(text)).absolute() for text in sys.path):
         with contextlib.suppress(OSError):
             paths = [path for path in entry.iterdir() if path.name.endswith((".dist-info", ".egg-info", "EGG-INFO"))]
             is_in_environment = holds_packages(entry, index)

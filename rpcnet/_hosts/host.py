@@ -119,8 +119,8 @@ def hosts_by_name(hosts: Iterable[str | Host]) -> dict[str, Host]:
     Raises:
         ConfigError: it is not a list of hosts.
     """
-    given: object = hosts
-    if isinstance(given, (str, bytes)) or not isinstance(given, Iterable):
+    unchecked: object = hosts
+    if isinstance(unchecked, (str, bytes)) or not isinstance(unchecked, Iterable):
         raise ConfigError(f"hosts = {hosts!r}: must be a list, as in hosts=['localhost', 'm1']")
     named: dict[str, Host] = {}
     counts = Counter[str]()

@@ -39,6 +39,7 @@ _GREET_AND_LOAD = (  # any Python can greet, so that an old one is reported as s
     ".encode());os.set_blocking(0,True);os.set_blocking(1,True);"
     "exec(sys.stdin.buffer.read(int(sys.stdin.buffer.readline())))"
 )
+# The program that is sent after the greeting. It builds the keeper's package in memory, and runs its last module.
 _LOADER = """
 import sys, types
 sys.modules["rpcnet_keeper"] = types.ModuleType("rpcnet_keeper")
@@ -68,8 +69,8 @@ def uses_ssh(host: Host) -> bool:
 
 def is_activated() -> bool:
     """Return whether ``python3`` in this process's ``PATH`` belongs to its own environment."""
-    found = shutil.which("python3")
-    return found is not None and Path(found).parent.resolve() == Path(sys.executable).parent.resolve()
+    python = shutil.which("python3")
+    return python is not None and Path(python).parent.resolve() == Path(sys.executable).parent.resolve()
 
 
 def command_of(host: Host) -> list[str]:

@@ -64,8 +64,8 @@ class RecordLocks:
             import fcntl  # noqa: PLC0415 - Windows lacks it
 
             with suppress(OSError):
-                found = fcntl.fcntl(descriptor, _F_OFD_GETLK, _FLOCK.pack(fcntl.F_WRLCK))
-                return _FLOCK.unpack(found) != (fcntl.F_UNLCK,)
+                answer = fcntl.fcntl(descriptor, _F_OFD_GETLK, _FLOCK.pack(fcntl.F_WRLCK))
+                return _FLOCK.unpack(answer) != (fcntl.F_UNLCK,)
         with suppress(OSError):
             return self.is_locked(os.fstat(descriptor))
         return False

@@ -68,8 +68,10 @@ class Closure:
         for requirement in map(_parsed, added):
             self._add(requirement)
         for name in used:
-            if name in installed and name != "pip":  # which is often imported, and only installed if it is required
+            if name in installed and name != "pip":  # pip is often imported, but only installed if it is required
                 self._reach(name, "", frozenset())
+
+        # Choose the packages whose requirements pip must resolve, because the script's metadata may be incomplete.
         unresolvable = {name for name in self._with_requirers(self._broken) if not installed[name].is_of_system}
         pins = {
             installed[name]: _with_markers(_pin(installed[name]), markers)
@@ -78,25 +80,27 @@ class Closure:
         }
         self.added += [pin for distribution, pin in pins.items() if distribution.hides_requirements]
         self.compiled = [pin for distribution, pin in pins.items() if distribution.is_compiled]
+        """The pins that pip only resolves on a host with another system, where their wheels may require more."""
 
     def _add(self, requirement: Requirement) -> None:
         """Take an entry of ``install=``. If it leaves the origin or the version open, the script's own applies."""
         name = canonical(requirement.name)
-        own = self._installed.get(name)  # the script's own distribution of that name
-        if name == "rpcnet" or (own is not None and own.is_copied):
+        installed = self._installed.get(name)  # the script's own distribution of that name
+        if name == "rpcnet" or (installed is not None and installed.is_copied):
             raise ConfigError(f"install: the hosts get a copy of {name}, so remove it from the list")
-        if own is not None and own.source is not Source.INDEX:
-            _check_private(requirement, own)
-        if own is None or requirement.url or (requirement.specifier and own.source is not Source.URL):
+        if installed is not None and installed.source is not Source.INDEX:
+            _check_private(requirement, installed)
+        if installed is None or requirement.url or (requirement.specifier and installed.source is not Source.URL):
+            # The entry chooses its own version or origin.
             if not requirement.marker:
                 self.replaced.add(name)
             self.added.append(str(requirement))
-        elif not requirement.specifier.contains(_normalized(own.version), prereleases=True):
+        elif not requirement.specifier.contains(_normalized(installed.version), prereleases=True):
             raise ConfigError(f"install: the script has {name} from a URL, so give another version as '{name} @ URL'")
         elif requirement.extras:  # the script may lack what these require
-            line = _pin(own, f"[{','.join(sorted(requirement.extras))}]")
+            line = _pin(installed, f"[{','.join(sorted(requirement.extras))}]")
             self.added.append(f"{line} ; {requirement.marker}" if requirement.marker else line)
-        if own is not None:
+        if installed is not None:
             for extra in ("", *map(canonical, requirement.extras)):
                 self._reach(name, extra, frozenset())
 
@@ -126,15 +130,17 @@ class Closure:
 
     def _meets(self, requirement: Requirement) -> bool:
         """Return whether the script's environment meets a requirement."""
-        own = self._installed.get(canonical(requirement.name))
-        return own is not None and requirement.specifier.contains(_normalized(own.version), prereleases=True)
+        installed = self._installed.get(canonical(requirement.name))
+        return installed is not None and requirement.specifier.contains(
+            _normalized(installed.version), prereleases=True
+        )
 
     def _with_requirers(self, names: Iterable[str]) -> list[str]:
         """Return the names, and all distributions that require them directly or indirectly."""
-        found = list(names)
-        for name in found:  # the list grows during the loop
-            found += self._requirers.get(name, set()).difference(found)
-        return found
+        all_names = list(names)
+        for name in all_names:  # the list grows during the loop
+            all_names += self._requirers.get(name, set()).difference(all_names)
+        return all_names
 
     def pins(self) -> Iterator[str]:
         """Yield an exact requirement for each distribution that a host can fetch, and warn of the others."""
@@ -168,19 +174,20 @@ class Closure:
         ]
 
 
-def _check_private(requirement: Requirement, own: Distribution) -> None:
+def _check_private(requirement: Requirement, installed: Distribution) -> None:
     """Refuse an entry with which a host could ask its index for a private name by accident."""
-    is_local = own.source is Source.LOCAL
+    name = installed.name
+    is_local = installed.source is Source.LOCAL
     # In a range, a stranger's higher version would win.
     is_exact = any(clause.operator in ("==", "===") and "*" not in clause.version for clause in requirement.specifier)
     if is_local and not (requirement.url or is_exact):
         raise ConfigError(
-            f"install: the script has {own.name} from a path, and an index may have another package of that name; "
-            f"write '{own.name} @ URL', or '{own.name}=={own.version}' if the hosts' index has this very package"
+            f"install: the script has {name} from a path, and an index may have another package of that name; "
+            f"write '{name} @ URL', or '{name}=={installed.version}' if the hosts' index has this very package"
         )
     if requirement.marker and (is_local or requirement.url):
         raise ConfigError(
-            f"install: {own.name} is not from an index, so its entry must hold for all hosts; remove its marker"
+            f"install: {name} is not from an index, so its entry must hold for all hosts; remove its marker"
         )
 
 

@@ -22,11 +22,11 @@ from .project import Project, is_within, matcher, parents_of
 _MARKS = (".git", "pyproject.toml", "setup.py")
 
 
-def checked_paths(argument: str, given: object, example: str) -> list[str]:
+def checked_paths(argument: str, value: object, example: str) -> list[str]:
     """Return the entries of an argument as text, or raise ``ConfigError``."""
-    entries: list[Any] = list(given) if isinstance(given, Iterable) and not isinstance(given, (str, bytes)) else [None]
+    entries: list[Any] = list(value) if isinstance(value, Iterable) and not isinstance(value, (str, bytes)) else [None]
     if not all(isinstance(entry, (str, os.PathLike)) and "\0" not in os.fsdecode(entry) for entry in entries):
-        raise ConfigError(f"{argument} = {given!r}: must be a list of paths, as in {argument}={example}")
+        raise ConfigError(f"{argument} = {value!r}: must be a list of paths, as in {argument}={example}")
     return list(map(os.fsdecode, entries))
 
 

@@ -144,7 +144,7 @@ class TunnelPort:
 
     def explain(self, message: str) -> str:
         """Return the message of a failed connection without the address of its tunnel, which means nothing to users."""
-        return _ADDRESS.sub(lambda found: "" if found[0].startswith(" ") else "the host", message)
+        return _ADDRESS.sub(lambda match: "" if match[0].startswith(" ") else "the host", message)
 
     async def wait_readable(self) -> None:
         if self._arrived or self._is_closed:

@@ -1,4 +1,4 @@
-"""The socket on which a node asks a worker process what its running calls are doing, for example for their stacks.
+"""The socket on which a node asks a worker process for details of its running calls, such as their stacks.
 
 A request and its response are one line of JSON each.
 

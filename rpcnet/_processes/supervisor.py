@@ -490,7 +490,7 @@ class PoolSupervisor:
         was_given_up = process.is_superseded or self._is_closing or node_drains
         if process.ready_since is not None:
             if slot.previous is not None:
-                self._limit(slot.previous)  # or old processes with endless calls would pile up
+                self._limit(slot.previous)  # Its successor is being replaced too, so its time is up.
             slot.previous = slot.current
             slot.current = process
             slot.failed_starts = 0

@@ -39,28 +39,28 @@ def _touch(directory: str) -> None:
 
 def touch(directories: Iterable[str]) -> dict[str, tuple[int, int]]:
     """In the script: change the times of some directories, and return their identities."""
-    found = {}
+    identities = {}
     for directory in directories:
         with contextlib.suppress(OSError):
             _identity(directory)  # it may be a file
             _touch(directory)
-            found[directory] = _identity(directory)
-    return found
+            identities[directory] = _identity(directory)
+    return identities
 
 
 def look(directories: Iterable[str]) -> dict[str, tuple[int, int]]:
     """On a host: return the identities of those directories that it has, even if a file system hangs."""
-    found = {}
+    identities = {}
 
     def look_at_all() -> None:
         for directory in directories:
             with contextlib.suppress(OSError):
-                found[directory] = _identity(directory)
+                identities[directory] = _identity(directory)
 
     thread = threading.Thread(target=look_at_all, daemon=True)
     thread.start()
     thread.join(_LOOK_TIMEOUT)
-    return found.copy()
+    return identities.copy()
 
 
 def proved(touched: Mapping[str, Sequence[int]], seen: Mapping[str, Sequence[int]]) -> list[str]:

@@ -1,12 +1,15 @@
-"""Decides what happens to the changes of hosts, without I/O.
+"""Decides what happens to the files that tasks have changed on hosts, without I/O.
+
+A *name* is the path of a file on the script's machine. A *digest* is a hash of a file's content, and a *stamp* is a
+summary of its ``stat``. A version that is *kept aside* goes into a separate directory, so that it is not lost.
 
 The rules of this file:
 
 * For each name, a host remembers a *base*: the last version that it has exchanged with the script. A side has changed a
   file if it has something else now. The times of two machines are never compared.
-* A version only replaces or deletes its own base. Any other that is in its way, or that it loses to, is kept aside.
-* A version that a failed task may have written loses to one that deserves more trust, even if that has the old content.
-  The retry of a task often writes what an earlier run has written.
+* A version only replaces or deletes its own base. In any other conflict, the version that loses is kept aside.
+* A version that a failed task may have written loses to a version that deserves more trust, even if the winner has the
+  old content. The retry of a task often writes what an earlier run has written.
 * While tasks run, a dispute between healthy machines waits. It may be over a scratch file, which is gone in the end.
 
 Each branch has a named case in ``tests/hosts/test_mirror_decisions.py``.

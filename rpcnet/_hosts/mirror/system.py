@@ -21,8 +21,8 @@ def _file_system(device: int) -> str | None:
     if sys.platform == "linux":
         with contextlib.suppress(OSError):
             mounts = Path("/proc/self/mountinfo").read_text(encoding="ascii", errors="replace")
-            if found := re.search(rf"(?m)^\d+ \d+ {os.major(device)}:{os.minor(device)} .* - (\S+) ", mounts):
-                return found[1]
+            if match := re.search(rf"(?m)^\d+ \d+ {os.major(device)}:{os.minor(device)} .* - (\S+) ", mounts):
+                return match[1]
             return "btrfs"  # Its subvolumes are the usual devices without a mount.
     return None
 

@@ -113,7 +113,7 @@ class Tree:
     def _open_directory(self, path: str, *, creates: bool) -> int:
         """Open a directory part by part from its root, without following links. Optionally create the missing parts."""
         roots = [*self.project.roots, *map(os.path.dirname, self._followed.values())]
-        root = self._prefix or next(each for each in roots if is_within(path, [each]))
+        root = self._prefix or next(candidate for candidate in roots if is_within(path, [candidate]))
         descriptor = os.open(root, _AS_DIRECTORY)
         for part in filter(None, path[len(root) :].split("/")):
             parent = descriptor
@@ -178,27 +178,27 @@ class Tree:
             OSError: there are too many files, or a directory cannot be read. Skipping such a directory would make its
                 files count as deleted.
         """
-        found = {name: stamp for name in tops if (stamp := self.stamp(name)) is not None}
-        directories = [name for name, stamp in found.items() if stamp.is_directory]
+        stamps = {name: stamp for name in tops if (stamp := self.stamp(name)) is not None}
+        directories = [name for name, stamp in stamps.items() if stamp.is_directory]
         while directories:
             directory = directories.pop()
             try:
                 if self.is_environment(directory):
-                    found.pop(directory, None)
+                    stamps.pop(directory, None)
                     continue
                 self.__exit__()  # A descriptor that is still open may be that of a directory which has moved.
                 if on_directory is not None:
                     on_directory(directory, self.descriptor_of(directory))
-                directories += self._list(directory, found)
+                directories += self._list(directory, stamps)
             except OSError as error:
                 if (failure := failure_of(error)).cause is not Cause.CHANGED:
                     raise OSError(f"{self.project.shown(directory)} cannot be listed: {failure.text}") from None
-            if len(found) > MAX_FILES:
+            if len(stamps) > MAX_FILES:
                 raise OSError(
                     f"with {self.project.shown(directory)}, there are more than {MAX_FILES:,} files and directories; "
                     "list fewer paths, use exclude=, or pack small files into archives"
                 )
-        return found
+        return stamps
 
     def is_environment(self, directory: str) -> bool:
         """Return whether a directory is a virtual or a conda environment, and ``mirror=`` does not list it."""
@@ -206,7 +206,7 @@ class Tree:
         is_marked = any(os.access(f"{path}/{mark}", os.F_OK) for mark in ENVIRONMENT_MARKS)
         return is_marked and directory not in self.project.mirrored
 
-    def _list(self, directory: str, found: dict[str, Stamp]) -> list[str]:
+    def _list(self, directory: str, stamps: dict[str, Stamp]) -> list[str]:
         """Add the entries of a directory to a scan, and return the directories among them."""
         directories = []
         has_patterns = bool(self.project.exclude)
@@ -223,10 +223,10 @@ class Tree:
                 if may_be_skipped and self.project.skips(name, is_directory=is_directory):
                     remove_if_abandoned(entry.name, parent)
                     continue
-                found[name] = stamp
+                stamps[name] = stamp
                 if is_directory:
                     directories.append(name)
-                if len(found) > MAX_FILES:
+                if len(stamps) > MAX_FILES:
                     break
         return directories
 
