@@ -424,9 +424,8 @@ class WaitingCalls:
         if served is None or make is None or method is None or method.has_warned:
             return
         running = cast("Any", served.context or make(served))._handler.definition  # noqa: SLF001 - private only for users
-        if running.full_name == target.full_name or (
-            running.service_concurrency and running.service_name == target.name[0]
-        ):
+        shares_service_slots = running.service_concurrency and running.service_name == target.name[0]
+        if running.full_name == target.full_name or shares_service_slots:
             method.has_warned = True
             log.warning(
                 "%s calls itself, and keeps its slot meanwhile: it waits forever when all its slots do (concurrency)",

@@ -350,9 +350,8 @@ class Batcher:
 
     def _take(self, key: Hashable, now: float) -> _Batch:
         """Remove the next batch of a key from the queue, and start the timeouts of its calls."""
-        members = list(
-            itertools.islice((member for member in self._by_key[key] if member.is_live(now)), self._max_size)
-        )
+        live = (member for member in self._by_key[key] if member.is_live(now))
+        members = list(itertools.islice(live, self._max_size))
         for member in members:
             self._handler_timeouts.start(member.call, self._method.timeout)
         deadline = max(min(member.deadline, member.call.deadline) for member in members)
