@@ -57,9 +57,9 @@ def _prepare_serving(command: str) -> None:
         from .cli._first_process import leave_process_one  # noqa: PLC0415 - other commands need neither
         from .cli._hangup import hold_hangup  # noqa: PLC0415
 
-        leave_process_one()
+        leave_process_one()  # In a container, this may be process 1. The command then continues in a child process.
         if command == "run":
-            hold_hangup()
+            hold_hangup()  # SIGHUP asks for a reload, and must not end the process while it starts.
 
 
 if __name__ == "__main__":

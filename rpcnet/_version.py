@@ -1,4 +1,4 @@
-"""The version, written down here alone; packages are built with it, and asking what is installed would take longer."""
+"""The version of rpcnet. The build reads it from here, and so does the code, because package metadata is slower."""
 
 from __future__ import annotations
 

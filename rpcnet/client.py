@@ -58,7 +58,7 @@ class ClientHost:
     registry: NodeRegistry
     """Where workers are looked up."""
     listeners: Listeners
-    """Notified when a node changes."""
+    """Where the client registers callbacks, to be told when a node changes."""
     endpoint: Endpoint
     """Owns the connections."""
     config: RpcConfig
@@ -80,7 +80,7 @@ class ClientHost:
 
 
 class ClientOwner(Protocol):
-    """A :class:`Node`, or what :func:`connect_cluster` uses in place of one."""
+    """The object that gives a client its :class:`ClientHost`: a :class:`Node`, or a stand-in for a node."""
 
     def _client_host(self) -> ClientHost: ...
 
@@ -94,8 +94,8 @@ class ClusterClient:
         balancing: chooses among the matching workers; by default the owner of a key, and otherwise the least busy.
         retry: when a failed attempt is retried.
         hedge: when a slow call is also sent to a second worker; by default, never.
-        breaker: ejects a worker after a fixed number of failures. By default, a worker is only ejected if it fails more
-            often than the other workers.
+        breaker: ejects a worker after a fixed number of failures, so that calls avoid it for a while. By default, a
+            worker is only ejected if it fails more often than the other workers.
         limit: how many calls may be in flight on each worker, and how many may wait; None for the workers' own limits.
         middleware: runs around every call of this client, the outermost first; see :class:`Middleware`.
 

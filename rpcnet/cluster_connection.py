@@ -66,10 +66,10 @@ def connect_cluster(
     But it is invisible to the cluster: it takes no part in gossip, is not probed, and uses its own UDP port only for
     outgoing connections.
 
-    Entering is a checkpoint. It tries the seeds in order, starting the next one after half a second, and follows the
-    first that answers: the client then learns everything that this node learns, a moment later. When the node drains,
-    dies or becomes unreachable, the client follows another node that it knows to be alive, or else a seed. Until it
-    finds one, it keeps calling the nodes that it last knew. Leaving closes all connections without waiting.
+    Entering is a checkpoint. It tries the seeds in order, starting the next one after half a second. The client then
+    *follows* the first node that answers: that node sends its list of members, and every later change. When the node
+    drains, dies or becomes unreachable, the client follows another node that it knows to be alive, or else a seed.
+    Until it finds one, it keeps calling the nodes that it last knew. Leaving closes all connections without waiting.
 
     When a node fails, calls to it end as soon as the followed node reports the failure, or after
     ``config.silence_timeout``; calls that are safe to repeat are retried on other nodes. An unreachable node is
@@ -77,10 +77,10 @@ def connect_cluster(
 
     Args:
         seeds: where to find nodes: addresses, ``"host:port"``, and everything else that :class:`Node` accepts. Names,
-            files and other sources are queried while entering, and every 30 seconds after that. Each source may take 15
-            seconds, but delays the other seeds by ``config.connect_timeout`` at most. All nodes must use the same
-            address family, IPv4 or IPv6, which is detected while entering. Alternatively, the list may consist only of
-            relays: ``"ws://host:port"`` or ``"wss://host"``.
+            files and other sources are queried while entering, and every 30 seconds after that. A slow source gets 15
+            seconds, but the other seeds are tried after ``config.connect_timeout`` at the latest. All nodes must use
+            the same address family, IPv4 or IPv6, which is detected while entering. Alternatively, the list may consist
+            only of relays: ``"ws://host:port"`` or ``"wss://host"``.
         join: with ``"background"``, entering succeeds without a seed. Calls raise ``NoWorkers`` until a seed answers.
         name: the name in the client's certificate; default ``"client-<6 random letters>"`` or, with
             :meth:`Security.files`, the one in the given certificate.
@@ -96,7 +96,7 @@ def connect_cluster(
     Raises:
         ConfigError: an argument is wrong; raised by the call itself, before ``async with``.
         SecurityError: the security settings do not permit this address or this name.
-        JoinError: no seed could be followed, and ``join`` is ``"required"``; the message lists each with its answer.
+        JoinError: no seed could be followed, and ``join`` is ``"required"``; the message has each seed's answer.
         NodeCrashed: the client failed internally, which is a bug.
     """
     checked = _check_arguments(seeds, join, hedge, breaker, limit)  # The seeds and the relays.

@@ -116,11 +116,14 @@ class StatusError(RpcNetError):
     hops: tuple[Hop, ...] = ()
     remote_traceback: str | None = None
     wire_fields: tuple[str, bytes] | None = None
-    """The class name and the serialized fields of a declared error, until a contract that declares it decodes them."""
+    """For a received :class:`ApplicationError` that is not decoded yet: its class name and its serialized fields."""
     is_local: bool = False
     """Whether the caller's side rejected the call, so that the error says nothing about the node."""
     is_passed_on: bool = False
-    """Whether the error comes from a further call that the handler made, which was rejected and is not in ``hops``."""
+    """Whether the handler has only passed this error on: a call that it made was rejected before it could run.
+
+    Such a rejected call has no entry in ``hops``, so the error would otherwise look like the handler's own.
+    """
 
     def __init__(
         self,
@@ -189,7 +192,10 @@ class PermissionDenied(StatusError):
 
 
 class ResourceExhausted(StatusError):
-    """A limit was reached; the message has both numbers. Retry later; if the limit is rpcnet's own, nothing ran."""
+    """A limit was reached; the message has the limit and the amount. Retry later.
+
+    If the limit is rpcnet's own, nothing ran.
+    """
 
     status = Status.RESOURCE_EXHAUSTED
 
@@ -280,7 +286,7 @@ class _Message:
         text = None if error is None else vars(error).get(_TEXT)
         if text is None:
             return repr(error)
-        # In `super().__init__(name)`, the string may be the value of a field instead of a message.
+        # A custom __init__ may have passed the value of a field, as in `super().__init__(name)`. That is not a message.
         is_field = any(vars(error).get(field.name) is text for field in _fields(kind))
         return repr(error) if is_field else text
 
@@ -409,6 +415,7 @@ def _stored_parameters(cls: type) -> dict[str, Any]:
     function = vars(cls).get("__init__")
     if not isinstance(function, types.FunctionType):
         return {}
+    # The bytecode shows which attributes the function assigns.
     stored = [step.argval for step in dis.get_instructions(function) if step.opname == "STORE_ATTR"]
     known = {"message", *_RESERVED}.union(*map(own_annotations, cls.__mro__))
     try:

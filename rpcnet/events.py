@@ -6,8 +6,9 @@ A node reports what it learns about its cluster as events, which applications re
 The rules of this file:
 
 * An event is a frozen value. It says what changed, when (Trio time), on which node, and for which cause.
-* For each node, :class:`NodeJoined` comes first, :class:`NodeFailed` and :class:`NodeLeft` only come after it, and
-  ``(boot_id, incarnation)`` never decreases.
+* The events about one node are in order. :class:`NodeJoined` comes first, before any :class:`NodeFailed` or
+  :class:`NodeLeft`. The pair ``(boot_id, incarnation)`` of :class:`NodeInfo`, which is the version of what is known
+  about the node, never decreases.
 * Events report changes, and snapshots hold the state: after :class:`EventsDropped`, read the snapshot again.
 
 Events that only matter inside a node are in ``_core/signals.py``.
@@ -62,7 +63,7 @@ class NodeState(enum.Enum):
     ALIVE = "alive"
     """The node answers, or another node has heard from it recently."""
     SUSPECT = "suspect"
-    """The node did not answer a probe, and can still refute the suspicion. Calls avoid it."""
+    """The node did not answer a probe, but can still refute the suspicion by showing that it lives. Calls avoid it."""
     FAILED = "failed"
     """The node did not refute the suspicion in time. It gets no calls."""
     LEFT = "left"
@@ -252,10 +253,12 @@ class PartitionHealed(ClusterEvent):
 class WritableChanged(ClusterEvent):
     """``node.membership.writable`` changed: whether this node may do what only one side of a partition may do.
 
-    This event follows ``PartitionDetected`` and ``PartitionHealed`` if they cause the change. It comes without them if
-    the loss or return of nodes causes the change: after a loss that is not yet a partition, or if this node follows
-    other nodes that are not writable. With ``StaticQuorum`` and ``LeaseQuorum``, it also reports that the quorum has
-    not answered in time.
+    This event follows ``PartitionDetected`` and ``PartitionHealed`` if they cause the change. It also comes alone, in
+    these cases:
+
+    - Nodes were lost or have returned, but the loss does not count as a partition yet.
+    - This node knows too little about the cluster, and follows other nodes that are not writable.
+    - With ``StaticQuorum`` or ``LeaseQuorum``, the quorum has not answered in time.
     """
 
     writable: bool

@@ -17,8 +17,9 @@ The rules of this file:
   connection would take much longer to find that out.
 * Only regular files are replaced, and they keep their permissions. Symbolic links are followed. Pipes and devices are
   written directly.
-* Other users may be able to write to the same directory. So a link of another user is only followed to a file that this
-  other user owns. In a directory like /tmp, no data is written to the files and pipes of other users.
+* Another user who can write to the same directory could plant a link or a file there, to redirect or to read the data.
+  So a link of another user is only followed to a file that this other user owns. And in a shared directory like /tmp,
+  no data is written to the files and pipes of other users.
 * A file that the application has opened stays open after it was sent. The exception is a file that a handler has
   returned, because nobody else could close that.
 """
@@ -317,7 +318,7 @@ class _Transfer:
         transfers = _transfers_of_run()
         await self._take_over(transfers.get(output.path))
         try:
-            # Register this transfer. That keeps out other transfers of this Trio run, even without file locks.
+            # Register this transfer, unless another has the file. Within one Trio run, this works without file locks.
             if isinstance(output, _PartialFile) and transfers.setdefault(output.path, self) is not self:
                 raise _busy(output.name)
             await run_in_thread(output.open)
@@ -348,7 +349,8 @@ class _Transfer:
     async def _take_over(self, previous: _Transfer | None) -> None:
         """End the previous transfer of the same file, if there is one and it has stalled."""
         if previous is not None and previous.is_stalled:
-            # Each successor is twice as patient. Otherwise two slow senders could take over from each other forever.
+            # Until its first write, this transfer may stall for twice as long as the previous one. Otherwise two slow
+            # senders could take over from each other forever.
             self._stalled_after = 2 * previous._stalled_after  # noqa: SLF001 - of the same class
             await previous.give_way()
 
@@ -453,6 +455,7 @@ class _Output:
             self._file.truncate(0)
 
     def _check_owner(self, path: Path, status: os.stat_result) -> None:
+        """Refuse a file that another user has put into a shared directory like /tmp."""
         if file_system.is_planted(path, status):
             raise FailedPrecondition(f"{self.name}: {path.name} belongs to another user of this shared folder")
 

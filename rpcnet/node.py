@@ -77,8 +77,10 @@ class Node(AsyncOnly):
     """One member of a cluster; ``async with`` makes it join and serve, and leave at the end of the block.
 
     Entering binds the port, starts the tasks and contacts the seeds. It returns when the node has joined, or
-    immediately if there are no seeds. Leaving drains (running calls get ``config.drain_timeout`` seconds), says goodbye
-    and closes, all in bounded time, even if the block is cancelled. Exceptions of the block are not wrapped in a group.
+    immediately if there are no seeds. Leaving first drains: new calls are rejected, and running calls get
+    ``config.drain_timeout`` seconds. Then the node tells the cluster that it leaves, and closes its port. All that
+    takes a bounded time, and happens even if the block is cancelled. Exceptions of the block are not wrapped in a
+    group.
 
     Services that are async context managers are entered before the node joins. They are left after it has drained, in
     reverse order and all in one task. For that they have the rest of ``config.drain_timeout``, but at least 5 seconds.
@@ -245,7 +247,7 @@ class Node(AsyncOnly):
 
     @property
     def client(self) -> ClusterClient:
-        """The default client: balances by least connections, and makes up to three attempts."""
+        """The default client. It calls the owner of a key or else the least busy worker, with up to three attempts."""
         return self._assembly.client
 
     def stub(
@@ -288,7 +290,8 @@ class Node(AsyncOnly):
 
         ``async with node.events(NodeFailed) as events: async for event in events: ...``. Without arguments, all kinds
         of events are delivered. A slow subscriber delays nothing: beyond ``config.supervision.subscription_size``
-        waiting events, they are merged per node, and ``EventsDropped`` reports that. The iteration ends with the node.
+        waiting events, only the latest event about each node is kept, and ``EventsDropped`` reports that. The iteration
+        ends with the node.
         """
         return self._assembly.registry.subscribe(*kinds)
 

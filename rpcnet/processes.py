@@ -51,10 +51,11 @@ class ProcessStatistics:
 class ProcessPool:
     """An entry of ``services=`` whose handlers run in child processes: ``ProcessPool("shop:Orders", workers=4)``.
 
-    The node keeps one port, one name and one vote, and does not import the application. Each worker process imports it,
-    creates its own service objects, and finds its number in the environment variable ``RPCNET_WORKER_INDEX``. A call
-    with a key goes to the process that owns the key, and any other call to the least busy process. If a process dies,
-    only its calls fail, with :class:`Unavailable`, and it is restarted.
+    To the cluster, the node is still one member, with one port, one name and one vote. It does not import the
+    application. Each worker process imports it, creates its own service objects, and finds its number in the
+    environment variable ``RPCNET_WORKER_INDEX``. A call with a key goes to the process that owns the key, and any other
+    call to the least busy process. If a process dies, only its calls fail, with :class:`Unavailable`, and it is
+    restarted.
 
     Entering the node waits for the first process. It raises ``NodeCrashed`` with the traceback if none can start, and
     ``ConfigError`` on Windows. In a simulated cluster, the handlers run in the node.

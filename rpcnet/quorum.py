@@ -7,14 +7,15 @@ side may do. The classes here only describe the strategies; ``_core/partition/``
 The rules of this file:
 
 * Every node of a cluster must use the same strategy. Each node evaluates it from its own view of the cluster.
-* ``KeepMajority`` and ``KeepOldest`` count *voters*. On a writable side, the set of voters follows the joins and
-  failures of members within about a minute. A node that joins a side that is not writable gets no vote.
-* A node that starts on a side that is not writable is not writable either, until it meets a writable side. If all
-  older nodes of its side are gone, the only other way out of that state is to stop all nodes of the side together.
-  ``StaticQuorum`` is different: it counts the new node towards the quorum.
+* ``KeepMajority`` and ``KeepOldest`` only count the members that are *voters*. On a writable side, a new member becomes
+  a voter within about a minute, and a failed member stops being one. On a side that is not writable, a new member gets
+  no vote, so that starting more nodes cannot turn a minority into a majority.
+* So a node that starts on a side that is not writable is not writable either, until it meets a writable side. This
+  lasts even if all older nodes of its side are gone. The only other remedy is then to stop all nodes of the side
+  together. ``StaticQuorum`` is different: it counts the new node towards the quorum.
 * ``KeepMajority`` and ``KeepOldest`` are best effort, because they rely on the failure detector, which may be late.
-  With ``StaticQuorum`` and ``LeaseQuorum``, a node is only writable while it has recent answers. So two sides are
-  writable together for at most four times ``pause_tolerance``, or for 8 s if that is more.
+* ``StaticQuorum`` and ``LeaseQuorum`` give a guarantee, because a node is only writable while a quorum has answered it
+  recently. Two sides are writable together for at most four times ``pause_tolerance``, or for 8 s if that is more.
   ``docs/reference/failures.md`` lists the assumptions.
 * No strategy is a lock: a process can pause between reading ``writable`` and writing.
 * No strategy ends a process. A strategy decides ``writable``, and the application decides what follows from that.
@@ -72,15 +73,15 @@ class StaticQuorum(QuorumStrategy):
 
 @attrs.frozen
 class KeepOldest(QuorumStrategy):
-    """The side with the oldest member, by boot id, stays writable; for clusters whose oldest member has a special role.
+    """The side with the member that started first stays writable; for clusters in which that member has a special role.
 
-    With ``down_if_alone``, the oldest member is not writable if it has lost all other members, and these are at least
-    two. The other members then stay writable, if they have lost only the oldest member. Like ``KeepMajority``, this
-    strategy is best effort.
+    The oldest member is the one with the lowest boot id. If only that member is cut off or crashes, the whole rest of
+    the cluster would stop being writable. ``down_if_alone`` prevents that: the rest stays writable instead of the
+    oldest member, provided that the rest has at least two members. Like ``KeepMajority``, this strategy is best effort.
     """
 
     down_if_alone: bool = attrs.field(default=True)
-    """Whether the other members stay writable instead of the oldest member if that alone is cut off."""
+    """Whether the oldest member gives way to the other members if it is alone on its side."""
 
     @down_if_alone.validator
     def _is_bool(self, attribute: attrs.Attribute[bool], value: object) -> None:
@@ -92,14 +93,16 @@ class KeepOldest(QuorumStrategy):
 class LeaseQuorum(QuorumStrategy):
     """The side that holds an external lease stays writable; for example, a database row or an object in cloud storage.
 
-    As soon as one member has failed, every node requests the lease independently, and again every ``renew_interval``
-    until the cluster is whole. A node is writable when it has the lease and nothing has changed for ``stable_after``.
-    So every crash stops writes for some seconds. Without the lease, a node is only writable if all members have
-    answered recently: by default within 20 s. It requests the lease before that time ends.
+    While the cluster is whole, no lease is needed. A node is then writable as long as all members have answered it
+    recently: by default within 20 s. If an answer is missing, the node requests the lease before that time ends.
 
-    All nodes of one side should get the same answer. Let ``acquire`` write the lowest id of
-    ``node.membership.partition.reachable`` as the owner, and return whether that id is now the owner. The lease only
-    counts while the node with that id answers.
+    As soon as one member has failed, every node requests the lease independently, and again every ``renew_interval``
+    until the cluster is whole. A node is then writable if it has the lease, and no member has changed its state for
+    ``stable_after``. So every crash stops writes for some seconds.
+
+    ``acquire`` should give the same answer to all nodes of one side. For that, let it name the side after its lowest
+    node id, the first in ``node.membership.partition.reachable``. It tries to store that id as the owner of the lease,
+    and returns whether that id is now the owner. The lease only counts while the node with that id answers.
     """
 
     acquire: Callable[[], Awaitable[bool]] = attrs.field()
@@ -107,7 +110,8 @@ class LeaseQuorum(QuorumStrategy):
     renew_interval: float = attrs.field(default=10.0)
     """Seconds between the starts of two attempts; the lease must last longer than this and ``timeout`` together.
 
-    A node that was paused for longer than their sum does not have the lease until it has requested it again.
+    A node that was paused for longer than ``renew_interval + timeout`` does not have the lease until it has requested
+    it again.
     """
     timeout: float = attrs.field(default=5.0)
     """Seconds after which an attempt is cancelled and counts as False; not above ``renew_interval``."""

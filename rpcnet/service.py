@@ -196,13 +196,13 @@ def rpc(
         idempotent: whether running the method twice is harmless, so that a call with an unknown outcome may be retried.
         raises: the :class:`ApplicationError` classes that callers can catch; their names must differ.
         asyncio: whether this one method, an ``async def`` without streams, runs in an asyncio task. For a whole
-            service, use the flag of :func:`service`. False does not override that, and logs a warning there.
+            service, use the flag of :func:`service`. In such a service, False only logs a warning.
         allow: a selector over the verified tags of the caller; other callers get ``PermissionDenied``.
         key: the name of a parameter, or of a field as in ``"order.customer"``. Calls with the same value there go to
             the same process, as long as it is available and not much busier than the others.
-        spill_over: when a call goes to the next owner of its key instead of the first. That happens if the first owner
-            has this many calls more than twice the average of the other owners; ``math.inf`` for never. The default is
-            8, or the size of a batch if that is larger.
+        spill_over: how busy the process that owns a key must be before calls go to the key's next owner. Its calls must
+            exceed twice the average of the other owners by this number; ``math.inf`` for never. The default is 8, or
+            the size of a batch if that is larger.
         concurrency: how many calls of the method may run concurrently in each process. Further calls wait at their
             callers until some node can start them. It is not a part of the contract, so an override may change it.
         timeout: seconds that the handler may run; waiting for a slot, a thread or a batch does not count. It is then
@@ -298,9 +298,9 @@ def service(
         version: the version of the contract, from 1.
         asyncio: whether the service is written for asyncio: its ``async def`` methods, ``__aenter__`` and ``__aexit__``
             then run in asyncio tasks. Callers see no difference. By default as in the base class, and otherwise False.
-        enter: whether the node enters a service object that is a context manager. By default as in the base class.
-            Otherwise the node enters the object, unless the object only has ``__enter__`` and the application seems to
-            call that itself.
+        enter: whether the node enters a service object that is a context manager. By default as in the base class. If
+            no class sets it, the node enters the object, with one exception: the object has no ``__aenter__``, and the
+            application seems to call its ``__enter__`` itself.
         concurrency: how many calls of all its methods together may run concurrently in each process. Further calls
             wait at their callers until some node can start them. By default as in the base class, and otherwise
             unlimited. Periodic methods do not count, and batched ones are not allowed.
@@ -353,7 +353,7 @@ def _declare(cls: Any, *, name: str | None, version: Any, asyncio: Any, enter: A
     # Prepare the class for use, and register it.
     for method, definition in methods.items():
         _adopt_method(cls, functions[method], definition)
-    count_entries(cls)
+    count_entries(cls)  # So that a node can tell whether the application has entered an object itself.
     members = vars(cls).copy().values()
     service_functions.update(written(member) for member in members if type(member) is types.FunctionType)
     if asyncio:
@@ -369,7 +369,7 @@ def _declare(cls: Any, *, name: str | None, version: Any, asyncio: Any, enter: A
 
 def _adopt_method(cls: type, function: Callable[..., Any], method: MethodDefinition) -> None:
     """Prepare a method of a decorated class for local calls, and record on the method that it belongs to the class."""
-    if written(function) is function:
+    if written(function) is function:  # `written` returns the function inside a wrapper of @rpc.
         # The function has no wrapper. If it is an override without @rpc, it may need one, because it must be called in
         # the same way as the method that it overrides.
         wrapper = direct(function, streams=method.shape.streams_results)

@@ -71,7 +71,7 @@ class ClusterHealth:
     writable: bool
     """Whether this node may do what only one side of a partition may do."""
     is_reachable: bool = True
-    """Whether other nodes reach this node's address; False for two minutes after a sign that they do not."""
+    """Whether other nodes can reach this node's address; False for two minutes after a sign that they cannot."""
     halt_reason: str = ""
     """A human-readable reason why this node has no quorum, with the missing voters and the remedy; otherwise empty."""
 
@@ -97,8 +97,9 @@ class ClusterMembership:
     def phi(self, node_id: str) -> float:
         """Return how unlikely a node's silence would be if it were alive, as -log10 of the probability.
 
-        From 0 to about 3 while the node is not suspected (based on the latest probe), up to the threshold while it is
-        suspected, and infinite after it has failed or left; 0 for this node and for unknown nodes.
+        While the node is not suspected, the value comes from the latest probe, and is from 0 to about 3. While it is
+        suspected, the value may grow up to the threshold at which the node is declared failed. After it has failed or
+        left, the value is infinite. It is 0 for this node itself, and for unknown nodes.
 
         Args:
             node_id: the id or the name of the node.

@@ -1,6 +1,7 @@
 """Puts together a client that is not a member of a cluster, for ``rpcnet.connect`` and ``rpcnet.connect_cluster``.
 
-Both start in the same way: they find the addresses of their seeds, and open a port from which these can be reached.
+Both start in the same way: they look up their *seeds*, the addresses at which they first contact a server or a node,
+and open a port from which these can be reached.
 
 * An *endpoint* is one port with its QUIC connections. A port is either IPv4 or IPv6. If the seeds have addresses of
   both families, the client opens two endpoints, and later keeps only the one through which a seed has answered.
@@ -191,6 +192,7 @@ class ClientAssembly:
         follower = self._create_follower(
             endpoints, book, routes, answers, keeps_trying=None if is_required else addresses, begins_after=begins_after
         )
+        # Usually, entering waits until a node is followed. With `begins_after`, the caller waits for that itself.
         async with serving(follower, follower.enter if begins_after is None else trio.lowlevel.checkpoint):
             yield ClusterClient(self, retry=self._retry, middleware=self._middleware, **policies)
 
@@ -249,7 +251,7 @@ class ClientAssembly:
         """Look up the addresses of the seeds, and open the ports for them. A checkpoint.
 
         Returns:
-            The addresses, followed by the two results of :meth:`_open`.
+            The addresses of the seeds; the routes to them; and the reason for each address without a route.
         """
         timeout = self.config.connect_timeout
         deadline = trio.current_time() + timeout
@@ -280,7 +282,7 @@ class ClientAssembly:
         Args:
             addresses: the addresses to connect to.
             environment: resolves names and opens ports.
-            follows_cluster: whether other addresses may follow later, as far as the security settings allow it.
+            follows_cluster: whether the client will later dial other nodes than these, as ``connect_cluster`` does.
             is_required: whether to wait for slow lookups if no address resolves within ``connect_timeout``.
 
         Returns:
@@ -318,7 +320,8 @@ class ClientAssembly:
             families = dict.fromkeys(":" in ip for ip in ips)
             routes += [Route(endpoints[is_ipv6], address) for is_ipv6 in families if is_ipv6 in endpoints]
         if routes and is_required:
-            # The other seeds may be down, so a name with a slow lookup is tried last. Its dial looks it up again.
+            # Names whose lookup has not finished get a route too, because the other seeds may be down. They are tried
+            # last, and their dial looks them up again.
             routes += [Route(routes[0].endpoint, address) for address in resolved.late]
         return routes, resolved.failures
 

@@ -5,10 +5,11 @@ the outcomes of the node's calls, and turns its decisions into a tag of the node
 
     "Printing.submit:7,Printing.flush:8"
 
-The number after each method changes when the method fails again, which tells clients to keep avoiding the node.
+The number after each method is a serial number. It changes when the method fails again, which tells clients to keep
+avoiding the node.
 
-Clients also avoid a node on their own evidence, and report that to the node. These reports only appear in its
-statistics.
+A client may also decide by itself to avoid a node, and then reports that to the node. This file stores such reports
+too. They have no effect, except that they appear in the node's statistics.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ class FailureAnnouncer:
     def __init__(self, table: Callable[[], HandlerTable]) -> None:
         self._table = table
         self._methods = FailingMethods()
-        """Identifies each method by its number in the table."""
+        """Decides which methods are failing. It knows each method by its number in the table of handlers."""
         self._changed = trio.Event()
         self.tags: dict[str, str] = {}
         """What the node adds to its tags: either nothing, or the tag with the failing methods."""
@@ -96,7 +97,7 @@ class FailureAnnouncer:
             was_announced = number in methods.announced
             if not call.may_have_run or self._table().is_builtin(call):
                 return  # Only failures of the application's handlers count.
-            if methods.failed(number, call.session.peer_name, trio.current_time()):
+            if methods.failed(number, call.session.peer_name, trio.current_time()):  # True if the tag has to change.
                 self._changed.set()
                 if not was_announced and (handler := self._table().get(number)) is not None:
                     log.warning("%s fails for all callers, who now prefer other nodes", handler.definition.full_name)

@@ -15,8 +15,9 @@ The rules of this file:
 * The goodbye is shielded too, so it must limit its own duration.
 * Errors of the body are raised without a group. A crash of the services cancels the body and raises
   :class:`NodeCrashed`.
-* Ctrl-C is never raised inside the services, or in a task that they start. It would cancel their nurseries, and with
-  them the calls that should drain. Trio delivers it to the main task instead, where it is raised without a group.
+* ``KeyboardInterrupt`` is never raised inside the services, or in a task that they start. There it would cancel their
+  nurseries, and with them the calls that should drain. Trio delivers it to the main task instead, where it is raised
+  without a group.
 """
 
 from __future__ import annotations

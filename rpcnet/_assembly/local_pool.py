@@ -83,7 +83,13 @@ class LocalPool(ProcessPool):
         return self._inheritance.authkey
 
     def use_copy(self, layout: Layout, workers: int, authkey: bytes | None) -> None:
-        """Prepare a pool that was sent to a host, which has a copy of the program's files."""
+        """Prepare a pool that was sent to a host, so that it runs the host's copy of the program's files.
+
+        Args:
+            layout: where that copy is.
+            workers: the number of worker processes on this host.
+            authkey: the key of ``multiprocessing`` if the host is the script's own machine; otherwise None.
+        """
         self.workers = workers
         self._roots = []  # The host's sys.path already leads to all modules.
         self._inheritance = attrs.evolve(self._inheritance, layout=json.dumps(layout), authkey=authkey)

@@ -10,6 +10,13 @@ order of the start and the shutdown. The subclass in this file adds:
 A node tells the cluster about itself through its *record*, which gossip spreads. The record has the application's tags.
 It also has internal tags, which list the node's periodic methods, the services that are not ready, and the methods that
 keep failing. :meth:`NodeAssembly._publish_tags` combines them.
+
+Two terms concern partitions. A node is *writable* if it is on the side that may continue. With ``StaticQuorum`` and
+``LeaseQuorum``, it also needs a *proof* for that: recent answers from a quorum of nodes.
+
+Many methods here override a method of ``ServerAssembly``, which calls them at the right step. Two properties of that
+class are checks: ``self.running`` is ``self``, but raises before the port is open, and ``self.here`` also raises
+outside of the node's Trio run.
 """
 
 from __future__ import annotations
@@ -102,6 +109,7 @@ class NodeAssembly(ServerAssembly):
     _book: SeedBook
     """The sources of seeds: the configured seeds, and the nodes that this node knew before its restart."""
     _file: SnapshotFile | None = None
+    """The file of ``Node(snapshot=...)``, which keeps the known nodes and the boot id across restarts."""
     _has_tasks = False
     """Whether the supervised tasks are being started or have started, so that membership can take commands."""
     _joins_until = -math.inf
@@ -124,6 +132,7 @@ class NodeAssembly(ServerAssembly):
         bus = Bus(config.supervision.inbox_size)
         self.hub = SubscriptionHub(config.supervision.subscription_size)
         self._demand = UnseenDemand()
+        """Counts the calls that wait in clients, and that no worker knows of."""
         self.followers = Followers(self.hub)
         self.registry = NodeRegistry(bus, self.hub)
         self.membership = ClusterMembership(bus)
@@ -166,6 +175,7 @@ class NodeAssembly(ServerAssembly):
                 )
 
     def _check_member(self) -> None:
+        """Raise ``RuntimeError`` if the node does not run, or has left its cluster."""
         if self.here.record.state is NodeState.LEFT:
             raise RuntimeError("the node has left; create a new one to rejoin")
 
@@ -190,7 +200,8 @@ class NodeAssembly(ServerAssembly):
     async def _assemble(self, environment: Environment, security: Security) -> None:
         """Choose the name, open the port, create the node's first record, and prepare the join."""
         self.hub.thread = self.health.thread
-        self.bus.post(NodeTime(self.read_clock))
+        self.bus.post(NodeTime(self.read_clock))  # Readers of `writable` need the clock, because a proof expires.
+        # A program that has waited for enough nodes expects to be writable, so that wait includes the proof.
         self.registry._await_proof = functools.partial(await_proof, self.bus)  # noqa: SLF001 - private only for users
         check_admins(self.config.admins, names_are_free=not security.name_prefix)
         self.name = self._default_name(environment, security) if self._given_name is None else self._given_name
@@ -237,10 +248,12 @@ class NodeAssembly(ServerAssembly):
         self.local = attrs.evolve(self.local, tags=self._with_periodic(self.tags), services=self.table.service_names)
 
     def _is_ready_elsewhere(self, service: str) -> bool:
+        """Return whether another live node is ready for calls of a service."""
         others = (node for node in self.registry.alive() if node.id != self.local.id)
         return any(service in node.services and is_ready(node, service) for node in others)
 
     def _for_processes(self) -> dict[str, object]:
+        """Return what worker processes need in order to make calls in the name of this node."""
         # The worker processes run on this machine. If the port is bound to all addresses, they use loopback.
         host, port = parse_address(self.endpoint.address)
         local_host = host
@@ -290,7 +303,11 @@ class NodeAssembly(ServerAssembly):
         check_metadata(name, self._with_periodic(tags), self.table.service_names, self.config.gossip.max_metadata_bytes)
 
     def _with_periodic(self, tags: Mapping[str, str]) -> dict[str, str]:
-        """Return tags plus an internal tag that lists the periodic methods that must run on only one node."""
+        """Return tags plus an internal tag with the periodic methods that this node offers to run.
+
+        Most periodic methods run on only one node of the cluster. All nodes read these tags to agree on which node has
+        the *turn* for each method. Methods that run on every node are not listed.
+        """
         methods = [handler.definition for handler in self.table.periodic.values()]
         names = {method.full_name for method in methods if method.schedule and not method.schedule.on_each}
         if self._periodic is not None and self.endpoint.draining.is_set():
@@ -309,9 +326,11 @@ class NodeAssembly(ServerAssembly):
         return not self._has_started or is_joining(self.bus)
 
     def _is_writable(self) -> bool:
+        """Return False if a partition forbids periodic runs. During the start, a missing quorum is not reported."""
         return self._is_starting or self.membership.writable
 
     def _has_turn(self, method: MethodDefinition) -> bool:
+        """Return whether this node should run a periodic method now."""
         if self._is_starting:
             return False
         snapshot = self.registry.snapshot()
@@ -470,6 +489,7 @@ class NodeAssembly(ServerAssembly):
                 raise
             # The only seeds came from the snapshot file. All of these nodes may have been stopped.
             log.warning("%s found none of the nodes it knew and starts alone: %s", self.name, error)
+        # When the user's block begins, `writable` should be based on real answers of the quorum.
         await await_first_proof(self.bus)
         if is_joining(self.bus):  # With LeaseQuorum, the node has counted as not writable until now.
             self.bus.post(RequiredJoin(is_pending=False))
@@ -503,7 +523,10 @@ class NodeAssembly(ServerAssembly):
         self._has_left = True
 
     async def _stay_for_quorum(self) -> None:
-        """Stay a member while the others need this node's vote, at most for what remains of ``drain_timeout``."""
+        """Delay leaving while the other nodes would lose their quorum without this node's vote.
+
+        The delay ends with ``drain_timeout`` at the latest, which counts from the start of the shutdown.
+        """
         departure = Departure(self.local.id, self.config.partition.strategy, trio.current_time())
 
         def must_wait() -> bool:
@@ -581,6 +604,7 @@ class NodeAssembly(ServerAssembly):
             dropped_events={**self.bus.dropped(), "subscriptions": self.hub.dropped},
             restarts=dict(self.supervisor.restarts),
             avoided=self._failures.avoided(),
+            # The methods with a `concurrency` of their own, as opposed to a limit of their whole service.
             method_slots={
                 method: (slots.running, slots.capacity(0).slots)
                 for method, slots in self.table.slots.items()

@@ -49,7 +49,7 @@ class ProcessPools:
     Args:
         pools: the settings of the pools.
         table: the node's table of handlers, to which the methods of the pools are added.
-        owner: identifies the callers.
+        owner: tells the forwarders who has made a call.
         health: is told whether the services of the pools are ready.
         on_complete: is called when the table has all methods.
         is_ready_elsewhere: returns whether another node is ready for a service.
@@ -115,7 +115,7 @@ class ProcessPools:
                     is_ready_elsewhere=self._is_ready_elsewhere,
                 )
                 self._supervisors.append(supervisor)
-                # `ProcessPool.reload` may be called from any thread.
+                # `ProcessPool.reload` may be called from any thread, so it reaches the supervisor through the token.
                 reload = partial(token.run_sync_soon, supervisor.reload)
                 listeners = pool._on_reload  # noqa: SLF001
                 listeners.append(reload)
@@ -207,7 +207,8 @@ class ProcessPools:
             counters["processes"] += tuple(supervisor.statistics())
             counters["batches"].update(supervisor.batches())
             counters["loaded"].update(supervisor.loaded())
-            # The node counts a forwarded call as running, even while it waits for a worker process or inside one.
+            # The node has counted every forwarded call as running. But some of them still wait, for a worker process or
+            # inside one, so these are moved to the waiting calls.
             for service, count in supervisor.waiting_calls().items():
                 counters["waiting_calls"][service] += count
                 counters["running_calls"][service] = max(0, counters["running_calls"][service] - count)

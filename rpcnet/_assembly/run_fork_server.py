@@ -4,9 +4,9 @@ Most of the time that a worker process needs to start goes into importing rpcnet
 once: it imports what every worker process needs, but never the application, and then forks a worker process for each
 request of its node. ``_processes/fork_server.py`` has its loop and its protocol.
 
-A fork must look like a freshly started process. So it renews whatever the imports have drawn at random or noted about
-their process, and then continues as ``run_worker.py``. If the server finds that forking would not be safe, it exits,
-and the node starts its worker processes in the ordinary way.
+A fork must look like a freshly started process. So it renews the state that must differ between processes, such as the
+seeds of random generators and the start time, and then continues as ``run_worker.py``. If the server finds that forking
+would not be safe, it exits, and the node starts its worker processes in the ordinary way.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def main(app: str, pickler: str, requests: int, node: int) -> int:
 
     Args:
         app: the name of the application.
-        pickler: the file of cloudpickle on the path of the worker processes.
+        pickler: the file from which the worker processes would import cloudpickle; empty if there is none.
         requests: the descriptor of the socket for requests.
         node: the process id of the node.
     """
@@ -52,8 +52,9 @@ def main(app: str, pickler: str, requests: int, node: int) -> int:
     worker_process.warm_up()
     # Find all random generators, because libraries such as Trio have their own.
     generators = [value for value in gc.get_objects() if type(value) is random.Random]
-    # A collection in a fork would touch these objects, and so copy all their memory pages. The next imports are not
-    # frozen, because their modules will hold objects of the application, which must be finalized at the exit.
+    # Hide all existing objects from the garbage collector. A collection in a fork would write to them, and so make the
+    # system copy their memory pages. The next imports are not hidden, because their modules will hold objects of the
+    # application, which must be finalized at the exit.
     gc.freeze()
     # The executor imports cloudpickle. The program may have another version on its path, whose pickles the version of
     # this process could not load. In that case, each fork has to import the executor itself.
@@ -79,7 +80,8 @@ def main(app: str, pickler: str, requests: int, node: int) -> int:
     os.environ.update(forked.variables)
     arguments = [app, *map(str, forked.descriptors)]
     if journals.VARIABLE in forked.variables:
-        # The last descriptor is the journal. The variable has its number in the node, which is different here.
+        # The last descriptor is the journal, the file in which this process records its results. The variable has the
+        # number that the descriptor has in the node, so it must be replaced with the number in this process.
         os.environ[journals.VARIABLE] = arguments.pop()
     del forked  # Error trackers report local variables, and this variable may contain a secret.
     return run_worker.main(arguments)

@@ -5,7 +5,8 @@ application, and the other arguments are inherited file descriptors:
 
 * ``SOCKET`` carries the settings, the calls and all other messages between the node and this process.
 * ``LOG`` carries log records to the node.
-* ``CLAIMS`` is the pipe from which the process reads its permission to start each call.
+* ``CLAIMS`` is the pipe from which the process reads its permission to start each call. The node takes a call back by
+  reading that permission first.
 * ``INSPECTION`` lets the node ask which calls are running, even if the event loop of this process is blocked.
 * ``PARTS`` passes large arguments that several calls share. An old node does not pass this descriptor.
 
@@ -131,6 +132,7 @@ def _run_application(
         signal_exit: postpones a ``sys.exit`` in a signal handler until the services have been left.
     """
     homes = Homes()  # Decides in which thread each service is created and runs.
+    # The environment variables that the node has already read. If the application sets one of them, that is too late.
     read_variables = ReadVariables(settings.get("read_variables", ()))  # A node of 0.8.0 or earlier names none.
     is_executor = settings.get("is_executor", False)  # A node of 0.9.0 or earlier does not say.
 
@@ -174,7 +176,7 @@ def _exit_code_of(outcome: Outcome[None], sock: ProcessSocket) -> int:
 
 
 def _report_failure(error: BaseException, sock: ProcessSocket) -> None:
-    """Send an error to the node. The message says whether a setting is to blame, and has the reason or a traceback."""
+    """Send an error to the node, as ``(whether a setting is to blame, the reason or the traceback)``."""
     if isinstance(error, (ApplicationConfigError, ConfigError)):
         sock.tell(Message.FAILED, (True, printable(error)))
     else:
@@ -183,7 +185,7 @@ def _report_failure(error: BaseException, sock: ProcessSocket) -> None:
 
 
 def _agree_on_version(sock: ProcessSocket, settings: Mapping[str, Any]) -> bool:
-    """Return whether this process can serve its node, which may have started before an upgrade of rpcnet."""
+    """Return whether this process understands its node's version of the protocol, and tell the node the outcome."""
     if not OLDEST_NODE_VERSION <= settings["version"] <= SOCKET_VERSION:
         sock.tell(Message.FAILED, (True, OTHER_VERSION))
         return False

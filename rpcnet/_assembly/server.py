@@ -9,6 +9,8 @@ do little or nothing here. The life of both has these steps::
                 ... the body of the user's block runs ...
     goodbye     drain, and close the connections; then `run` is cancelled, and leaves the service objects
 
+To *enter* and to *leave* a service object means to call its ``__aenter__`` and ``__aexit__``, or their plain versions.
+
 To *drain* means to reject new calls and to wait for the running ones. Meanwhile, the server *hands back* waiting calls:
 it refuses them before they have started, so that their callers can safely send them to another node.
 
@@ -83,7 +85,8 @@ _MAX_EXPIRY_INTERVAL = 10.0
 _HAND_BACK_INTERVAL = 0.5
 """Seconds between two rounds of handing back calls during a drain.
 
-Calls are only sent on to other nodes after the first interval, when it is known which of them are stopping too.
+The first round assumes that no other node can take a call. Only after one interval is it known which other nodes are
+stopping too.
 """
 _BACKLOG_TIME = 1.0
 """Seconds within which callers notice a drain, and send the calls that have been waiting in their own queues."""
@@ -261,7 +264,8 @@ class ServerAssembly:
         self._is_assembled = True
         self._before_start()
         self._lifetime = serving(self, self._after_start, self.name)
-        # The tasks of the services start in a clean context. This records the context variables that they do inherit.
+        # The tasks of the services start in a clean context. `AppContext` records the context variables of the
+        # application that they inherit anyway, such as the precision of `decimal`.
         inherited_context = AppContext(takes_all=self.is_command)
         inherited_context.note()
         token = app_context.set(inherited_context)
@@ -486,11 +490,12 @@ class ServerAssembly:
     async def drain(self) -> None:
         """Reject new calls, and wait until the accepted calls have been answered. There is no timeout here.
 
-        Some calls may be waiting at their callers for a slot of this node. ``table.awaited`` has the methods for which
-        that is so. These methods still accept calls for a short while, so the drain also waits until ``backlogs_end``.
+        A method with ``concurrency`` has a limited number of *slots*, and further calls wait at their callers, in a
+        *backlog*. ``table.awaited`` has the slots for which callers were waiting when the drain began. These methods
+        still accept calls for a short while, so if there are any, the drain lasts at least until ``backlogs_end``.
         """
         backlogs_end = trio.current_time() + min(_BACKLOG_TIME, self.config.drain_timeout / 2)
-        self._hand_back(elsewhere=())
+        self._hand_back(elsewhere=())  # It is not known yet which other nodes keep running.
         with trio.move_on_after(self.config.leave_timeout):
             await self._begin_draining()
         while self.endpoint.calls.active or (self.table.awaited and trio.current_time() < backlogs_end):
@@ -508,9 +513,10 @@ class ServerAssembly:
         """Refuse the waiting calls that another node can serve, or that would not finish before the drain ends.
 
         Args:
-            elsewhere: the services that other nodes have. With None, time is up, and the other calls are refused too.
+            elsewhere: the services that other nodes have. None means that time is up, so waiting calls are refused even
+                if no other node has their service.
         """
-        # A drain that the application has requested without a shutdown has no end.
+        # If the application has called `drain()` without a shutdown, there is no time limit.
         began_at = math.inf if self._stop_began_at is None else self._stop_began_at
         seconds_left = began_at + self.config.drain_timeout - trio.current_time()
         self.table.hand_back(self.name, elsewhere, seconds_left)

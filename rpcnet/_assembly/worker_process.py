@@ -13,6 +13,9 @@ The start is a dialogue over that socket::
     NODE_RUNS                    -->     connects its client to the node, and gets the list of members
                                  <--     READY
     forwards calls               -->
+
+The node and the process may run different releases, if rpcnet was upgraded on disk while the node was running. The
+setting ``"version"`` is the version of the node's side of this protocol.
 """
 
 from __future__ import annotations
@@ -69,11 +72,17 @@ from .common import check_seeds
 _OF_THE_CLIENT = ("stub", "open_nursery", "workers", "registry", "events")
 """The attributes of a node that :class:`ParentNode` takes from the client of the worker process."""
 _COMPARES_SEEDS_SINCE = 3
-"""The ``SOCKET_VERSION`` from which a node compares the states of the random generators in its worker processes."""
+"""The first version of the protocol in which a node wants to know the states of this process's random generators.
+
+The node warns if several of its worker processes have the same state, because they would draw the same numbers.
+"""
 
 
 def warm_up() -> None:
-    """Fill the caches that every worker process needs, whatever it serves. Forks then inherit them."""
+    """Fill the caches that every worker process needs, whatever it serves.
+
+    The fork server calls this once, and the worker processes that are forked from it inherit the caches.
+    """
     write_json_service(JsonService())
     contract = contract_of(definition_of(Cluster))  # Through this service, the process follows its node's registry.
     contract.codecs(RpcConfig().max_depth, HIGHEST_MESSAGE_BYTES, native_codec())
@@ -89,7 +98,8 @@ async def services_of_pool(
         app: the name of the application.
         found: the imported object that the name refers to.
         arguments: the pickled arguments for its class or factory.
-        homes: creates the objects in the main thread; None to create them in the current thread.
+        homes: knows the main thread of a worker process, in which the objects are then created; None to create them in
+            the current thread.
     """
 
     def load() -> Arguments:
@@ -146,7 +156,8 @@ class _ForwardedCall(ServerCall):
         return Peer(header.peer_name, header.peer_id, MappingProxyType(header.peer_tags), header.peer_address)
 
     def _note_trace(self, trace_id: int) -> None:
-        """Also tell the node, which writes the access log, unless it knows this trace id from the call's metadata."""
+        """Record the call's trace id for the log, and also send it to the node if necessary."""
+        # The node writes the access log. It already knows a trace id that has arrived in the call's metadata.
         if self._host.config.access_log and f"{trace_id:032x}" != trace_id_of(self.metadata.get("traceparent", "")):
             report_trace(self._incoming, trace_id)
         super()._note_trace(trace_id)
@@ -163,6 +174,7 @@ class _ProcessCallHost(CallHost):
         return header_of(call).peer_tags
 
     def is_periodic(self, call: IncomingCall) -> bool:
+        """Return whether a call of a periodic method comes from the node's own schedule, and so may run."""
         return True  # The node only forwards a call of a periodic method if its own schedule has made that call.
 
 
@@ -173,8 +185,9 @@ class WorkerProcessAssembly:
         services: the service objects.
         settings: the argument of ``Message.START``, with the credentials in a ``Hidden``.
         sock: the connection with the node.
-        claims: says which calls the node has taken back.
-        homes: decides in which thread the code of each service runs.
+        claims: says whether this process may still start a call that it has received. The node may have taken the call
+            back, to give it to another process.
+        homes: gives a service that needs it a *home*: one thread that runs all of its code, often the main thread.
     """
 
     def __init__(
@@ -191,6 +204,7 @@ class WorkerProcessAssembly:
         self._name = settings["name"]
         self._node_compares_seeds = settings["version"] >= _COMPARES_SEEDS_SINCE
         self._exit_timeout: float = settings["drain_timeout"]
+        """Seconds that the service objects have for leaving."""
         config = RpcConfig(**settings["rpc"])
         self._config = config
         self._client_middleware = homes.in_main_thread(lambda: import_middleware(settings["client_middleware"]))
@@ -200,13 +214,14 @@ class WorkerProcessAssembly:
         self._node = ParentNode(self._health)
         self._about_node: Mapping[str, Any] = settings["node"]
         self._services_of_node: list[str] = []
-        """Filled in place when the node runs, because the client already holds this list."""
+        """The names of all services of the node. The list is filled in place later, because the client holds it."""
 
+        # Build the table of handlers. The node identifies the callers, so this CallHost looks up no members.
         now = trio.lowlevel.current_clock().current_time
         host = _ProcessCallHost(self._node, lambda _: None, lambda: self._draining, config, now)
         self._host = host
         middleware = homes.in_main_thread(lambda: import_middleware(settings["middleware"]))
-        validator_home = home_of_validators(services, homes.home_of)
+        validator_home = home_of_validators(services, homes.home_of)  # The thread for the arguments' validators.
         self._table = HandlerTable(
             services, config, host, middleware, is_complete=False, home_of=homes.home_of, validator_home=validator_home
         )
@@ -227,9 +242,12 @@ class WorkerProcessAssembly:
         """Enter the services, serve until the node says stop or is gone, and leave the services.
 
         Args:
-            inspection: the descriptor through which the node asks for the running calls.
-            parts: the descriptor through which the node passes shared arguments; None for an old node.
+            inspection: the file descriptor through which the node asks which calls are running.
+            parts: the file descriptor through which the node passes large arguments that several calls share; None if
+                the node runs an older release.
         """
+        # Set the context that the services and their handlers inherit. It includes all context variables that the
+        # application has set while it was imported.
         self._health.thread = enter_run()
         logged_as.set(self._name)
         inherited_context = AppContext(takes_all=True)
@@ -238,10 +256,12 @@ class WorkerProcessAssembly:
         own_node.set(self._node)
         lifetimes = ServiceLifetimes(self._services, self._table)
         entered = lifetimes.entered(self._on_crash, lambda: self._exit_timeout, trio.sleep_forever)
+        # If the application has chosen a stack size for threads, handlers in the main thread get that size too.
         self._homes.widen_main_stack()
         async with self._open_client() as client, entered:
             self._homes.widen_main_stack()  # Again, because `__enter__` may have set `threading.stack_size`.
-            offer_own_log(self._socket)
+            # The services have been entered. Tell the node about this process, and then serve its calls.
+            offer_own_log(self._socket)  # If the application has set up logging here, the node may log through it.
             if self._node_compares_seeds:
                 self._socket.tell(Message.RANDOM_STATES, random_states(self._services))
             self._socket.tell(Message.ENTERED, list(map(self._describe, self._services)))
@@ -250,7 +270,8 @@ class WorkerProcessAssembly:
                 nursery.start_soon(self._describer.run)
                 nursery.start_soon(self._send_metrics_on_request)
                 with self._serving:
-                    count_calls = dict if client is None else self._count_client  # Without a client: no counters.
+                    # Without a client, there are no outgoing calls to count, and `dict` returns no counters.
+                    count_calls = dict if client is None else self._count_client
                     await self._server.run(inspection, parts, count_calls)
                 nursery.cancel_scope.cancel()
             await self._send_metrics()
@@ -258,12 +279,13 @@ class WorkerProcessAssembly:
             raise self._crash
 
     def _describe(self, service: object) -> Described:
-        """Return the description of a service for the node. It also says where each method runs: its *place*."""
+        """Return the description of a service for the node, with the *place* of each method: task, thread or batch."""
         definition = definition_of(service)
         places = {name: place_of(service, method) for name, method in definition.methods.items()}
         return {**describe(definition), "places": places}
 
     def _count_client(self) -> dict[str, Any]:
+        """Return the counters of the calls that this process has made, for the node's statistics."""
         return attrs.asdict(self._node.client.statistics())
 
     def _on_crash(self, error: Exception) -> None:
@@ -287,12 +309,16 @@ class WorkerProcessAssembly:
             self._serving.cancel()
 
     def _drain(self, argument: Any) -> None:
-        """Begin to drain. If the whole node drains, also refuse the waiting calls that should go to other nodes."""
+        """Begin to drain. If the whole node drains, also refuse the waiting calls that should go to other nodes.
+
+        Args:
+            argument: the argument of ``Message.DRAIN``. It is false if only this process is being replaced. Otherwise
+                it is ``(the services that other nodes have, the seconds until the drain ends)``. An older node omits
+                the seconds, and a node with version 1 only sends True.
+        """
         self._draining.set()
         if not argument:
             return  # This process is only being replaced, so it finishes all of its calls.
-        # The argument has the services of other nodes, and the seconds that are left. An older node omits the seconds,
-        # and with socket version 1 it only says True.
         if argument is True:
             elsewhere = None
             seconds = []
@@ -306,6 +332,7 @@ class WorkerProcessAssembly:
             await self._send_metrics()
 
     async def _send_metrics(self) -> None:
+        """Send the application's own metrics to the node, which exports them for all of its processes."""
         collected = await self._metrics.collect()
         families = collected and [Family.of(metric) for metric in collected]  # None stays None.
         self._socket.tell(Message.METRICS, families)
@@ -334,8 +361,9 @@ class WorkerProcessAssembly:
             services=self._services_of_node,
             hooks=self._host._client_hooks(),  # noqa: SLF001 - private only for users
         )
-        seeds = check_seeds([about["local_address"]])
+        seeds = check_seeds([about["local_address"]])  # The client learns about the cluster from its own node.
         async with assembly.connect_cluster(seeds, begins_after=self._node_runs) as node.client:
+            # The calls that wait in this client appear in the node's metrics.
             node.client._caller.waiting.is_exported = True  # noqa: SLF001 - a client and its node are one component
             yield assembly
 
@@ -349,6 +377,7 @@ class WorkerProcessAssembly:
 
     async def _report_readiness(self) -> None:
         """Tell the node that this process is ready. Then report which services are not ready, whenever that changes."""
+        # With these two values, the node knows which version of the code runs here, and can notice later edits.
         code = code_of(self._services, is_worker=True)
         self._socket.tell(Message.READY, (code, stamps()))
         reported: tuple[str, ...] = ()

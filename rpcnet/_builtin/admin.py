@@ -149,7 +149,7 @@ class AdminService(Admin):
         here = current_call().node
         membership = here.membership
         # There are two lower bounds for a member's load: what it gossips, and the calls that this node has sent to it.
-        # A full member gossips no number.
+        # A member at which further calls must wait gossips FULL instead of a number, so it has at least one call.
         reported = here.registry._reported_load(node.id, trio.current_time())  # noqa: SLF001 - part of the package
         load = max(here.workers.active_calls(node.id), 1 if reported == FULL else reported)
         return MemberReport(
@@ -170,8 +170,8 @@ class AdminService(Admin):
     def _active_calls(self) -> int:
         """Return the number of active calls on the node, apart from the current call of this service.
 
-        Watching a node is not load, so calls of built-in services stop counting once they wait. The current call has
-        not waited yet, and so has to be subtracted.
+        Watching a node should not look like load, so ``in_progress`` stops counting a call of a built-in service when
+        its handler first suspends. The current handler has not suspended yet, so its call has to be subtracted.
         """
         return self._endpoint().calls.in_progress - 1
 
@@ -249,6 +249,7 @@ class AdminService(Admin):
         waiting = [node.id for node in workers if selector.matches(node.tags)]
 
         async def ask_some() -> None:
+            """Ask one node after another. Several such tasks share the list."""
             while waiting:
                 with suppress(RpcNetError):  # For example, an older node lacks the method.
                     node_id = waiting.pop()

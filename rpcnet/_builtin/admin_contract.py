@@ -130,7 +130,7 @@ class KeyRings:
     nodes: dict[str, KeyListing]
     """The keys of each live node that has answered, by name."""
     errors: dict[str, str]
-    """Errors by name of the node: why it could not be asked, or did not get the new ring."""
+    """Errors by the name of the node: why the node could not be asked, or did not get the new keys."""
 
 
 @attrs.frozen
@@ -174,9 +174,10 @@ class Admin:
 
     @rpc(idempotent=True)
     async def served(self) -> dict[str, MethodReport]:
-        """Return the finished incoming calls of the node, by method, without those of built-in services.
+        """Return the counters of the node's finished incoming calls, by method. Built-in services are left out.
 
-        They are counted from the first request on; see :meth:`Node.measure_calls`.
+        The node starts counting when this method is first called, unless it counts already; see
+        :meth:`Node.measure_calls`.
         """
         raise NotImplementedError
 
@@ -212,9 +213,9 @@ class Admin:
 
     @rpc(idempotent=True)
     async def code_digests(self, where: str = "") -> dict[str, list[str]]:
-        """Return by id the digests of the application's code on the live members whose tags match.
+        """Return the digests of the application's code on each live member whose tags match, by the member's id.
 
-        The node asks them, and leaves out those that have not answered within two seconds.
+        The node asks these members, and leaves out any member that has not answered within two seconds.
 
         Raises:
             InvalidArgument: the selector is malformed.
@@ -226,7 +227,7 @@ class Admin:
         """Replace the node's worker processes, as SIGHUP does, and return the digests of the code that takes calls.
 
         Args:
-            wait: whether to return only when all of them have been replaced.
+            wait: whether to return only when all processes have been replaced.
 
         Raises:
             PermissionDenied: the caller may not make changes.
@@ -244,7 +245,7 @@ class Admin:
         Raises:
             PermissionDenied: the caller may not make changes.
             InvalidArgument: a seed is invalid.
-            Unavailable: none of them answered.
+            Unavailable: no seed answered.
             FailedPrecondition: the node has left.
         """
         raise NotImplementedError
@@ -311,7 +312,7 @@ class Admin:
 
     @rpc(idempotent=True)
     async def use_key(self, key_id: int, force: bool = False) -> KeyRings:  # noqa: FBT001, FBT002 - sent as is
-        """Make all nodes seal with an installed key; see :meth:`ClusterKeys.use`.
+        """Make all nodes seal (encrypt) their datagrams with an installed key; see :meth:`ClusterKeys.use`.
 
         Raises:
             PermissionDenied: the caller may not make changes.
@@ -325,6 +326,6 @@ class Admin:
 
         Raises:
             PermissionDenied: the caller may not make changes.
-            FailedPrecondition: it is in use.
+            FailedPrecondition: the key is in use.
         """
         raise NotImplementedError

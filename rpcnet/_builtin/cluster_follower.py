@@ -54,14 +54,15 @@ log = logging.getLogger("rpcnet.client")
 _ONCE = RetryPolicy(max_attempts=1)
 _MIN_FOLLOWED = 1.0
 """The minimum number of seconds that a node must have been followed for the next round to start immediately."""
-# The backoff between rounds reuses `Redialling`, which needs a key and an error.
+# The pauses between rounds come from `Redialling`, the class that computes the backoff for each failing address. These
+# two values stand in for the address and for its error.
 _ROUNDS: DialKey = ("", None)
 _NONE_FOLLOWED = Unavailable("no node could be followed")
 _ASK_INTERVAL = 30.0
 """Seconds between two queries of the seed sources, plus or minus a fifth."""
 _LOST_ASKED = 3
 """How many of the lost members are asked at a time whether they see more nodes than the followed node."""
-# The limits of the backoff between these questions, in seconds.
+# The first and the longest pause between two such attempts to find a larger side, in seconds.
 _FIRST_DOUBT = 1.0
 _LONGEST_DOUBT = 60.0
 _ANSWER_TIMEOUT = 1.0
@@ -97,6 +98,7 @@ class ClusterFollower(ClientPorts):
     _followed: FollowedCluster = attrs.field(factory=FollowedCluster)
     """The state machine that turns the node's reports into snapshots and events."""
     _rounds: Redialling = attrs.field(init=False)
+    """Computes the pause after a failed round."""
     _has_result: trio.Event = attrs.field(factory=trio.Event)
     """Set when a node is followed for the first time, or when the first round has failed."""
     _needs_seeds: trio.Event = attrs.field(factory=trio.Event)
@@ -208,7 +210,7 @@ class ClusterFollower(ClientPorts):
             await self.begins_after.wait()
         new_seeds: list[Route] = []
         while True:
-            old_addresses = {seed.address for seed in self.seeds}
+            old_addresses = {seed.address for seed in self.seeds}  # To recognize new seeds after the pause.
             has_followed = await self._round(self._routes(first=new_seeds))
             new_seeds = []
             if not self._has_result.is_set():  # The very first round has failed.
@@ -287,7 +289,10 @@ class ClusterFollower(ClientPorts):
         return has_state.is_set()
 
     async def _find_larger_side(self) -> None:
-        """Wait until the followed node is in a minority, and a member that it has lost sees more live nodes."""
+        """Wait until there is a better node to follow, and store the route to that node in ``_larger_side``.
+
+        That is the case if the followed node has lost most members, and one of the lost members sees more live nodes.
+        """
         pause = 0.0
         while not self._larger_side:
             await trio.sleep(pause)

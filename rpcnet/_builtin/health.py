@@ -38,7 +38,7 @@ class HealthState:
         """The thread of the node's Trio run, once it runs."""
 
     def know(self, services: Iterable[str]) -> None:
-        """Register the names of the services whose health can be set and asked for. They start as ready."""
+        """Register the names of the node's services, so that their health can be set and read. They start as ready."""
         self._ready.update(dict.fromkeys(services, True))
 
     def set_ready(self, ready: bool, service: str = "") -> None:  # noqa: FBT001 - set_ready(False) is clear enough

@@ -317,7 +317,8 @@ class ClusterKeys:
                     check(before)
                 ring_sync.change(ring)
                 report = await self._ask_all(deadline, compares_rings=True, last=before.errors)
-                # The comparisons may have replaced this node's ring with the ring of another operator.
+                # The comparisons may have replaced this node's ring with the ring of another operator. If the step
+                # would change nothing now, then the current ring still contains it.
                 has_survived = step(ring_sync.ring) is ring_sync.ring
                 if has_survived:
                     return report

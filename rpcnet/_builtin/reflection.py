@@ -24,7 +24,7 @@ from rpcnet.service import ServiceDefinition, rpc
 
 
 class CodeListing(Protocol):
-    """Returns the versions of the code in the processes that take calls, by digest.
+    """Returns the versions of the application's code that the node and its worker processes run, by their digests.
 
     With ``also_earlier``, the result includes the versions of processes that have recently been replaced.
     """

@@ -7,7 +7,8 @@ The rules of this file:
 
 * The board numbers its changes. Each part of the board stores the number of its last change, and each reader stores the
   number up to which it has read. So nothing is queued for any reader: a slow reader gets fewer and larger differences.
-* Times are Unix times in seconds. Numbers are rounded to three digits, so that noise does not count as a change.
+* Times are Unix times in seconds. Measurements are rounded to three significant digits, so that noise does not count as
+  a change.
 * Only the latest events and samples are kept, for pages that open later. A *sample* is one point in the charts.
 """
 
@@ -39,7 +40,7 @@ _SAME_MOMENT = 2.0
 The start is computed from an age, so it is slightly different in each report.
 """
 _N_FIGURES = 4
-"""The number of values in ``Rates.row()``."""
+"""The number of values about calls at the end of ``_Member.vitals``, which come from ``Rates.row()``."""
 
 
 @attrs.define(eq=False)
@@ -49,7 +50,11 @@ class _Member:
     record: dict[str, Any]
     """The fields that rarely change."""
     vitals: list[float | None]
-    """The values that change all the time: phi, load, round-trip time, and then ``Rates.row()`` of its calls."""
+    """The values that change all the time, in this order.
+
+    They are phi (the evidence that the member has failed), its load, its round-trip time, and then its calls per
+    second, their median and 99th percentile of duration, and its errors per second.
+    """
     record_changed: int
     """The number of the last change of ``record``."""
     vitals_changed: int

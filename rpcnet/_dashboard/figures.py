@@ -40,9 +40,10 @@ SERVER_ERRORS = (
 ERROR_WINDOW = 60.0
 """Seconds for which errors are listed."""
 _RECENT_RUNS = 100
-"""In the mean run time of a service, all earlier calls together weigh at most as much as this many new calls.
+"""Makes the mean run time of a service a moving average, over about this many calls.
 
-Their weight does not fade with time, because a single job may take hours.
+When new calls are added to the mean, all earlier calls together count as at most this many. The average moves with the
+number of calls and not with time, because a single job may take hours.
 """
 
 
@@ -55,9 +56,10 @@ class Rates:
     errors: float = 0.0
     """Calls that failed."""
     positions: tuple[float, ...] = (0.0,) * (len(DURATIONS) + 1)
-    """For each bucket, its calls multiplied by their mean position in it, from 0 at its start to 1 at its end.
+    """For each bucket, the sum of the *positions* of its calls.
 
-    Unlike the mean itself, this product can be added.
+    A call's position is where its duration lies in the bucket, from 0 at the start to 1 at the end. Dividing the sum by
+    the bucket's calls gives their mean position. Sums are stored because they can be added, and means cannot.
     """
     server_errors: float = 0.0
     """Calls that failed with one of ``SERVER_ERRORS``."""
@@ -257,7 +259,8 @@ def _difference(last: MethodReport | None, counted: MethodReport) -> tuple[list[
     if last is None or sum(counted.durations) < sum(last.durations):  # The method is new, or the worker has restarted.
         last = MethodReport({}, [0] * len(counted.durations))
     durations = [max(0, now - then) for now, then in zip(_durations(counted), _durations(last), strict=True)]
-    # The total time of the calls if each were at the start of its bucket, and if each were at the end.
+    # The total time of the calls if each were at the start of its bucket, and if each were at the end. The real total
+    # lies between the two, and where it lies is the mean position.
     least = sum(map(mul, durations, (0.0, *DURATIONS)))
     most = sum(map(mul, durations, DURATIONS))
     seconds = counted.seconds - last.seconds  # An older node always reports 0. Then the middle is assumed.

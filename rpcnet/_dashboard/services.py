@@ -103,8 +103,8 @@ def _services(workers: Sequence[MemberReport], calls: CallBook) -> list[_Row]:
 def _usage(calls: CallBook, nodes: Sequence[MemberReport], service: str) -> tuple[int | None, int | None]:
     """Return how many calls of a service are running on some nodes, and how many could run: its slots.
 
-    If several methods of the service have slots of their own, a sum would hide that one method is full. Then the result
-    has the numbers of the fullest method.
+    If several methods of the service have a ``concurrency`` of their own, a sum would hide that one of them is full. So
+    while any of them runs, the result has the numbers of the fullest method.
     """
     running = Counter[str]()
     slots = Counter[str]()

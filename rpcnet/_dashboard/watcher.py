@@ -8,8 +8,9 @@ The rules of this file:
 * One node provides the members, their states and the events. Call rates, waiting calls and worker processes come from
   the workers themselves, up to a maximum number of workers.
 * While no page is open, the nodes are still polled, but rarely, so that a new page can show some history.
-* Polling the members takes at most a twentieth of the time, however large the cluster is. For this, only the faster of
-  the last two polls counts. Otherwise a single stall of three seconds would freeze the list of members for a minute.
+* After each poll of the members, the watcher pauses for twenty times as long as the poll took, so that polling stays
+  cheap in a large cluster. The pause is based on the faster of the last two polls. Otherwise a single stall of three
+  seconds would freeze the list of members for a minute.
 * If a node does not answer, the dashboard shows that and continues.
 """
 

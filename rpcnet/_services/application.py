@@ -410,9 +410,11 @@ def _skip(trace: TracebackType | None, is_skipped: Callable[[TracebackType], boo
 
 
 def _is_runner(trace: TracebackType) -> bool:
+    """Return whether a frame belongs to rpcnet, or to a library through which rpcnet calls the application."""
     return _is_ours(trace) or str(trace.tb_frame.f_globals.get("__name__")).partition(".")[0] in _RUNNERS
 
 
 def _is_ours(trace: TracebackType) -> bool:
+    """Return whether a frame belongs to the code that loads an application, including Python's import system."""
     file = trace.tb_frame.f_code.co_filename
     return file.startswith((*_OURS, _IMPORTLIB, "<frozen importlib"))

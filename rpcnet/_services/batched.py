@@ -244,7 +244,7 @@ def _rows(array: Any, annotation: Any) -> list[Any]:
         is_tensor = hasattr(array, "requires_grad")
         numbers = numpy.asanyarray(array.numpy(force=True) if is_tensor else array)
         return [numbers[index, ...] for index in range(len(numbers))]  # With `...`, a single number stays an array.
-    # Callers expect lists or tuples, which may be nested.
+    # Callers expect lists or tuples, which may be nested. A RUN is a tuple of any length, `tuple[T, ...]`.
     for member in wanted:
         if member.form in (Form.LIST, Form.RUN, Form.TUPLE) and member.arguments:
             container = list if member.form is Form.LIST else tuple

@@ -1,16 +1,20 @@
 """Identifies the version of the application's code that a process runs, by a digest of each of its modules.
 
 It is easy to edit a file and to forget to restart some workers. Their results then come from different code, without
-any error. So each serving process computes the digests of its modules (:func:`code_of`), and ``scatter`` warns if they
-differ between workers, or from the caller's own. A pool also uses this file, to find out whether a new worker process
-would import other code than an existing one (:func:`stamps` and :func:`has_changed`).
+any error. This file has two tools against that:
+
+* *Digests* compare code between machines. Each serving process hashes its modules (:func:`code_of`), and ``scatter``
+  warns if the digests differ between workers, or from the caller's own.
+* *Stamps* notice edits on one machine, without reading any file. A stamp is the inode, the size and the modification
+  time of a path. With :func:`stamps` and :func:`has_changed`, a pool of worker processes finds out whether a new
+  process would import other code than an existing one.
 
 The rules of this file:
 
 * Only the application's own modules count: modules that are not installed, and are not part of the standard library or
   of rpcnet. An installed package also counts if it contains the class of a service.
-* A file is installed if it is in ``site-packages``, possibly through a link, or if the ``RECORD`` of a distribution on
-  ``sys.path`` lists it.
+* A file is installed if it is in ``site-packages``, possibly through a link. It is also installed if a ``RECORD`` on
+  ``sys.path`` lists it. That is the list of files which pip writes for each package.
 * Equal code must have equal digests on different machines. So a file is named after its module and not by its path, and
   line endings do not count. Neither does the block below ``if __name__ == "__main__":``, which a caller may edit and
   workers do not run.
@@ -70,18 +74,21 @@ with at least four characters. A string without a closing quote matches too. Oth
 each quote inside that string.
 """
 _SECRET_VALUES = 251
-"""The number of different checksums. It is a prime."""
+"""The number of different checksums: the largest prime that fits into a byte."""
 _BASE = 11
 """The checksum of a literal reads its bytes as the digits of a number in this base, modulo ``_SECRET_VALUES``.
 
-* Changing any single ASCII character changes the checksum.
-* The checksum is linear. So edits around a password in the same string reveal nothing new about the password.
-* The powers of this base take all non-zero values. And because the base is above 9, a change of two neighbouring digits
-  cannot cancel out.
+The checksum should notice ordinary edits, but reveal little:
+
+* Changing any single ASCII character changes the checksum, because the modulus is a prime above 127.
+* Changing two neighbouring digits of a number changes it too. They cannot cancel out, because the base is above 9.
+* The powers of 11 only repeat after 250 steps, so nearby characters all have different weights.
+* The checksum is a weighted sum, to which a password contributes one value out of 251. Editing the text around the
+  password reveals nothing beyond that value. With a real hash, each edit would allow a new test of a guess.
 """
 
 Stamps = Mapping[bytes, Sequence[int]]
-"""The *stamp* of each of some paths: its inode, size and modification time. A shorter stamp has only the first ones."""
+"""The stamp of each path: ``(inode, size, modification time)``, or only ``(inode,)`` if the rest does not matter."""
 
 
 class Code(NamedTuple):
@@ -136,7 +143,7 @@ def code_of(services: Iterable[object], *, is_worker: bool = False) -> Code | No
         source = _source_of(name)
         if source is None:
             continue
-        if is_worker and _began_at < source.stamp[-1] <= time.time_ns():
+        if is_worker and _began_at < source.stamp[-1] <= time.time_ns():  # The last value is the modification time.
             # The file was modified after the process had started, so the process may have imported either version.
             # Give the file a digest that matches neither version.
             source = source._replace(digest=_digest(source.digest.encode()), stamp=())
@@ -150,13 +157,13 @@ def code_of(services: Iterable[object], *, is_worker: bool = False) -> Code | No
 
 
 def imported_digest(file: str) -> str | None:
-    """Return this process's digest for a key of another process's ``Code.files``; None if it is not imported here."""
+    """Return this process's digest of a file such as ``"shop/prices.py"``; None if its module is not imported here."""
     source = _source_of(_module_of(file))
     return None if source is None else source.digest
 
 
 def imported_class(place: str) -> type | None:
-    """Return this process's class for a value of another process's ``Code.services``; None if it is not imported."""
+    """Return the class at a place such as ``"shop/prices.py:Prices"``; None if this process has not imported it."""
     file, _, qualified_name = place.rpartition(":")
     outermost, *nested = qualified_name.split(".")
     value = _variables(_module_of(file)).get(outermost)
@@ -173,8 +180,8 @@ def stamps() -> Stamps:
         os.fsencode(path): _stamp(path) for path in (*package_directories, *map(str, _records()))
     }
     if working_directory := os.environ.get("PWD"):
-        # This may be a link that a deployment points to the next release. Only its inode is compared, because its
-        # modification time also changes when jobs write files there.
+        # The working directory may be a symbolic link such as `current`, which a deployment points to each new release.
+        # Its inode shows that. Its modification time is ignored, because that also changes when jobs write files there.
         result[os.fsencode(working_directory)] = _stamp(working_directory)[:1]
     for source in _sources.values():
         # No file has the inode -1, so a file whose imported version is unknown always counts as changed.
@@ -249,7 +256,7 @@ def _variables(module: str) -> Mapping[str, Any]:
 
 
 def _imported_as(module: str) -> str:
-    """Return the name by which another process would import a module, which differs for the script."""
+    """Return the name by which another process would import a module: for the script ``train.py``, ``"train"``."""
     if module not in _MAIN:
         return module
     variables = _variables(module)
@@ -263,7 +270,7 @@ def _file_of(module: str) -> str:
 
 
 def _module_of(file: str) -> str:
-    """Return the name that a key of ``Code.files`` has in ``sys.modules``. The file may be this process's script."""
+    """Undo :func:`_file_of`: return the name of a file's module in ``sys.modules``; ``"__main__"`` for the script."""
     name = file.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
     return _MAIN[0] if name not in sys.modules and _file_of(_MAIN[0]) == file else name
 
@@ -300,7 +307,8 @@ def _blur_unless_main(match: re.Match[bytes]) -> bytes:
     checksum = 0
     for byte in literal:
         checksum = (checksum * _BASE + byte) % _SECRET_VALUES
-    # A comment must remain a comment, because at the start of a line it continues the main block, and a string ends it.
+    # The replacement of a comment must look like a comment, and any other replacement must not. _MAIN_BLOCK relies on
+    # that: an unindented comment belongs to the main block, but an unindented string ends it.
     return (b"#%d" if literal.startswith(b"#") else b'"%d"') % checksum
 
 

@@ -164,7 +164,10 @@ class MethodDefinition:
     """Seconds that the handler may run; not a part of the contract."""
 
     def written(self, name: str) -> Any:
-        """Return an entry of :attr:`annotations`; ``Any`` if the method is only known from a description."""
+        """Return the annotation of a parameter, or of ``"return"``, as it was written, with all its metadata.
+
+        The result is ``Any`` if this process does not have the method's class, but only a description of the method.
+        """
         return self.annotations.get(name, Any)
 
     @property

@@ -77,7 +77,7 @@ def direct(function: Callable[..., Any], *, streams: bool | None = None) -> Call
     @functools.wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
         nonlocal streams
-        if streams is None:
+        if streams is None:  # The annotation could not be read when the class was defined.
             streams = answers_with_stream(function)
         start = functools.partial(function, *args, **kwargs)
         is_plain = not streams or streams_from_thread(function)
@@ -96,7 +96,11 @@ def direct(function: Callable[..., Any], *, streams: bool | None = None) -> Call
 
 
 def _caller_cannot_await() -> bool:
-    """Return whether the current code is synchronous for certain; see the last two rules of this file."""
+    """Return whether the current code is certainly synchronous, so that a plain function should run immediately.
+
+    That is so in any thread without an event loop, except in the main thread, which may be about to start a loop. While
+    the main thread runs a handler, it counts as any other thread.
+    """
     if in_event_loop():
         return False
     return threading.current_thread() is not threading.main_thread() or is_worker_thread()

@@ -9,11 +9,11 @@ The rules of this file:
 * The state is one value of plain data, so that it can also be sent to another machine.
 * The state contains what a child of ``multiprocessing`` gets with the start method ``spawn``. Warning filters are an
   optional addition.
-* The start method and the filters are set after the application has been imported. The program has usually set them
-  after its own imports too. And if a script chooses the start method at its top level, that call would fail if the
-  method were already set.
-* A service may call ``set_start_method`` with the inherited method. Python would refuse that second call, but the
-  service cannot know that the script has already made the first.
+* The worker process sets the start method and the filters after it has imported the application, which is the order
+  that the program itself has usually had. Also, if a script chooses the start method at its top level, that call would
+  fail if the method were already set.
+* Python refuses a second call of ``set_start_method``. But a service cannot know that its process has inherited a start
+  method. So in a worker process, a second call is allowed if it names the same method.
 * A filter has the name of its category instead of the class, so that no worker process imports a library only to ignore
   its warnings.
 """

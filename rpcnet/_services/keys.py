@@ -35,7 +35,10 @@ from rpcnet._util.checks import is_whole_number
 from rpcnet.errors import ConfigError
 
 DEFAULT_SPILL_OVER = 8
-"""With this threshold, random differences in the load of workers with many keys move less than 1 % of the calls."""
+"""The default of ``spill_over``. If there are many keys, random differences in load then move under 1 % of the calls.
+
+A call spills over if its owner has this many calls more than twice the average of the other owners.
+"""
 NEVER = 0
 """The threshold that stands for no spill-over, since JSON and frames have no infinity."""
 MAX_SPILL_OVER = 0xFFFF
@@ -58,7 +61,11 @@ class KeyRule:
     path: tuple[str, ...]
     """The name of the parameter, followed by the names of the fields that lead to the key."""
     defaults: tuple[str | None, ...]
-    """For each name in ``path``: the key of a call that omits this argument or field; None if that call has no key."""
+    """For each name in ``path``: the key of a call that omits this argument or field; None if that call has no key.
+
+    For ``"order.customer"``, the first entry is the customer of the default order, and the second entry is the default
+    of the field ``customer``.
+    """
     spill_over: int
     """The threshold for calls to go to the next owner, or ``NEVER``."""
 
@@ -113,7 +120,10 @@ def key_text(value: object) -> str | None:
 
 
 def _field(value: Any, name: str) -> object:
-    """Return a field of an object or a dict: ``_OMITTED`` if it is missing, and None if it is not one that is sent."""
+    """Return a field of an object or a dict; ``_OMITTED`` if the field is missing.
+
+    For an attribute that calls do not send, the result is None, so that a server's rule cannot read that attribute.
+    """
     if isinstance(value, dict):
         return value.get(name, _OMITTED)
     kind: type = type(value)
@@ -122,6 +132,7 @@ def _field(value: Any, name: str) -> object:
 
 @functools.lru_cache(maxsize=256)
 def _sent_fields(cls: type) -> frozenset[str]:
+    """Return the names of the fields that are serialized when an object of a class is sent."""
     try:
         return frozenset(class_fields(cls) if describe(cls).form is Form.CLASS else ())
     except Unsupported:
@@ -207,7 +218,7 @@ def _fields_in(annotation: Any, where: str) -> dict[str, tuple[Any, Any]]:
 
 
 def _can_be_key(annotation: Any) -> bool:
-    """Return whether the values of an annotation, apart from None, are all sent as a bare string, integer or bytes."""
+    """Return whether the values of an annotation, apart from None, are all sent as just a string, integer or bytes."""
     members = _members(annotation)
     is_simple = all(
         member.form in (Form.PLAIN, Form.ENUM, Form.LITERAL) or member.type is uuid.UUID
@@ -216,5 +227,5 @@ def _can_be_key(annotation: Any) -> bool:
     if not is_simple:
         return False
     sent_types = {kind for member in members for kind in wire_types(member)} - {_NONE}
-    # A union whose members look alike on the wire is sent with a tag, and then the value is no longer bare.
+    # If two members of a union look alike on the wire, each value is wrapped with a tag that names its member.
     return bool(sent_types) and sent_types <= {str, int, bytes} and not union_tags(members)

@@ -5,13 +5,14 @@ so that later edits do not reach it. But modules often find their data files thr
 data files. The host may have the whole project as well: on a shared disk, or in a *mirror* that rpcnet keeps in sync.
 That directory is the *home* of the copied code.
 
-So a worker process lets ``sys.path`` and ``__file__`` lead to the home, and only reads the source of each module from
-the copy. For example, with a shared disk::
+So a worker process pretends to run in the home: ``sys.path`` and ``__file__`` lead there. But it reads the source of
+each module from the copy. For example, with a shared disk::
 
     shop.prices.__file__       /home/ada/project/shop/prices.py           beside its data files
     the source is read from    <copy>/home/ada/project/shop/prices.py
 
-:func:`install` adds the import hook that does this.
+A :class:`Layout` describes these directories, and :func:`install` adds the import hook that follows it. If the host has
+no home for some code, that code simply runs from the copy.
 """
 
 from __future__ import annotations
@@ -34,22 +35,26 @@ _LOADERS: list[Any] = [
 
 
 class Layout(NamedTuple):
-    """The directories of one host."""
+    """The directories of one host.
+
+    The import hook only uses ``copy`` and ``homes``. The other fields are for the executor, which translates the paths
+    in tasks and watches the files that tasks use.
+    """
 
     host: str
     """The name of the host."""
     copy: str
     """The directory that contains the temporary copy."""
     homes: Sequence[Sequence[str]]
-    """Pairs of a directory in the copy and its home."""
+    """Pairs of ``(directory in the copy, its home)``. The first pair that fits a path applies."""
     project: Sequence[Any]
-    """The fields of the script's ``Project``."""
+    """Which directories form the script's project, and which are mirrored: the fields of a ``Project``, in order."""
     shared: Sequence[str]
-    """The directories of the script's machine that this host has too."""
+    """The directories of the script's machine that this host sees under the same path, as on a shared disk."""
     tree: str
     """The directory that contains the mirror; empty without a mirror."""
     running: str
-    """The directory in which a worker process marks that it runs tasks; empty without ``mirror=``."""
+    """The directory in which a worker process leaves a marker while it runs tasks; empty without ``mirror=``."""
     has_chosen_directory: bool
     """Whether the script has chosen a working directory for this host."""
 
@@ -81,13 +86,13 @@ def install(text: str) -> None:
             return _Finder(entry, entry, layout)
         raise ImportError(entry)  # This makes Python try the next path hook.
 
-    if layout.homes:
+    if layout.homes:  # Without homes, all code runs from the copy, and Python's own import is enough.
         sys.path_hooks.insert(0, finder)
-        sys.path_importer_cache.clear()
+        sys.path_importer_cache.clear()  # Python would otherwise keep using the finders that it already has.
 
 
 def source_of(path: str) -> str:
-    """Return the file from which a module was really loaded, given its ``__file__``."""
+    """Return the file from which a module was really loaded, given its ``__file__``: the copy, if there is one."""
     if current is None:
         return path
     copied = current.in_copy(path)
@@ -95,7 +100,10 @@ def source_of(path: str) -> str:
 
 
 def _moved(path: str, pairs: Iterable[Sequence[str]]) -> str:
-    """Replace the directory at the start of a path, by the first pair ``(old, new)`` that fits; empty if none fits."""
+    """Move a path from one directory to another, given pairs of ``(old directory, new directory)``.
+
+    The first pair whose old directory contains the path applies. The result is empty if there is no such pair.
+    """
     for old, new in pairs:
         if f"{path}/".startswith(f"{old}/"):
             return new + path[len(old) :]
@@ -103,13 +111,13 @@ def _moved(path: str, pairs: Iterable[Sequence[str]]) -> str:
 
 
 def in_file(code: CodeType, path: str) -> CodeType:
-    """Return a copy of a code object that claims to come from ``path``, as do the functions and classes inside it."""
+    """Return a code object with ``path`` as its file name, which tracebacks show. Nested code is renamed too."""
     constants = tuple(in_file(value, path) if isinstance(value, CodeType) else value for value in code.co_consts)
     return code.replace(co_filename=path, co_consts=constants)
 
 
 class _Finder(machinery.FileFinder):
-    """Finds the modules of a directory, and prefers the versions in the copy of that directory."""
+    """Finds the modules of the directory ``path``, but looks in its ``copy`` first."""
 
     def __init__(self, path: str, copy: str, layout: Layout) -> None:
         super().__init__(path, *_LOADERS)
@@ -123,12 +131,13 @@ class _Finder(machinery.FileFinder):
             return super().find_spec(fullname, target) or spec
         if not isinstance(spec.loader, machinery.SourceFileLoader):
             return spec  # An extension module or a .pyc file is simply loaded from the copy.
+        # A source file gets the path in its home as `__file__`, but its loader reads from the copy.
         path = self._layout.at_home(spec.loader.path)
         return spec_from_file_location(fullname, path, loader=_Loader(fullname, path, spec.loader))
 
 
 class _Loader(machinery.SourceFileLoader):
-    """Loads the code of a module from the copy, and its resources from its home."""
+    """Loads the code of a module through ``copy``, the loader of its copy. Data files come from beside ``path``."""
 
     def __init__(self, name: str, path: str, copy: machinery.SourceFileLoader) -> None:
         super().__init__(name, path)

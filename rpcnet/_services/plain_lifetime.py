@@ -68,6 +68,7 @@ def lifetime_of(service: Any, home: HomeThread | None = None) -> AbstractAsyncCo
 
 
 def _is_entered_by_application(service: object) -> bool:
+    """Guess whether the application enters an object itself: it has done so, or a method contains ``with self``."""
     members = (member for cls in type(service).__mro__ for member in vars(cls).copy().values())
     return id(service) in _entered or any(map(_enters_self, members))
 
@@ -109,6 +110,7 @@ def _has_with_self(function: object) -> bool:
     if code is None:
         return False
     first_parameter = code.co_varnames[:1]  # Empty if the function has no variables.
+    # Some versions of Python put a COPY between loading the variable and beginning the block.
     instructions = [instruction for instruction in dis.get_instructions(code) if instruction.opname != "COPY"]
     return any(
         _begins_with_block(following) and _loaded_variable(load) in first_parameter

@@ -123,6 +123,7 @@ def define(  # noqa: PLR0917 - one caller, which passes them all
     # A closure with another name and without annotations is the wrapper of a decorator, not the method itself.
     if function.__name__ != name and not own_annotations(function) and getattr(function, "__closure__", None):
         raise ConfigError(f"{where}: the decorator below @rpc hides the signature; it must use functools.wraps")
+    # Each source overrides the one before it: the assumed annotations, the written ones, and those with constraints.
     hints = _default_hints(function) | _resolve(function, names, where)
     hints |= _constrained(function, names, where)
     result, streams_results = _result(function, hints, where)
@@ -240,7 +241,10 @@ def _default_hints(function: Callable[..., Any]) -> dict[str, Any]:
 
 
 def _constrained(function: Callable[..., Any], names: Mapping[str, type], where: str) -> dict[str, Any]:
-    """Return only the annotations that have constraints, in ``Annotated`` or in a default like ``Field(ge=1)``."""
+    """Return the annotations that restrict their values, with the restrictions attached. Others are left out.
+
+    A restriction may be written in ``Annotated``, or in a default such as ``Field(ge=1)``.
+    """
     parameters = signature_of(function).parameters
     hints = _default_hints(function) | _resolve(function, names, where, include_extras=True)
     constrained = {}
@@ -471,6 +475,8 @@ def check_override(cls: type, contract: type, method: MethodDefinition, marks: S
 
 def _streams_of(cls: type, function: Callable[..., Any], kind: Kind) -> Mapping[str, Any]:
     """Return the annotations of an override that :func:`_check_streams` has to check.
+
+    For an override that runs in a thread, these are all annotations, and otherwise only the annotation of the result.
 
     An override needs no annotations, because the contract has them. So it is not an error if they cannot be read.
     """

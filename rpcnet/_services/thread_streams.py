@@ -73,7 +73,8 @@ _IN_MEMORY = frozenset(
 )
 """The ``__iter__`` methods of the built-in collections and of their iterators.
 
-Comparing methods instead of types also recognizes subclasses, unless they override ``__iter__``.
+:func:`is_in_memory` compares these methods instead of the types. That also recognizes subclasses, unless they override
+``__iter__``.
 """
 
 
@@ -89,8 +90,8 @@ def may_move_to_thread(values: object) -> bool:
     """Return whether an iterable may run in another thread: not if it uses sqlite3 or Trio, which refuse that.
 
     The objects of sqlite3 and Trio only work in their own thread. To find them, this function does a breadth-first
-    search of the objects close to the iterable: its attributes, variables and arguments, then theirs, and so on. Trio
-    can be reached from many objects, so it only counts if the code of a generator names it.
+    search of the objects close to the iterable: its attributes, variables and arguments, then theirs, and so on. Many
+    harmless objects lead to Trio indirectly. So Trio only counts if a generator's code refers to one of its objects.
     """
     sqlite3 = sys.modules.get("sqlite3")
     reached = [values]

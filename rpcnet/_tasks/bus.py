@@ -14,13 +14,15 @@ The rules of this file:
 * A sender never waits. The tasks send events to each other in cycles, so two tasks with full mailboxes could otherwise
   block each other forever.
 * A mailbox is bounded. When it is full, further events are *merged*: it only keeps the latest event of each *subject*,
-  which is usually the node that the event is about. The reader gets :class:`EventsDropped` before the merged events,
-  and then reads the sender's latest snapshot again.
+  which is usually the node that the event is about. For example, of "A is suspected", "B has joined" and "A has
+  failed", it keeps the last two. Before these, the reader gets :class:`EventsDropped`, which tells it to read the
+  sender's latest snapshot again.
 * A sender posts its snapshot first, and publishes the events afterwards. So a snapshot is never older than the events
   that a reader has seen or missed.
-* The latest event about each remembered node is never lost, so that a slow reader ends up with the current state. There
-  are at most as many such events as there are members. The start and the end of this node's isolation are never lost
-  either. Of all other merged events, the oldest are dropped when there are too many.
+* Some merged events are *essential*, and are never dropped, so that a slow reader ends up with the current state. These
+  are the latest event about each known member, and the events which say that this node is cut off from the cluster, or
+  no longer is. Their number is limited by the number of members.
+* Of all other merged events, the oldest are dropped when there are too many.
 """
 
 from __future__ import annotations
@@ -52,7 +54,7 @@ class MailboxStatistics:
     peak: int
     """The highest number of events that ever waited in the channel."""
     delivered: int
-    """Events that the reader has taken. The log calls this the position of the mailbox."""
+    """Events that the reader has taken."""
     dropped: int
     """Events that arrived while the mailbox was full, and so were merged or lost."""
 
@@ -62,7 +64,7 @@ def _subject(event: ClusterEvent) -> Hashable:
     match event:
         case NodeEvent():
             return event.node.id
-        case Signal():
+        case Signal():  # An internal event, which only the tasks of the node see.
             return (type(event), event.subject())
         case UserEvent() | QueryReceived():
             # Each user event is a subject of its own, because a later one does not replace it.
@@ -77,7 +79,7 @@ def _is_droppable(event: ClusterEvent) -> bool:
         case Signal():
             return event.is_droppable
         case NodeReaped():
-            return True  # The node is forgotten, so the number of members does not limit these events.
+            return True  # The node is no longer a member, so there could be any number of these events.
         case NodeEvent() | SelfIsolated():
             return False
         case _:
@@ -113,7 +115,7 @@ class Mailbox:
         self._delivered = 0
         self._dropped = 0
         self._n_unread = 0
-        """Events in the channel. Without this count, each event would cost a ``WouldBlock`` from the empty channel."""
+        """Events in the channel. With this count, reading an empty channel does not cost a ``WouldBlock`` exception."""
         self._is_closed = False
 
     def statistics(self) -> MailboxStatistics:
@@ -139,7 +141,8 @@ class Mailbox:
         """Add an event; never blocks and never fails."""
         if self._is_closed:
             return
-        # After an overflow, events bypass the channel even if it has room again. They must not overtake merged events.
+        # After an overflow, new events are merged too, even if the channel has room again. In the channel, they would
+        # overtake the older events that have been merged.
         if not self._missed:
             try:
                 self._send_channel.send_nowait(event)
@@ -186,7 +189,7 @@ class Mailbox:
             except (trio.WouldBlock, trio.EndOfChannel):
                 if not self._missed:
                     return None
-                event = self._end_overflow()
+                event = self._end_overflow()  # The channel is empty, so the merged events are next.
         else:
             return None
         self._delivered += 1
@@ -255,7 +258,10 @@ class Bus:
         """Commands to membership that wait until gossip can carry more: events and queries of the application."""
 
     def mailbox(self, owner: str, *kinds: type[ClusterEvent]) -> Mailbox:
-        """Return the mailbox of a task. A restarted task gets the same mailbox, with the events that wait in it."""
+        """Subscribe a task to some classes of events, and return its mailbox. ``owner`` is the name of the task.
+
+        A restarted task gets the same mailbox, with the events that wait in it.
+        """
         if owner not in self._mailboxes:
             self._mailboxes[owner] = Mailbox(self._size, kinds)
             self._receivers.clear()

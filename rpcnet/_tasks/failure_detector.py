@@ -6,8 +6,8 @@ machine is told by how much. Both loops publish the events that the machine retu
 
 The rules of this file:
 
-* The task posts its snapshot only once. That snapshot is a live view of the machine, so that a question such as
-  ``node.membership.phi()`` needs no copy of what is known about every node.
+* The task posts its snapshot only once. Unlike the other snapshots on the bus, that snapshot is a live view of the
+  machine, so that a question such as ``node.membership.phi()`` needs no copy of what is known about every node.
 * Regular probes coincide with ticks, and so does other periodic work of the node, so that they share their wake-ups.
 * While the machine is *calm*, which means that all probes are answered and nothing stalls, the task ticks five times
   less often. Waking an idle process costs more than the work that it then does. A probe without an answer, or a first
@@ -117,17 +117,17 @@ class FailureDetectorTask:
             lateness = trio.current_time() - self._tick_at  # Negative if a timer is due before the tick.
             on_timer()
             if lateness > self._tick_interval:
-                # The RPC server publishes the blocking handler in this iteration of the scheduler, and the other loop
-                # of this task reads that event in the next iteration.
+                # A handler may have blocked the loop. Wait two iterations of the scheduler for its name: the RPC server
+                # publishes the name in the first, and `_read_inbox` reads it in the second.
                 await trio.lowlevel.checkpoint()
                 await trio.lowlevel.checkpoint()
             if lateness >= 0.0:
                 on_tick(lateness)
 
     def _due(self) -> float:
-        """Return when the machine's next timer or the next tick is due."""
+        """Return when the machine's next timer or the next tick is due. Move the tick if its interval has changed."""
         if self._machine.is_calm is not self._is_calm:
-            # The interval between ticks has changed. A late tick is not moved, so that its delay is measured.
+            # A tick that is already late is not moved, so that its delay is still measured.
             now = trio.current_time()
             if now < self._tick_at:
                 self._schedule_tick(now)

@@ -14,20 +14,29 @@ datagram" or "publish this event". :meth:`MembershipTask._perform` carries them 
     commands of the application ----------+      effects      +--> replies to commands
     the timer ----------------------------+
 
-Besides SWIM's own messages, a datagram may contain *strings* of bytes that SWIM only carries. The first byte of a
-string says what it is: a report of a node's load, a message of the partition machine, or a user event or query.
+Besides SWIM's own messages, a datagram may contain *strings* of bytes that SWIM only carries for others. The first byte
+of a string says what it is: a report of a node's load, a message of the partition machine, or a user event or query.
+
+These words concern partitions:
+
+* A node is *writable* if it is on the side of a partition that may continue. Otherwise it is *halted*.
+* Nodes exchange *standings* to find out which of them has the newer list of the members that count towards a quorum.
+* With some strategies, a node is only writable while it has a *proof*: recent answers from a quorum of nodes.
+* With ``LeaseQuorum``, the side that holds a *lease* from an external system, such as a database, is writable.
 
 The rules of this file:
 
-* A datagram is processed directly by the task that reads the port, which saves an iteration of the scheduler for each
-  datagram. If that causes an error, the error is raised in the membership task, which is then restarted.
-* All other input that waits at the port is processed in one iteration too, up to a limit. Otherwise a busy node would
-  process less per iteration than arrives, and would fall further and further behind.
+* While the task runs, datagrams are not queued. The task that reads the UDP socket calls
+  :meth:`MembershipTask._receive_datagram` directly, which saves an iteration of Trio's scheduler for each datagram. An
+  error in that call is passed to the membership task and raised there, so that the supervisor restarts the membership
+  task.
+* The port's other input is queued. The task takes many waiting items in one iteration of the scheduler. If it took only
+  one, a busy node would process fewer items than arrive, and would fall further and further behind.
 * Effects are performed immediately and in order. Effects that need a QUIC stream run in background tasks, whose number
   is limited.
-* A command is processed exactly once. Its effect is part of the snapshot before the caller gets the reply, so that a
-  restarted task continues from there.
-* A node that has lost its name to another node ends, shortly after its application has been notified.
+* A command is processed exactly once. Its result is stored in the snapshots on the bus before the caller gets the
+  reply. So if the task is restarted, the new task finds the result there.
+* If an older node turns out to have the same name, this node ends, shortly after its application has been notified.
 """
 
 from __future__ import annotations
@@ -120,17 +129,19 @@ log = logging.getLogger("rpcnet.membership")
 _MAX_STREAMS = 8
 """Background tasks that may use a stream concurrently."""
 _MAX_DIALS = 1
-"""How many of those tasks may open a new connection, only to ask a silent node for a sign of life."""
+"""The most new connections that are opened concurrently just to ask silent nodes for a sign of life."""
 _STREAM_TIMEOUT = 10.0
+"""Seconds after which a background task is cancelled."""
 _LOG_INTERVAL = 10.0
 """Seconds between two warnings about malformed messages."""
 _MAX_ITEMS_PER_TURN = 64
+"""How many further items are taken from the port's queue before other tasks get a turn."""
 _CACHE_FOR = 30.0
-"""Seconds between two clearings of the caches of encoded and decoded records. A sync postpones the next one."""
+"""Seconds between two clearings of the caches of encoded and decoded records. A running sync postpones the clearing."""
 _END_DELAY = 0.1
 """Seconds that the application has to read ``NameConflictDetected`` before the node ends."""
 _REFUSAL_LOG_INTERVAL = 600.0
-"""Seconds without a report that this node is unreachable, after which a new report is logged again."""
+"""A report that this node is unreachable is only logged if there was no such report for this many seconds."""
 partition_logger = logging.getLogger("rpcnet.partition")
 
 _StreamKey = tuple[str, str]
@@ -174,7 +185,8 @@ class MembershipTask:
         )
         own_record = local
         if last is not None:
-            # With a higher incarnation, the restart looks like a harmless refutation to other nodes.
+            # The incarnation is the version of the record, which a node raises to refute a suspicion. So to other
+            # nodes, the restart of this task looks like a harmless refutation.
             own_record = attrs.evolve(last.local, incarnation=last.local.incarnation + 1)
         self._swim = SwimMachine(
             local=own_record,
@@ -185,11 +197,13 @@ class MembershipTask:
             user=self._user,
             started=local.boot_id,
         )
+        # Connect the machine with the port and the bus.
         self._swim.roster.hash_of_keys = port.hash_of_keys
         port.was_pinged = lambda: self._swim.was_pinged
         self._routes = membership_routes(self._swim)
         self._mailbox = bus.mailbox("membership", *self._routes, QueryCancelled, ProbesSlowed, IsolationEnded)
         bus.post(self._swim.queue)  # The queue itself is posted, and not a copy, because readers only need its length.
+        # The seeds and the load may have been announced before this task was created.
         if (seeds := bus.latest(SeedsResolved)) is not None:
             self._swim.seeds_resolved(seeds.addresses)
         if (load := bus.latest(LoadChanged)) is not None:
@@ -197,10 +211,11 @@ class MembershipTask:
         self._watch = PartitionWatch(bus=bus, swim=self._swim, config=config, rearm=self._rearm)
         self._timer = DeadlineTimer(self._next_timer, bus.membership_time.measured(self._on_timer))
         self._receive_measured = bus.membership_time.measured(self._receive)
+        """:meth:`_receive`, wrapped so that its CPU time is counted in the node's statistics."""
         self._proof_messages: list[tuple[AskProof | ProofAnswer, str]] = []
         """Received messages about proofs, each with the address of its sender, until :meth:`_perform` routes them."""
         self._streams: dict[_StreamKey, None] = {}
-        """The background tasks that are running."""
+        """The background tasks that are running, as a set."""
         self._nursery: trio.Nursery | None = None
         self._has_room = trio.Event()
         """Set when gossip can carry another user event or query."""
@@ -236,6 +251,7 @@ class MembershipTask:
 
     @enable_ki_protection
     async def _read_port(self) -> None:
+        """Process the input that the port has queued, many items in each iteration of the scheduler."""
         while True:
             self._receive_measured(await self._port.receive())
             for _ in range(_MAX_ITEMS_PER_TURN):
@@ -306,12 +322,14 @@ class MembershipTask:
                 return ()
             case SelfIsolated():  # This concerns the partition machine, and also the SWIM machine below.
                 self._bus.publish(*self._watch.take([event], now))
+        # `_routes` has the function of the SWIM machine for each remaining class of events.
         return self._routes[type(event)](event, now)
 
     # --- commands
 
     @enable_ki_protection
     async def _serve_changes(self) -> None:
+        """Process the commands that never have to wait, such as a change of tags."""
         while True:
             self._process(await self._bus.changes.get(), self._bus.changes)
 
@@ -319,6 +337,7 @@ class MembershipTask:
     async def _serve_broadcasts(self) -> None:
         """Process the application's events and queries, each as soon as gossip can carry it."""
         while True:
+            # `get` does not remove the command from the channel. Only `done` does, in `_process`.
             command = await self._bus.broadcasts.get()
             if self._user.has_room:
                 self._process(command, self._bus.broadcasts)
@@ -343,6 +362,7 @@ class MembershipTask:
         self._perform(effects, now)
 
     def _execute(self, command: Command[Any], now: float) -> Sequence[Effect | user.UserEffect]:
+        """Pass a command to the machine that it is meant for, and return the effects."""
         match command:
             case Publish():
                 return self._user.publish(command, now)
@@ -373,7 +393,7 @@ class MembershipTask:
             clear_record_caches()
 
     def _rearm(self) -> None:
-        """React to a change of the partition machine that has happened outside of :meth:`_perform`."""
+        """Send the output of the partition machine and update the timer, after a request for the lease has ended."""
         self._announce_halt(trio.current_time())
         self._timer.rearm()
 
@@ -423,7 +443,8 @@ class MembershipTask:
     def _route_proof_messages(self, now: float) -> None:
         """Process the received messages about proofs.
 
-        They have waited until now, so that the partition machine already knows the news from the same datagram.
+        :meth:`_deliver` has only stored them. Their datagram may also have contained updates about members, and the
+        partition machine must get these updates first.
         """
         for message, source in self._proof_messages:
             for answer in route_proof_message(self._swim, self._watch.machine.prover, message, source, now):
@@ -480,7 +501,7 @@ class MembershipTask:
                 self._port.send(sent.address, sent.payload)
 
     def _report_refusal(self, now: float) -> None:
-        """Record that other nodes cannot reach this node's address. Log it, unless it was also reported recently."""
+        """Record that other nodes cannot reach this node's address. Only the first report in a while is logged."""
         last = self._bus.latest(RefusedAddress)
         address = self._swim.local.address
         self._bus.post(RefusedAddress(address, now))
@@ -492,6 +513,7 @@ class MembershipTask:
             )
 
     def _end_if_name_is_lost(self, events: Sequence[ClusterEvent]) -> None:
+        """End the node soon if one of the events says that an older node has the same name."""
         for event in events:
             if isinstance(event, NameConflictDetected) and event.is_lost:
                 error = NameConflict(
@@ -502,7 +524,8 @@ class MembershipTask:
                     self._nursery.start_soon(_end, error, name="rpcnet membership end")
 
     def _post_snapshots(self) -> None:
-        """Post the state of the members and of user events. The machines return the same objects if nothing changed."""
+        """Post the state of the members and the state of user events on the bus, if they have changed."""
+        # The machines return the same objects as long as nothing has changed, so comparing identities is enough.
         machine = self._swim
         last = self._bus.latest(MembershipSnapshot)
         nodes = machine.members()
@@ -530,7 +553,7 @@ class MembershipTask:
         if self._port.is_connected(effect.address, effect.name):
             self._start_stream(("ask", effect.node_id), self._ask, effect)
             return
-        # New connections are rationed, because many nodes usually miss the same node at the same time.
+        # New connections are limited, because many nodes usually notice the same silent node at the same time.
         n_dials = sum(purpose == "dial" for purpose, _ in self._streams)
         if n_dials < _MAX_DIALS:
             self._start_stream(("dial", effect.node_id), self._ask, effect)
@@ -557,7 +580,7 @@ class MembershipTask:
             del self._streams[key]
 
     async def _sync(self, effect: OpenSync) -> None:
-        """Compare the records of all members with another node (anti-entropy), in as many round trips as it takes."""
+        """Run a *sync*: compare all records with another node's, to repair what gossip has missed (anti-entropy)."""
         exchange = self._swim.exchange()
         request: bytes | None = exchange.start(trio.current_time())
         # The address may belong to another cluster by now. The first reply shows that, so only that reply is checked.
@@ -567,7 +590,7 @@ class MembershipTask:
             now = trio.current_time()
             accepts = None
             self._clear_caches_at = now + _CACHE_FOR
-            request = exchange.handle(reply, now)
+            request = exchange.handle(reply, now)  # None after the last round trip.
             self._perform(self._swim.receive(exchange.records, now, effect.address))
 
     async def _fetch(self, effect: FetchMetadata) -> None:
@@ -579,13 +602,14 @@ class MembershipTask:
             self._perform(self._swim.fetched(effect.fetch, reply, trio.current_time()))
 
     async def _ask(self, effect: AskOverStream) -> None:
-        """Make an exchange without any records. If the node answers, it is alive."""
+        """Ask a silent node for a sign of life, with an exchange of no records. Any answer shows that it is alive."""
         empty = AskerExchange.show(self._swim, ())
         await self._port.exchange(effect.address, empty.start(trio.current_time()), effect.name)
         self._bus.publish(PeerHeard(effect.node_id, at=trio.current_time()))
 
 
 async def _raise(error: Exception) -> None:
+    """Raise an error in a child of the membership task, so that the membership task fails."""
     raise error
 
 
@@ -596,7 +620,7 @@ async def _end(error: NameConflict) -> None:
 
 
 class PartitionWatch:
-    """Drives the ``PartitionMachine``, which derives from the events of membership whether the cluster is partitioned.
+    """Drives the ``PartitionMachine``, which reads the events about members and decides whether this node is writable.
 
     The watch posts the machine's snapshots, logs its events, and requests the lease if the strategy is ``LeaseQuorum``.
     If the membership task is restarted, the watch continues from the snapshots on the bus.
@@ -613,6 +637,7 @@ class PartitionWatch:
         self._rearm = rearm
         self._strategy = config.partition.strategy
         self._lease_wanted = trio.Event()
+        """Set for as long as the machine needs the lease. :meth:`run` then keeps requesting it."""
         self._heard: list[AskStanding | Standing] = []
         """Received messages that wait for :meth:`take`."""
         now = trio.current_time()
@@ -629,17 +654,17 @@ class PartitionWatch:
         )
         events_of_restart = [] if last is None else self.machine.reset(nodes_of(bus), now)
         self._pending = self._post(events_of_restart, now)
-        """Events from the start of the watch, which the next :meth:`take` or :meth:`on_timer` returns."""
+        """Events that a restart has caused. The next :meth:`take` or :meth:`on_timer` returns them for publishing."""
 
     def hear(self, text: bytes) -> None:
-        """Store a message about standings, with which nodes compare whose voters are newer.
+        """Store a received message about standings.
 
-        The message waits for :meth:`take`, which first processes the news that came in the same datagram.
+        The message waits for :meth:`take`, which first processes the updates about members from the same datagram.
         """
         self._heard.append(decode_standing(text))
 
     def take(self, events: Sequence[ClusterEvent], now: float) -> list[ClusterEvent]:
-        """Process the events that membership is about to publish, and return further events to publish after them."""
+        """Pass events about members to the machine, and return the events about partitions that follow from them."""
         has_work = self._pending or self._heard or any(isinstance(event, PARTITION_EVENTS) for event in events)
         if not has_work:
             return []
@@ -682,12 +707,13 @@ class PartitionWatch:
 
     async def _acquire(self, strategy: LeaseQuorum) -> bool:
         """Call the application's function for the lease. An error or a late answer counts as not having the lease."""
-        # The `try` is outside of the cancel scope. If the function raises an error while it is being cancelled, that is
-        # only an ordinary error after the scope has removed its `Cancelled`.
+        # The `try` must be outside of the cancel scope. A function that fails while it is being cancelled may raise a
+        # group of its error and `Cancelled`. `except Exception` only catches that group after the scope has removed the
+        # `Cancelled` from it.
         try:
             with trio.move_on_after(strategy.timeout) as scope:
                 has_lease = await strategy.acquire() is True
-                if trio.current_time() <= scope.deadline:
+                if trio.current_time() <= scope.deadline:  # A function that blocks cannot be cancelled in time.
                     return has_lease
         except Exception:
             partition_logger.exception("the lease was not acquired")
@@ -702,12 +728,13 @@ class PartitionWatch:
         snapshot = machine.snapshot()
         post_partition(self._bus, snapshot)
         if snapshot.writable and is_joining(self._bus):
-            pass  # The node itself reports that it is writable, when it has joined.
+            pass  # The node does not count as writable yet. `NodeAssembly` publishes the event after the join.
         elif before is not None and snapshot.writable != before.writable:
             events = [*events, WritableChanged(writable=snapshot.writable, at=now)]
         elif before is not None and before.writable and now >= before.valid_until:
-            # This task was late, and the proof of the quorum had expired before it was renewed. Readers have seen that
-            # the node was not writable in between, so the events must show it too.
+            # The node was writable in both snapshots, but the earlier proof has expired before this task renewed it. In
+            # between, `node.membership.writable` was False, because it checks the clock. So the events must show that
+            # gap too.
             lapse = WritableChanged(writable=False, at=now)
             events = [*events, lapse, WritableChanged(writable=True, at=now)]
 

@@ -69,7 +69,7 @@ class RpcServerTask:
         self._rng = rng
         self._mailbox = bus.mailbox("RPC server", NodeFailed, NodeLeft, NodeReplaced)
         self._heard_until = trio.current_time()
-        """The time of the last report about peers."""
+        """When :meth:`_report_peers` last ran. It has reported all peers that were heard until then."""
         self._dial_failures: dict[DialKey, int] = {}
         """How often each unreachable address had failed at the last report."""
 
@@ -112,7 +112,9 @@ class RpcServerTask:
         if handler is not None and handler.is_builtin:
             return  # Health checks and administration must still work.
         if handler is not None and handler.slots in self._table.awaited and call.binding is Binding.BOUND:
-            return  # Callers were already waiting for this method when the drain began, and the call must stay here.
+            # Callers were already waiting for a slot of this method when the drain began. And this call is bound: its
+            # caller cannot send it to another node.
+            return
         if call.binding is Binding.QUEUED:
             return  # The call was accepted earlier, and has only waited because of `max_running_handlers`.
         if call.session.peer_name == self._endpoint.name:
@@ -125,7 +127,8 @@ class RpcServerTask:
     def _take(self, event: ClusterEvent) -> None:
         """Close the connections to the node that an event is about.
 
-        ``cut`` only closes connections up to the given boot id. So ``boot_id - 1`` spares the node's current process.
+        A node's boot id grows with each restart of its process. ``cut`` only closes the connections to processes up to
+        the given boot id. So ``boot_id - 1`` spares the node's current process.
         """
         match event:
             case NodeFailed(node=node):
@@ -154,8 +157,8 @@ class RpcServerTask:
     async def _observe(self, dispatcher: Dispatcher) -> None:
         """Measure this node's load and publish its changes. Report on the peers once per probe interval.
 
-        The load is measured more often while there is work, and not at all while there are no connections. The check
-        for callers that have died shares these wake-ups.
+        The load is measured more often while there is work, and not at all while there are no connections. The same
+        loop also looks for running calls whose callers have died, so that this check needs no wake-ups of its own.
         """
         calls = self._endpoint.calls
         published = self._bus.latest(LoadChanged)  # If this task is a restart, the previous task may have left one.
@@ -166,7 +169,7 @@ class RpcServerTask:
             due = min(trio.current_time() + _BUSY_INTERVAL, report_at) if is_busy else report_at
             await trio.sleep_until(due)
             now = trio.current_time()
-            dispatcher.calls.watch.on_late_timer(due)
+            dispatcher.calls.watch.on_late_timer(due)  # If this wake-up is late, a handler may have blocked the loop.
             if calls.active:
                 self._endpoint.lost_callers.check(now)
 
@@ -187,7 +190,7 @@ class RpcServerTask:
                 report_at = self._next_report()
 
     def _next_report(self) -> float:
-        """Return the time of the next report: midway between two regular probes, so that the later probe can use it."""
+        """Return when to report on the peers next: midway between two probes, so that the later probe can use it."""
         interval = self._config.detector.probe_interval
         return self._endpoint.wake_ups.next(interval, trio.current_time(), offset=interval / 2)
 
