@@ -138,7 +138,9 @@ class LocalNetwork:
         self._interfaces = list(interfaces)
         self._listening: _Listening | None = None
         self._has_one = trio.Event()
+        """Set when the first node has been found."""
         self._wait_until = math.inf
+        """Until when :meth:`addresses` waits for the first node."""
         self._found: _Found | None = None
 
     def __repr__(self) -> str:
@@ -155,6 +157,7 @@ class LocalNetwork:
         self._has_one = trio.Event()
 
         def tell() -> None:
+            """In a thread of zeroconf: tell Trio that a node has been found."""
             token.run_sync_soon(self._has_one.set, idempotent=True)
 
         found = _Found(self._cluster, None if self._about is None else self._about.name, tell)
@@ -222,6 +225,7 @@ def _addresses_of(ips: Iterable[str], port: int) -> list[str]:
 
 
 def _service_of(cluster: str, address: str) -> ServiceInfo:
+    """Return the DNS record that announces a node, under a random name; or raise ``ConfigError``."""
     check_setting("announce", address, is_dialled=True)
     host, port = parse_address(address)
     if not is_literal(host):

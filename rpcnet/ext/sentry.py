@@ -1,4 +1,8 @@
-"""Error reporting with sentry-sdk 2 or 3: ``sentry_sdk.init(integrations=[RpcNetIntegration()])``."""
+"""Error reporting with sentry-sdk 2 or 3: ``sentry_sdk.init(integrations=[RpcNetIntegration()])``.
+
+rpcnet logs each unexpected failure of a handler. The integration turns those log records into Sentry events, and adds
+the method and the id of the call to each event.
+"""
 
 from __future__ import annotations
 
@@ -40,10 +44,12 @@ class RpcNetIntegration(Integration):
     def setup_once() -> None:
         """Attach to rpcnet's loggers; Sentry calls this."""
         for name in LOGGERS:
-            logging.getLogger(name).addFilter(_report)  # a handler would replace logging.lastResort
-        instruments.report = _report
+            # A filter sees each record too. With a handler, Python would print no errors if logging is not set up.
+            logging.getLogger(name).addFilter(_report)
+        instruments.report = _report  # This gets the failures of handlers even if their logger is disabled.
         add_global_event_processor(_process)
         # The access log is written outside of calls, so its breadcrumbs would be about other users.
+        # The function that ignores a logger depends on the version of the SDK.
         getattr(sentry_logging, "ignore_logger_for_events", sentry_logging.ignore_logger)("rpcnet.access")
 
 
@@ -57,8 +63,8 @@ def _report(record: logging.LogRecord) -> bool:
         if record.exc_info and record.exc_info[1] is not None:
             marks = vars(record.exc_info[1])
             if _REPORTED in marks:
-                # The calls of a batch share one exception. SDK 3 would drop the repeats, and report only the first
-                # user.
+                # The calls of a batch fail with one shared exception, and each call needs its own event. SDK 3 would
+                # drop all but the first, because of this mark of its own.
                 marks.pop("_handled_by_sentry", None)
             marks[_REPORTED] = True
         sentry_logging.EventHandler().emit(record)
@@ -74,10 +80,12 @@ def _process(event: Event, hint: Hint) -> Event | None:
     if not _is_enabled():
         return event
     _hide_other_threads(event, hint)
+    # Any event from inside a handler gets the handler's method. `make_call` creates what `current_call()` returns.
     call = served_call.get()
     make_call = call_maker.get()
     if call is not None and make_call is not None:
         event.setdefault("transaction", make_call(call).method)
+    # The log record of a failed call names the method and the call itself.
     if record is not None and record.name == "rpcnet.rpc" and getattr(record, "call_id", ""):
         event.setdefault("transaction", record.method)
         event.setdefault("tags", {})["rpcnet.call_id"] = record.call_id

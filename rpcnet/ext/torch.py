@@ -29,6 +29,7 @@ def _encode(tensor: Tensor) -> NDArray[Any] | BFloat16:
         raise ValueError(f"it is on the device {tensor.device}; pass tensor.cpu()")
     if tensor.layout is not torch.strided:
         raise ValueError("it is not dense; pass tensor.to_dense()")
+    # `numpy()` refuses a tensor with gradients, or with a conjugation or negation that torch has put off.
     tensor = tensor.detach().resolve_conj().resolve_neg()
     if tensor.dtype is torch.bfloat16:
         return BFloat16(bfloat16=tensor.view(torch.int16).numpy().view(np.uint16))
@@ -43,6 +44,7 @@ def _decode(sent: NDArray[Any] | BFloat16) -> Tensor:
 
 
 def _in_native_order(array: NDArray[Any]) -> NDArray[Any]:
+    """Return an array in this machine's byte order, which is the only order that torch accepts."""
     return array.astype(array.dtype.newbyteorder("="), copy=False)
 
 

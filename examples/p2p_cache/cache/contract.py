@@ -1,6 +1,6 @@
 """The data and the changes of a key, and the service that the nodes of a cache offer each other. No I/O.
 
-The rules of this file:
+Each key is stored on several nodes, its *replicas*. The rules of this file:
 
 * Every write has a version: the time of a hybrid logical clock, and the writer to break ties. The higher version always
   wins, so all nodes end up with the same entry, in whatever order they received the writes.
@@ -92,6 +92,7 @@ def newest(entries: Iterable[Entry | None]) -> Entry | None:
 
 _NUMBERS = 1 << 64
 _MOST_DIGITS = 20
+"""Counters stay below ``_NUMBERS``, and so have at most this many digits."""
 
 
 class Outcome(enum.Enum):
@@ -110,7 +111,7 @@ class Outcome(enum.Enum):
     TOO_LARGE = "too large"
     """Not applied: the value would exceed the size limit."""
     HALTED = "halted"
-    """Not applied: this side of a partition may not decide about it."""
+    """Not applied: the network is partitioned, and the other side may be changing the same value."""
     UNREACHABLE = "unreachable"
     """Not applied: no node that could decide about it was reached in time."""
     UNKNOWN = "unknown"
@@ -146,7 +147,8 @@ class Request:
     version: Version
     """The version of the first change. Each further change has the next counter."""
     unchanged_since: Version | None = None
-    """For a value from ``get_or_load``: its key's version before the load. If that has changed, nothing is written."""
+    """Set if ``get_or_load`` stores a value that it has loaded after a miss: the key's version before that load. If the
+    key has changed since, the loaded value may be stale, and is not written."""
 
 
 @attrs.frozen
@@ -315,12 +317,16 @@ class Replica(Protocol):
 
     @rpcnet.rpc(idempotent=True)
     async def renew(self, request: Request, above: int) -> Version | None:
-        """Give a request of this node a new version, above the counter ``above``; None if the node has given it up."""
+        """Give a request that this node has sent a new version, above the counter ``above``.
+
+        The deciding node calls this if the key already has a later version than the request. The result is None if
+        this node no longer waits for the request, which must then not be applied.
+        """
         ...
 
     @rpcnet.rpc
     async def change(self, changes: list[Change]) -> list[Result]:
-        """Decide about changes as if they were requested here and now. Caches up to rpcnet 0.8 lack ``decide``."""
+        """Like ``decide``, but this node chooses the versions. Caches up to rpcnet 0.8 have only this method."""
         ...
 
     @rpcnet.rpc(idempotent=True)
@@ -332,6 +338,7 @@ class Replica(Protocol):
     async def turn(self, key: str) -> AsyncIterator[Found | None]:
         """Wait for the turn to load a key. The first item is its value, or None if the caller has to load it.
 
-        The turn lasts as long as the call, so a caller that dies releases it.
+        Only one caller at a time has the turn, so a missing value is loaded only once. The turn lasts as long as the
+        call, so a caller that dies releases it.
         """
         ...

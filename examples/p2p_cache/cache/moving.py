@@ -162,6 +162,7 @@ class Mover:
         others = by_node(
             {key: [node_id for node_id in node_ids if node_id != peers.node.id] for key, node_ids in places.items()}
         )
+        # Offer each other replica its entries. `having` gets the nodes that have answered, and so have them now.
         work = {node_id: {key: entries[key] for key in missing} for node_id, missing in others.items()}
         having, failures = await peers.ask(work, _bring_up_to_date, timeout=peers.call_timeout)
         for node_id in having:

@@ -83,10 +83,12 @@ class Peers:
         self._unsettled_seconds = unsettled_seconds
         self._node: rpcnet.Node | None = None
         self._snapshot: object = None
+        """The snapshot of the registry from which ``_ids`` was computed."""
         self._ids: tuple[str, ...] = ()
         self._changed_at = 0.0
         self._stubs: dict[str, Replica] = {}
         self._leaving: str | None = None
+        """The id of this node, once it has begun to leave."""
 
     def attach(self, node: rpcnet.Node) -> None:
         """Set the node that serves this cache."""
@@ -165,7 +167,8 @@ class Peers:
             call: calls one node. If it sends several messages, it reports progress after each, which restarts the
                 timeout.
             timeout: seconds after which a call has failed. If this is None, other nodes get ``call_timeout``, and this
-                node is called first, without a timeout. So the call must then only read or store entries.
+                node is called first, without a timeout. ``call`` must then only read or store entries, so that it
+                cannot hang here.
         """
         results: dict[str, R] = {}
         failures: dict[str, rpcnet.RpcNetError] = {}

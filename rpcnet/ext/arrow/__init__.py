@@ -1,4 +1,7 @@
-"""Registers ``pyarrow.Table`` (extra ``arrow``). Tables also work by their annotation alone, with the same encoding."""
+"""Importing this module registers ``pyarrow.Table`` as a type that calls can send. It needs the extra ``arrow``.
+
+The import is optional: rpcnet also recognizes a table by its annotation, and encodes it in the same way.
+"""
 
 from __future__ import annotations
 
@@ -12,4 +15,6 @@ from rpcnet._types.custom_types import CUSTOM_TYPES
 __all__ = ["Table"]
 
 rpcnet.register_type(Table, sent_as=memoryview, encode=encode_table, decode=decode_table)
+# Two settings that `register_type` does not offer. `least_bytes` lets rpcnet reject a table that is too large before
+# encoding it. `has_public_errors` lets a caller read why a result could not be encoded.
 CUSTOM_TYPES[Table] = attrs.evolve(CUSTOM_TYPES[Table], least_bytes=viewed_bytes, has_public_errors=True)

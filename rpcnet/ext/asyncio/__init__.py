@@ -59,7 +59,8 @@ def _block(opener: Callable[P, AbstractAsyncContextManager[T]]) -> Callable[P, A
 
     @functools.wraps(opener, updated=())
     def open_block(*args: P.args, **kwargs: P.kwargs) -> AbstractAsyncContextManager[T]:
-        running_loop()
+        running_loop()  # Outside of asyncio, this raises an error that says what to use instead.
+        # The block is opened in Trio. `shown` wraps the object that it yields, so that asyncio can await its methods.
         return BridgedBlock(lambda: opener(*args, **kwargs), None, shown)
 
     return open_block
@@ -70,19 +71,21 @@ def _function(function: F) -> F:
 
     @functools.wraps(function, updated=())
     def call_function(*args: Any, **kwargs: Any) -> Any:
+        # The *bridge* connects this thread's asyncio loop with its Trio run. `call` converts arguments and result.
         return call(bridge_here(), function, *args, **kwargs)
 
     return cast("F", call_function)
 
 
 def _with_asyncio_jobs(scatter: F) -> F:
-    """Let ``scatter`` run a function of the application in asyncio tasks."""
+    """Let ``scatter`` take an asyncio function. ``scatter`` runs in Trio, so each call has to move back to asyncio."""
 
     @functools.wraps(scatter, updated=())
     def scatter_here(method: Any, *args: Any, **kwargs: Any) -> Any:
         bridge = bridge_here()
 
         async def job(item: object) -> object:
+            """In Trio: run ``method(item)`` in a task of the asyncio loop, which is Trio's host."""
             return await run_in_host(bridge, functools.partial(awaitable_of, method, item))
 
         job.__qualname__ = name_of(method)

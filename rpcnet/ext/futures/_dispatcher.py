@@ -7,38 +7,27 @@
                         +-- not started +  +------------------- reply ------------------+
                                         +-> future, or iterator of the map
 
-The words of this file:
+The *script* is the user's program. A *task* is one call of its function, and the task's *outcome* is a result or an
+exception. A *group* holds the tasks of one ``submit`` or ``map``. A *chunk* is one or more tasks of a group that travel
+in one RPC *call*. The *farm* is the scheduler in the client, which assigns each call to a free worker process (a
+*slot*). A *host* is a machine from ``hosts=``, and the *roster* lists the hosts with their states.
 
-* The *script* is the user's program. A *task* is one call of its function, and the task's *outcome* is a result or an
-  exception. A *group* holds the tasks of one ``submit`` or ``map``.
-* A *chunk* is one or more tasks of a group that travel in one RPC *call*.
-* The *farm* is the scheduler in the client, which assigns each call to a free worker process (a *slot*). Its *judge*
-  pauses a host that keeps failing.
-* A *host* is a machine from ``hosts=``. The *mirror* copies the files from ``mirror=`` between the script and the
-  hosts.
+Start reading at ``_step``, the body of the thread's loop. An ordinary chunk passes through ``_next_chunk``, ``_send``,
+``_receive``, ``_after_reply`` and ``_finish``. Most other methods deal with failures, or with the *mirror*, which
+copies the files from ``mirror=`` between the script and the hosts. Those two sections begin with their own rules.
 
 The rules of this file:
 
 * The dispatcher keeps one call in flight for each slot. If calls are short or large, it keeps two, so that a worker
   does not wait for its next chunk. All other tasks stay here, where they can still be cancelled, and where the size
   of their chunks can still be chosen.
-* A task is always in exactly one place: waiting in its group, held, in a call, in a parcel, or finished. It is sent
-  again only if it has not started, or if the executor is idempotent.
 * If no running host may take a task, the task is *held* here until the hosts change. It is not sent to wait in the
   farm, because a held task can be cancelled, and delays no other task.
-* After a crash, the worker's journal (``_journal.py``) tells which task of the chunk was running. Without a journal,
-  any of them may have been. An idempotent executor sends each suspected task again in a chunk of its own, which the
-  farm retries. So only a task that crashes fails.
+* With a mirror, the outcomes of a chunk wait in a *parcel* until the files that its tasks have written are back.
+* A task is always in exactly one place: waiting in its group, held, in a call, in a parcel, or finished.
+* A task is sent again only if it has not started, or if the executor is idempotent.
 * An ``OSError`` or ``ImportError`` may be the fault of the host. So an idempotent executor gives such a task a *second
-  run* on another host, and reports both runs to the judge. ``_unequal_hosts.py`` says which hosts a task must avoid.
-* A second run may wait for a particular host. So a limited number of second runs do not count as calls in flight.
-  Otherwise a few bad inputs could use up the limit, and leave a healthy host idle.
-* With ``keep_globals``, workers keep their functions. Once some worker has kept a large function, further calls leave
-  the function out. A worker that lacks the function returns the chunk, which is then sent again with the function.
-* With a mirror, a task stays in its group until the hosts have its input files. Afterwards, the outcomes of a chunk
-  wait in a *parcel* until the output files of its host are back. If the host is lost before that, so are the results.
-* The mirror has its own threads. The dispatcher only moves files itself before the first chunk of an idle executor,
-  and before it passes on the outcomes of the last chunk. The time in between is a *round*.
+  run* on another host. ``_unequal_hosts.py`` says which hosts a task must avoid.
 * Other threads only add tasks and cancel them. Code of the application never runs under the lock.
 """
 
@@ -114,7 +103,9 @@ class _Chunk(NamedTuple):
     avoided: frozenset[str] = frozenset()
     """The hosts that must not get the call."""
     verdict: Verdict | None = None
-    """Tells the farm's judge whether the tasks have failed. It is None unless there are several hosts."""
+    """Reports to the farm whether the host has failed the tasks, so that the farm can pause a host that keeps failing.
+    The farm cannot see that itself, because a task's exception travels in a successful response. With fewer than two
+    hosts, this is None."""
     hosts: Mapping[str, Entry] = {}
     """The states of the hosts at the time when the chunk was sent."""
 
@@ -142,8 +133,11 @@ class Dispatcher:
         self.uses_files = options.uses_files
         """Whether long buffers reach the workers as files in memory; see ``_files.py``."""
         self.keeps_globals = options.keeps_globals
+        """Whether the executor has ``keep_globals=True``, so that workers keep each function between its tasks."""
         self.advisor = Advisor(keeps_globals=options.keeps_globals)
+        """Decides on the executor's warnings."""
         self.remembered = RememberedFunctions()
+        """With ``keep_globals``: the pickles of recent functions, which ``submit`` reuses."""
         self.workers = options.workers
         """The most slots that the farm has had."""
         self.on_more_workers: dict[Callable[[], object], None] = {}
@@ -186,11 +180,13 @@ class Dispatcher:
         """Count the workers, and start the thread."""
         self._bridge, remote, _ = self._method.bind()
         self._roster.on_change = partial(self._mailbox.put, None)
+        # The thread has to wake up when a host changes its state, and when the mirror has finished a transfer.
         if self._files.mirror is not None:
             self._files.mirror.on_receipt = self._roster.on_change
 
         async def follow_slots(client: rpcnet.ClusterClient) -> None:
-            async with client.keep_warm(Tasks):  # a node announces its slots to those that connect
+            """Make the farm count the slots for tasks, from now on."""
+            async with client.keep_warm(Tasks):  # This connects to the nodes, which then announce their slots.
                 self._farm.note(remote.caller, remote.target, math.inf)
                 caller = client._caller  # noqa: SLF001 - as below
                 for node in caller.workers_of(remote.target) if self._roster.hosts else ():
@@ -231,6 +227,7 @@ class Dispatcher:
         is_over = self._over.is_set()
         states = {name: entry.state for name, entry in self._roster.hosts.items()}
         states |= dict.fromkeys(self._files.left_out(), HostState.LEFT_OUT)
+        # After the shutdown, a host that was running or starting is reported as "stopped".
         hosts = {name: "stopped" if is_over and state.is_expected else state.value for name, state in states.items()}
         with self._lock:
             queued = sum(group.count_waiting() for group in self._queue)
@@ -251,6 +248,7 @@ class Dispatcher:
         Raises:
             RuntimeError: the executor is shut down or broken.
         """
+        # From time to time, warn if the pickles of the waiting tasks take much memory.
         if self.advisor.is_memory_due(tasks[0].arguments.size * len(tasks)):
             with self._lock:
                 waiting = [task.arguments for queued in self._queue for task in queued.waiting]
@@ -283,7 +281,8 @@ class Dispatcher:
             for group in chosen:
                 group.is_cancelled = True
             if groups is None:
-                # Interrupt the mirror's current transfer, and allow transfers again once the thread has got that far.
+                # Interrupt the mirror's transfer to the hosts. The thread allows transfers again when it reads this
+                # message.
                 self._files.stop_sending(is_stopped=True)
                 self._mailbox.put(partial(self._files.stop_sending, is_stopped=False))
             self._mailbox.put(partial(self._end_cancelled, list(chosen), kills=kills))
@@ -291,7 +290,8 @@ class Dispatcher:
     def close(self, *, cancels: bool = False) -> None:
         """Take no further tasks, and end the workers after the last task. With ``cancels``, cancel the unsent tasks."""
         if cancels:
-            # Tasks for which a worker is free are sent first. Otherwise the timing of the thread would decide on them.
+            # Send the tasks for which a worker is free, and only then cancel the rest. Otherwise it would depend on the
+            # timing of the thread whether those tasks run.
             self._mailbox.put(self._send_chunks)
             self._mailbox.put(self.cancel)
         self._is_closing = True
@@ -375,7 +375,8 @@ class Dispatcher:
     def _send_chunks(self) -> None:
         """Send chunks until no task is ready, or enough calls are in flight."""
         while True:
-            # The mirror has transferred the files of the tasks that were submitted before the moment `sent_until`.
+            # A task may only be sent if it was submitted before the moment `sent_until`, because the hosts do not have
+            # the input files of later tasks yet. Without a mirror, `sent_until` is infinite, and `problem` is empty.
             sent_until, problem = self._files.sent()
             if problem:
                 self._fail_waiting(partial(self._files.error_of_sending, problem), sent_until)
@@ -449,11 +450,15 @@ class Dispatcher:
     def _has_room(self, group: Group) -> bool:
         """Return whether the next chunk of a group may be taken now."""
         if self._hosts.are_all_away():
-            return not group.count_waiting()  # A cancelled future needs no host. It only has to leave the queue.
+            # No host runs yet, so tasks have to wait. The exception is a group whose future was cancelled: it needs no
+            # host, and taking its task removes it from the queue.
+            return not group.count_waiting()
         far_ahead = self._far_ahead()
         if far_ahead and self._hosts.running() <= far_ahead | self._hosts.left_out:
-            return False  # Every usable host has to wait for the mirror.
+            return False  # Each running host either has to wait for the mirror, or has no disk space for it.
         is_large = group.waiting[0].arguments.size >= _LARGE_CALL
+        # A second run may wait for a particular host, so some second runs do not count as calls in flight. Otherwise a
+        # few bad inputs could use up the limit, and leave a healthy host idle.
         uncounted_calls = 0 if is_large else min(len(self._second_runs), max(_EXTRA_SECOND_RUNS, self.workers))
         calls_per_worker = 2 if is_large or self._are_calls_short else 1
         return len(self._calls) - uncounted_calls < self.workers * calls_per_worker
@@ -475,12 +480,13 @@ class Dispatcher:
             self.note_failure(group, first_run.summary, first_run.host)
             self._finish(chunk, {tasks[0].position: first_run.error})
             return
-        avoided = (avoided or frozenset()) | self._hosts.left_out
+        avoided = (avoided or frozenset()) | self._hosts.left_out  # `left_out` have no disk space for the mirror.
         if avoided and self._hosts.running() <= avoided:
             self._hold(group, tasks)
             return
         far_ahead = self._far_ahead()
-        if far_ahead and self._hosts.running() - avoided - far_ahead:  # Only if some other host remains.
+        # Also avoid the hosts that should wait for the mirror, but only if some other host remains.
+        if far_ahead and self._hosts.running() - avoided - far_ahead:
             avoided |= far_ahead
         if len(self._roster.hosts) > 1:
             earlier_verdict = None if first_run is None else first_run.verdict
@@ -497,7 +503,7 @@ class Dispatcher:
             self.note_failure(group, summary_of(error), count=len(tasks))
             group.finish(dict.fromkeys([task.position for task in tasks], partial(OSError, *error.args)))
             return
-        except BaseException:  # such as MemoryError; `_break` must find these tasks
+        except BaseException:  # such as MemoryError; return the tasks to their group, where `_break` will fail them
             with self._lock:
                 group.waiting += tasks
             raise
@@ -520,7 +526,7 @@ class Dispatcher:
         """Serialize a chunk, and return its call, which has not started yet."""
         group, tasks, function, avoided, verdict, _ = chunk
         bridge, remote, _ = self._method.bind()
-        if verdict is not None:
+        if verdict is not None:  # There are several hosts, so this call gets its own choice among them.
             target = remote.target.changed(where=all_but(avoided), hold_verdict=verdict.hold)
             remote = RemoteMethod.of(remote.caller, target, remote.config)
         limits = group.limits(self.workers)._replace(
@@ -531,20 +537,27 @@ class Dispatcher:
         )
         parts = pack([task.arguments for task in tasks], limits)
         request = prepare_call(remote, (self._function_parts(chunk), parts), {})
-        if callable(request):  # The call cannot take the fast path, and needs a Trio task.
+        # The result is the serialized request. But if the call cannot take the client's fast path, it is an async
+        # function that makes the call, and that needs a Trio task. `NEVER` means that the call has no deadline.
+        if callable(request):
             return BridgedTask(bridge, remote.name, NEVER, partial(request, None), self._mailbox)
-        if group.waiting and type(request) is not bytes:
-            # Further chunks of the group will only differ in argument 1, the tasks. So the function's parts will
-            # repeat.
+        if group.waiting and type(request) is not bytes:  # Only a request without long parts is plain bytes.
+            # Further chunks of the group will only differ in argument 1, the tasks. Tell the client that the long parts
+            # of the function will repeat, so that it need not send them each time.
             expect_repeats(request, 1)
         return UnaryCall(bridge, remote, request, NEVER, self._mailbox)
 
     def _function_parts(self, chunk: _Chunk) -> list[memoryview]:
-        """Return the function of a chunk as parts of a message, or an empty list if its worker probably has it."""
+        """Return the function of a chunk as parts of a message, or an empty list if its worker probably has it.
+
+        With ``keep_globals``, calls leave a large function out once some worker has kept it. A worker that lacks the
+        function returns the chunk, which is then sent again with the function.
+        """
         pickles, size, digest, independent = chunk.function
         if self.uses_files or size < SHARED_BYTES:
             # Sending the function costs less than a call that comes back because its worker lacks the function.
             return pack(pickles, independent)
+        # If workers are replaced after a number of calls, new workers without the function keep appearing.
         is_needed = self._options.counts_calls or chunk.tasks[0].needs_function
         if digest is not None and not is_needed and self._loaded.get(digest):
             return []
@@ -565,6 +578,7 @@ class Dispatcher:
             outcomes, rest = self._after_loss(chunk, error)
         else:
             node = cast("NodeInfo", cast("UnaryCall", job).peer)
+            # If the worker's process has died, its node responds instead, with what the process has left behind.
             if (remains := Remains.of(response)) is not None:
                 outcomes, rest = self._after_crash(chunk, node.name, remains)
             else:
@@ -581,14 +595,18 @@ class Dispatcher:
             return
         remote = None
         is_of_former_host = False
-        if node is not None and mirror.remotes[node.name].prefix:  # Without a prefix, the host uses the script's files.
+        # `prefix` is the directory of the host's copy. Without one, the host works on the script's own files, and
+        # nothing has to come back.
+        if node is not None and mirror.remotes[node.name].prefix:
             remote = mirror.remotes[node.name]
+            # The host may have been lost or restarted since it ran the chunk.
             is_of_former_host = self._roster.hosts[node.name] != Entry(HostState.RUNNING, node.boot_id)
         tasks = [task for task in chunk.tasks if task.position in outcomes]
         with self._lock:
             self._parcels.append(Parcel(chunk.group, tasks, outcomes, remote, mirror.ledger.now(), is_of_former_host))
 
     def _pass_on(self, group: Group, outcomes: dict[int, Outcome]) -> None:
+        """Count the results, and give all outcomes to their future or ``map``."""
         self._count(finished=sum([type(outcome) is Pickle for outcome in outcomes.values()]))
         group.finish(outcomes)
 
@@ -602,6 +620,7 @@ class Dispatcher:
             self._judge(chunk, has_failed=False)
             return self._taken(chunk, node.name, results, reply.files), rest
 
+        # The task has failed. `stage` says whether that was while it ran, or in a step before or after that.
         stage, failure = reply.failed
         may_be_fault_of_host = self._idempotent and stage is Stage.RUNNING and failure.may_be_of_host
         self._judge(chunk, has_failed=may_be_fault_of_host if stage is Stage.RUNNING else None)
@@ -625,7 +644,10 @@ class Dispatcher:
     def _taken(
         self, chunk: _Chunk, host: str, in_order: Sequence[Outcome], files: FileReport | None
     ) -> dict[int, Outcome]:
-        """Return the outcomes of the first tasks of a chunk by position, and record their host's success and files."""
+        """Return the outcomes of a chunk's first tasks by position, given those outcomes in the order of the tasks.
+
+        This also records that the host has succeeded, if it has, and checks its report of the files that were used.
+        """
         outcomes = {task.position: outcome for task, outcome in zip(chunk.tasks, in_order, strict=False)}
         if in_order and isinstance(in_order[0], Pickle):
             self._hosts.note_result(host, chunk.tasks[0])
@@ -643,9 +665,11 @@ class Dispatcher:
         group = chunk.group
         function = chunk.function
         if reply.failed is not None and reply.failed[0] is Stage.FINDING_FUNCTION:
-            return
+            return  # The worker lacks the function, so it has measured nothing.
         if reply.failed is not None and reply.failed[0] is Stage.LOADING_FUNCTION:
-            self.remembered.clear()  # the cause may be a supplement that later tasks do not need
+            # A remembered function includes the classes of earlier arguments. The cause may be such a class, which
+            # later tasks do not need, so the next `submit` pickles its function anew.
+            self.remembered.clear()
         self._are_calls_short = reply.seconds < _SHORT_CALL
         if reply.failed is None:
             group.measure(reply, results)
@@ -666,8 +690,10 @@ class Dispatcher:
         never_ran = isinstance(error, NoWorkers) or (isinstance(error, StatusError) and error.never_ran)
         if never_ran and (self._hosts.are_all_away() or self._roster.hosts is not chunk.hosts):
             return {}, tasks  # A host is expected, or the hosts have changed. So a later call may succeed.
-        # The farm has already retried an idempotent call. But it gives up when no host runs, as when the allocations of
-        # a batch system expire together. And in a chunk of several tasks, only one task may be the cause.
+        # The farm has already retried an idempotent call. Another call is still worthwhile in two cases:
+        # * The chunk has several tasks. Only one of them may be the cause, so each is sent alone.
+        # * The host was lost. The farm gives up when no host runs, but new hosts may come, as when the allocations of a
+        #   batch system expire together.
         is_host_lost = host is not None and hosts.get(host) != chunk.hosts.get(host)
         may_go_on = len(tasks) > 1 or (is_host_lost and tasks[0].lost_calls + 1 < _MAX_CALLS)
         if self._idempotent and may_go_on and not isinstance(error, NoWorkers):
@@ -709,7 +735,10 @@ class Dispatcher:
         return dict.fromkeys([task.position for task in tasks], partial(WorkerLost, text))
 
     def _after_refusal(self, group: Group, task: Task, node: NodeInfo, stage: Stage, failure: Failure) -> Task | None:
-        """Return the task to send again after a worker could not start it, or None if the failure is final."""
+        """Return the task to send again if a worker could not start it, and another attempt may succeed.
+
+        Return None if the task has run, or if no host is left that could start it.
+        """
         if stage is Stage.OPENING_FILES:  # An earlier task has changed the user of the worker, for example.
             log.debug("the executor uses no files from now on, because a worker cannot open one: %s", failure.summary)
             self.uses_files = False
@@ -720,9 +749,9 @@ class Dispatcher:
         # In all other cases, only another host can help.
         if stage in _INITIALIZER:
             self._hosts.note_failed_initializer(node.name, node.boot_id)
-            has_chance = self._hosts.expects_other_than(frozenset())
+            has_chance = self._hosts.expects_other_than(frozenset())  # This excludes the host that was just noted.
         else:
-            # A second run always goes back to `_send`, which passes on the error of the first run if no host is left.
+            # A second run is sent again even if no host is left, because `_send` then passes on the first run's error.
             avoided = group.refused_by | task.refused_by | {node.name}
             has_chance = stage in LOADING and (task.first_run is not None or self._hosts.expects_other_than(avoided))
         if not has_chance:
@@ -735,11 +764,14 @@ class Dispatcher:
         if failure.summary.startswith(ModuleNotFoundError.__name__):
             text += f"; {INSTALL}"
         self.advisor.warn((node.name, failure.summary), text, node.name, failure.summary)
+        # Keep this host from getting the whole group if it cannot load the function, and else from getting this task.
         if stage is Stage.LOADING_FUNCTION:
             group.refused_by |= {node.name}
         return task._replace(refused_by=task.refused_by | {node.name}) if stage is Stage.LOADING_ARGUMENTS else task
 
     def _break_for_initializer(self, failure: Failure, pickled: Pickle, node: str) -> None:
+        """Break the executor, because no host can run its initializer. ``pickled`` is the initializer's exception."""
+
         def error() -> BaseException:
             broken = BrokenExecutor(f"the initializer has failed on {_machine(node)}: {failure.summary}")
             broken.__cause__ = failure.error(pickled, _machine(node))
@@ -766,6 +798,12 @@ class Dispatcher:
             group.is_queued = True
 
     # --- in its own thread, with a mirror
+    #
+    # * A task stays in its group until the hosts have its input files.
+    # * After the call, its outcome waits in a parcel until the output files of its host are back. If the host is lost
+    #   before that, so are the results.
+    # * A *round* lasts from the first chunk of an idle executor to the outcomes of the last chunk. The dispatcher moves
+    #   files itself only at the start and at the end of a round. In between, the mirror's own threads do that.
 
     def _has_files(self, chunk: _Chunk) -> bool:
         """Begin a round if the executor was idle, and return whether some host has the files for a chunk.
@@ -787,7 +825,7 @@ class Dispatcher:
         return False
 
     def _fail_waiting(self, make_outcome: Callable[[], Outcome], before: float) -> None:
-        """Fail the waiting tasks that were submitted before the moment ``before``."""
+        """Fail the waiting tasks that were submitted before the moment ``before``, with ``make_outcome()``."""
         failed: dict[Group, list[int]] = {}
         with self._lock:
             for group in self._queue:

@@ -11,8 +11,8 @@ The rules of this file:
 
 * A worker starts the next task of a chunk only after it has appended the result of the previous task. So the first task
   without a result may have started. The tasks after it have not, and never will.
-* A chunk with a single task leaves the file empty when it crashes. The call then ends with an ordinary error, so that
-  the client can retry it.
+* A chunk with a single task records no results, because there is no doubt which task has crashed. The file is then
+  empty after a crash, and the call ends with an ordinary error, so that the client can retry it.
 * A task that hangs may hold the GIL and block signals. The watchdog of ``faulthandler`` works even then: it appends the
   stacks to the file, and ends the process.
 * A process has only one such watchdog, and a task may cancel it, as pytest does. So the node enforces the deadline too.
@@ -61,7 +61,7 @@ class Journal:
         self._has_begun = self._write(_BEGUN)
 
     def append(self, result: Pickle) -> bool:
-        """Write a result, and return whether the next task may start."""
+        """Write a result. Return False if that has failed, in which case the next task must not start."""
         buffers = [pickle.PickleBuffer(buffer) for buffer in result.buffers]
         return not self._has_begun or self._write(pickle.dumps((result.pieces, buffers, result.size), 5))
 

@@ -123,6 +123,7 @@ class Tasks:
         self._pickler = ResultPickler()
         self._kept = KeptFunctions()
         self._initialized_variables: dict[ContextVar[Any], object] | None = None
+        """The context variables that the initializer has set; None until it has run."""
         scopes.stand_in_for_script()
         keep_joblib_in_threads()
         leave_shared_memory_to_script()
@@ -176,7 +177,7 @@ class Tasks:
     def _function(self, chunk: _RunningChunk, parts: list[memoryview]) -> Copies | KeptFunction:
         """Return the source from which each task gets its function.
 
-        ``parts`` is empty if the script has left it out.
+        ``parts`` has the pickles of the function. It is empty if the script expects that this worker has kept them.
         """
         chunk.stage = Stage.LOADING_FUNCTION
         digest = chunk.limits.digest
@@ -198,7 +199,7 @@ class _RunningChunk:
         self.stage = Stage.OPENING_FILES
         self.limits = Limits(0, 0)
         self.decimals: decimal.Context | None = None
-        """Each task needs a copy, because ``decimal`` changes the value of its context variable in place."""
+        """The ``decimal`` context that the initializer has set. Each task needs a copy, because it changes in place."""
         self._pickler = pickler
         self._tasks: list[Pickle] = []
         self._journal = journal
@@ -245,7 +246,7 @@ class _RunningChunk:
         args = task.load()
         if type(args) is tuple:
             return function, args
-        # It is a list; see `Task.arguments`.
+        # It is the list [function, args, kwargs], in which None stands for the function that was loaded above.
         own_function, args, keywords = args
         return partial(function if own_function is None else own_function, **keywords), args
 

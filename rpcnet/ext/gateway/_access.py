@@ -40,6 +40,7 @@ _TOKEN = re.compile(r"[!-~]{16,}")
 _NAME = r"[a-z0-9_.-]+"
 _HOST = re.compile(rf"(?:({_NAME})|\[([0-9a-f:.]+)\])(?::[0-9]+)?")
 _ORIGIN = re.compile(rf"(?!http://.*:80$|https://.*:443$)[a-z][a-z0-9+.-]*://{_HOST.pattern}")
+"""An origin as browsers write it, which is without the default port of its scheme."""
 _PROTOCOL_HEADERS = ("authorization", "content-encoding", "connect-protocol-version", "connect-timeout-ms")
 _TRACE_HEADERS = ("traceparent", "tracestate")
 _PROXY_HEADER = re.compile(rb"forwarded|via|x-real-ip|x-forwarded-.*", re.IGNORECASE)
@@ -142,7 +143,7 @@ class Guard:
 
     def __call__(self, scope: Scope, receive: Receive, send: Send) -> Awaitable[None]:
         """Answer an HTTP request. Add the security headers to the response, and limit the time for sending it."""
-        has_deadline = False
+        has_deadline = False  # Whether the deadline of a call limits the sending. If not, `send_in_time` does.
 
         def send_with_headers(message: Message) -> Awaitable[None]:
             nonlocal has_deadline
@@ -160,6 +161,7 @@ class Guard:
         return self._pass_on(self._app, scope, receive, send_with_headers)
 
     def _pass_on(self, app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> Awaitable[None]:
+        """Hide the credentials of a request from tracebacks, and pass it to ``app`` if its source is allowed."""
         if self._digest is not None or self._hidden:
             hide_authorization(scope, self._hidden)
         error = self._check_source(scope)
@@ -184,7 +186,7 @@ class Guard:
             elif name[:1] in b"fvxFVX" and _PROXY_HEADER.fullmatch(name):  # Most headers can skip the regex.
                 is_forwarded = True
         host = b",".join(hosts).decode("latin-1").lower()
-        if self._digest is None:
+        if self._digest is None:  # The gateway has no token.
             if not self._is_open and not _is_local((scope.get("client") or ("",))[0]):
                 return HttpError(Status.PERMISSION_DENIED, "without a token, the gateway only serves its own machine")
             if not self._is_open and is_forwarded:
@@ -217,8 +219,8 @@ class Guard:
             error = HttpError(Status.UNAUTHENTICATED, "the token is missing or wrong", headers=challenge)
             refusal = self._refusal(error)
             is_page = scope["method"] == "GET" and own_path(scope) == docs
-            # A browser cannot send a token when it opens the docs. So that page is the body of the 401, and asks for
-            # it.
+            # A browser cannot send a token when it opens the docs. So the page of the docs is the body of the 401, and
+            # asks its user for the token.
             return (page(401, challenge) if is_page else refusal)(scope, receive, send)
         if permitted := scope.get("state", {}).get(PERMITTED):
             permitted.set()

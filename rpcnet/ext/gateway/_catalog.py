@@ -2,10 +2,11 @@
 
 The gateway has no code of the services. It asks each *worker* (a node that offers an exposed service) for the service's
 description, through reflection. During a rolling upgrade, workers give different descriptions, so a method can have
-several *versions*. The exchange of a request tries them in order.
+several *versions*. A request tries them in order, until one accepts its arguments (``_exchange.py``).
 
-A current node serializes its results as JSON itself, and so leaves out the fields and secrets that its models hide. An
-*older node* runs an rpcnet that cannot do so. The gateway converts its results instead, and can hide nothing.
+Apart from the version of its service, a node also has a release of rpcnet. A *current node* serializes its results as
+JSON itself, and so leaves out the fields and secrets that its models hide. An *older node* runs an rpcnet that cannot
+do so. The gateway converts the results of an older node instead, and can hide nothing.
 
 The rules of this file:
 
@@ -14,11 +15,12 @@ The rules of this file:
 * A node that reloads its worker processes can change a description without any event in the cluster. So the oldest
   descriptions are *renewed* (fetched again) for the OpenAPI document, and for a request that no version accepts. Until
   that succeeds, the old descriptions stay in use.
-* Versions are ordered by their version number, the highest first. Among equal numbers, current nodes come before older
-  nodes, and then the latest description to appear comes first.
-* If current nodes have a method, older nodes with the same version number get no requests for it. Otherwise a client
-  could get hidden fields, by sending arguments that only the older nodes accept. A worker that has not answered yet may
-  be a current node, so older nodes are only used once all workers of the service have described it.
+* Versions are ordered by the version number that the service declares, the highest first. Among equal numbers, current
+  nodes come before older nodes, and then the latest description to appear comes first.
+* If current nodes have a method, the versions of older nodes with the same number are not tried. Otherwise a client
+  could get hidden fields, by sending arguments that only the older nodes accept.
+* A worker that has not answered yet may be a current node. So the versions of older nodes are only tried once all
+  workers of the service have described it.
 * A service without workers keeps its last descriptions, so that its methods are unavailable rather than unknown.
 """
 
@@ -94,6 +96,8 @@ class _Version:
 
 
 class _Worker(NamedTuple):
+    """One exposed service on one node. After a restart, the node has another ``boot_id``, and is asked again."""
+
     service: str
     node_id: str
     boot_id: int
@@ -105,9 +109,11 @@ class Catalog:
     def __init__(self, cluster: rpcnet.ClusterClient, exposure: Exposure, style: Style) -> None:
         self._style = style
         self._context = copy_context()
+        """The context variables for the background tasks, which must not inherit those of a request."""
         self._has_warned = False
         self._cluster = cluster
-        self._registry: rpcnet.NodeRegistry = passed(cluster.registry)  # each request reads it, and a view is slow
+        # `passed` removes the wrapper through which asyncio uses a Trio object. It is too slow for every request.
+        self._registry: rpcnet.NodeRegistry = passed(cluster.registry)
         self._exposure = exposure
         self._nodes: tuple[rpcnet.NodeInfo, ...] = ()
         """The nodes at the last refresh. The registry returns the same tuple until something changes."""
@@ -149,6 +155,7 @@ class Catalog:
         if complete:
             await self._renew_oldest()
         self._refresh()
+        # Wait for the workers that are being asked. Unless `complete`, the first usable version is enough.
         while tasks := self._tasks_for(service):
             if not complete and service in self._current and self._methods(service, method):
                 break
@@ -215,6 +222,7 @@ class Catalog:
     def _refresh(self) -> None:
         """Forget the workers that are gone. Start asking new workers, and workers whose retry is due."""
         nodes = self._registry.nodes()
+        # Each request gets here. There is nothing to do unless the nodes have changed, or a retry is due.
         if self._is_closed or (nodes is self._nodes and not self._retry_at):
             return
         now = asyncio.get_running_loop().time()
@@ -259,6 +267,7 @@ class Catalog:
             self._sort_versions()
 
     async def _describe(self, worker: _Worker) -> _Version:
+        """Fetch a worker's two descriptions of its service: the schemas, and their JSON, which older nodes lack."""
         async with rpcnet.ext.asyncio.timeout(_DESCRIBE_TIMEOUT):
             reflection = passed(self._cluster).stub(rpcnet.Reflection, node=worker.node_id)
             call = self._cluster._call_without_middleware  # noqa: SLF001 - a part of the same package
@@ -271,6 +280,7 @@ class Catalog:
         return self._version(worker.service, description, json)
 
     async def _ask(self, worker: _Worker) -> None:
+        """Get the first description of a worker, or schedule a retry."""
         try:
             async with self._slots:
                 self._described[worker] = await self._describe(worker)

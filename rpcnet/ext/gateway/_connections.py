@@ -143,7 +143,11 @@ class _Connection(HttpConnection):
         self._keep_alive_timer.cancel()
 
     def _check_progress(self, before: object) -> None:
-        """Abort the connection if its state is still ``before``. A state of None means that no progress is required."""
+        """Abort the connection if it has made no progress since the last check, and schedule the next check.
+
+        Progress is any change in the number of responses, or in their unsent bytes. ``before`` has those numbers from
+        the last check. It is None if no progress was required then, as while a request runs.
+        """
         unsent = self._unsent()
         is_kept_alive = self.idle_since is not None and not any(unsent) and not self.is_closing
         state = None if self.is_running or is_kept_alive else (self.answered, unsent)

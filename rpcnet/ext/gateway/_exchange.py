@@ -78,6 +78,7 @@ class Backend:
         """Start watching the exchanges that have lasted long enough."""
         self._timer_loop = None
         before = time.monotonic() - WATCH_AFTER
+        # If `start_watching` returns False, the exchange stays in the set, and the next timer tries again.
         self.unwatched -= {
             exchange
             for exchange in self.unwatched
@@ -101,7 +102,9 @@ class Exchange:
     _allowed = math.inf
     """The seconds that the client allows."""
     _has_streams = False
+    """Whether the method that is being tried takes or returns a stream."""
     _awaited: str | None = None
+    """The service for whose worker the request has begun to wait."""
 
     def __init__(self, backend: Backend, request: IncomingRequest, response: OutgoingResponse) -> None:
         self._backend = backend
@@ -193,8 +196,8 @@ class Exchange:
             self._awaited = service
             async with asyncio.timeout(self._remaining()):
                 await waiting.wait(arrival, seconds)
-            # Without an arrival, the request still counts as waiting: its next attempt dials a node that is probably
-            # gone.
+            # The event `arrival` is set if a new worker has appeared. Otherwise the request still counts as waiting,
+            # because its next attempt dials a node that is probably gone.
             if arrival.is_set():
                 self._awaited = None
 
@@ -204,8 +207,9 @@ class Exchange:
     async def _try_versions(self, service: str, name: str, metadata: Mapping[str, str]) -> None:
         """Try the known versions. If none takes the request, wait for new descriptions, and try their versions."""
         catalog = self._backend.require_catalog()
-        errors: dict[Method, Exception] = {}
+        errors: dict[Method, Exception] = {}  # The versions that were tried, and why each has not taken the request.
         try:
+            # The first pass uses what the catalog knows. The second pass waits until it has asked the workers again.
             for complete in (False, True):
                 versions = [] if complete else catalog.known_versions(service, name)
                 if not versions:
@@ -252,7 +256,8 @@ class Exchange:
         """Make a call without streams, unless its client would give up before the answer; see ``_shedding.py``."""
         shedder = self._backend.shedders[self.method_name]
         begun = time.monotonic()
-        if self._allowed == math.inf and shedder.refuses(begun):  # with a deadline, the node decides
+        # If the client has named a deadline, the node sheds the load, and the gateway does not.
+        if self._allowed == math.inf and shedder.refuses(begun):
             if not await self._passes_as_probe(shedder, begun):
                 self._backend.shed += 1
                 raise overloaded("the service is overloaded: its recent clients gave up before they were answered")

@@ -81,8 +81,8 @@ class Method:
             return cast("Callable[..., Any]", self._without_metadata)
         method: RemoteMethod = passed(self._without_metadata)
         target = method.target.changed(metadata=encode_metadata(metadata, method.config.max_metadata_bytes))
-        # `passed` has removed the wrapper that lets asyncio await a Trio client. An asyncio service has no such
-        # wrapper.
+        # `passed` has removed the wrapper through which asyncio awaits a Trio method. The new method needs that wrapper
+        # too, unless there was none, as in an asyncio service. The wrapper is a partial whose `args[0]` is the bridge.
         if method is self._without_metadata:
             return RemoteMethod.of(method.caller, target, method.config)
         return method.for_asyncio(self._without_metadata.args[0], target)

@@ -7,10 +7,13 @@ The rules of this file:
 * A class is called ``Service.Class`` in results and ``Service.Class-Input`` in arguments. During an upgrade it may have
   several versions, which get numbers.
 * Client generators name their types after the titles of schemas, so every title is unique.
-* OpenAPI 3.1 cannot describe the items of a stream. So a stream is described in three ways, for three kinds of tools.
-  The schema of its content type is the schema of one item. It also allows a whole server-sent event, because some tools
-  check those against it, such as the final ``end`` event. And the body is also listed as plain text or bytes, because a
-  generator that knows no streams would parse the whole body as one item.
+* OpenAPI 3.1 cannot describe the items of a stream. So a stream is described in three ways, for three kinds of tools:
+
+  1. The schema of the stream's content type is the schema of one item.
+  2. That schema also allows a whole server-sent event, such as the final ``end`` event, because some tools check whole
+     events against it.
+  3. The body is also listed as plain text or bytes, because a generator that knows no streams would parse the whole
+     body as one item.
 """
 
 from __future__ import annotations
@@ -82,7 +85,7 @@ def openapi_document(
         "components": {"schemas": schemas},
     }
 
-    # `choices` lists the alternative sets of credentials that a request may have.
+    # `choices` lists the alternative sets of credentials that a request may have. The first set has all of them.
     bearer = {"type": "http", "scheme": "bearer"}
     token_scheme = bearer if token_header is None else {"type": "apiKey", "in": "header", "name": token_header}
     choices = [{"token": token_scheme} if has_token else {}]
@@ -138,6 +141,7 @@ class _Operation:
         self._keys |= {name: key for key, name in aliases}
 
     def describe(self, shared: list[Schema]) -> Schema:
+        """Return the method's OpenAPI operation. ``shared`` has the header parameters that all methods take."""
         method = self._description
         query = [] if method.requests is None else list(map(self._query_parameter, method.parameters))
         return {
@@ -178,7 +182,7 @@ class _Operation:
         return {"description": text, "content": {**_TEXT, EVENTS: events}}
 
     def _items(self, item: Schema) -> Schema:
-        """Describe a stream."""
+        """Describe a stream, given the schema of one item."""
         schema = self._adopted(item)
         return {"schema": schema, "x-itemSchema": schema}
 

@@ -89,6 +89,7 @@ class _Child:
         return self.state in (_State.WAITING, _State.JOINED)
 
     async def start(self, launcher: Launcher, settings: object, reap: Callable[[int], None]) -> trio.Process:
+        """Start the process, and send it its settings. ``reap`` registers a process id with the reaper."""
         launch = launcher.launch(self.index)
         descriptors = [self._their_messages.fileno(), self._untaken.fileno()]
         command = [*launch.command, *map(str, descriptors)]
@@ -263,6 +264,7 @@ class GatewayParent:
         return False
 
     def _retire(self, child: _Child) -> None:
+        """Give a child no further connections, and pass those that it has not taken to the other children."""
         child.state = _State.ENDING
         for connection in child.take_back():
             self._tasks.start_soon(self._pass_on, connection)
@@ -300,7 +302,8 @@ class GatewayParent:
     def _note_exit(self, code: int) -> None:
         """Let the command fail if a child may have lost requests during the shutdown."""
         interrupted = 128 + signal.SIGINT
-        # A child has no handlers for the two signals before and after it serves.
+        # A negative code means that a signal has killed the child. SIGTERM and SIGINT only do that while it does not
+        # serve, because it has no handlers for them then.
         is_clean = code in (0, interrupted, -signal.SIGTERM, -signal.SIGINT)
         if not is_clean and self._exit_code in (0, interrupted):
             self._exit_code = 1

@@ -2,8 +2,10 @@
 
 This is an asyncio protocol. The parser calls the methods ``on_url``, ``on_header`` and so on, which build a
 ``_Request``. Each request runs in a task of its own, and pipelined requests wait for their turn. The *head* of a
-request or response is everything before its body. uvicorn has a protocol for httptools too, but that keeps none of the
-first four rules, nor the last.
+request or response is everything before its body::
+
+    socket -> data_received -> read_on -> parser -> on_headers_complete, on_body -> _Request.receive -> application
+    socket <- write <------------------------------------------------------------- _Request.send <----- application
 
 The rules of this file:
 
@@ -21,6 +23,8 @@ The rules of this file:
   and keep that much memory until the connection ends.
 * HTTP/1.0 has no chunks, so a body without a length ends when the connection does. If such a body is incomplete, the
   connection ends with a TCP reset, even if the process is killed. Otherwise the client would take it for complete.
+
+uvicorn has a protocol for httptools too, but that keeps none of the first four rules, nor the last.
 """
 
 from __future__ import annotations
@@ -52,7 +56,7 @@ MAX_HEAD_BYTES = 64 << 10
 _UNREAD_BYTES = 64 << 10
 """Reading pauses when so much of a body waits for the application."""
 _SLICE_BYTES = 4 << 10
-"""The parser cannot be paused, so it gets little at a time."""
+"""The parser gets this much at a time. It cannot be paused, and would parse all pipelined requests in its input."""
 _TLS_SLICE_BYTES = 64 << 10
 _LINGER = struct.Struct("HH" if sys.platform == "win32" else "ii")
 """The value of ``SO_LINGER``: whether it is on, and its seconds. On with 0 seconds makes closing send a reset."""
@@ -76,6 +80,7 @@ class _Request:
     is_over = False
     """Whether the response is complete, or the client is gone."""
     has_started = False
+    """Whether the application has begun its response."""
     _waiter: asyncio.Future[None] | None = None
     _head = b""
     """The head of the response, while it waits for the first part of the body."""
@@ -85,11 +90,14 @@ class _Request:
         self._connection = connection
         self.scope = scope
         self.unread = bytearray()
+        """The part of the body that has arrived, and that the application has not taken yet."""
         self.is_last = is_last
         """Whether the connection is closed after its response."""
         self._expects_continue = expects_continue
+        """Whether the client still waits for ``100 Continue`` before it sends the body."""
 
     def wake(self) -> None:
+        """Make :meth:`receive` return, because more of the body has arrived, or the request is over."""
         self.has_news = True
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
@@ -114,7 +122,7 @@ class _Request:
     async def send(self, message: Message) -> None:
         """ASGI's ``send``: write a part of the response, after waiting for a client that reads slowly."""
         connection = self._connection
-        while connection.drained is not None:
+        while connection.drained is not None:  # The write buffer is full.
             await connection.drained.wait()
         if self.is_over:
             return
@@ -140,7 +148,7 @@ class _Request:
         """Prepare the head of the response, and decide how the end of its body is marked."""
         self.has_started = True
         if self._expects_continue and self.has_more:
-            self.is_last = True
+            self.is_last = True  # The client may or may not send its body now, so the next bytes would be ambiguous.
         if b"content-length" not in dict(headers):
             if self.scope["http_version"] == "1.0":
                 self._connection.reset_unless_answered()
@@ -167,8 +175,8 @@ class HttpConnection(asyncio.Protocol):
         self._tasks = tasks
         self._state = state
         self._new_context = copier_of(copy_context())
-        """A pipelined request is started from the previous request's task, whose context variables it must not
-        inherit."""
+        """Returns a fresh context for a request's task. A pipelined request is started from the previous request's
+        task, whose context variables it must not inherit."""
         self._unanswered: deque[_Request] = deque()
         """The first request runs, and the others wait."""
         self._incoming: _Request | None = None
@@ -176,6 +184,7 @@ class HttpConnection(asyncio.Protocol):
         self._headers: Headers = []
         self._unparsed = b""
         self._target = b""
+        """The headers and the target (the URL in the first line) of the request that is being parsed."""
         self._head_without_upgrade = b""
         """The head of a request that has offered an upgrade, rebuilt without that offer, to be parsed again."""
         self._head_bytes = 0
@@ -183,16 +192,17 @@ class HttpConnection(asyncio.Protocol):
         self._parser: httptools.HttpRequestParser | None = httptools.HttpRequestParser(self)
         """None once no further request is accepted."""
         self._resetting: socket.socket | None = None
-        """While a body without a length is sent: a duplicate of the socket, so that ``connection_lost`` decides on a
-        reset."""
+        """Once an HTTP/1.0 body without a length has begun: a duplicate of the socket, which is set to close with a
+        reset. It keeps the connection open until ``connection_lost`` knows whether the body was complete."""
         self._unwritten: deque[memoryview] = deque()
         """The slices that TLS has not taken yet."""
         self._has_tls = self._is_closed = self._is_aborted = False
         self.is_paused = False
+        """Whether reading from the socket is paused."""
         self.drained: asyncio.Event | None = None
-        """None while writing is possible. While the client does not read, it is an event that is set when it does
-        again."""
+        """None while writing is possible. While the write buffer is full: an event that is set when it has room."""
         self.answered = 0
+        """How many responses have been completed."""
         self.idle_since: float | None = None
         """When the last request and its response had ended, if nothing has arrived since."""
 
@@ -213,12 +223,13 @@ class HttpConnection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         if self._resetting is not None:
             with self._resetting, contextlib.suppress(OSError):
+                # If the whole response was written, cancel the reset, so that the connection ends normally.
                 if exc is None and not (self._unanswered or self._unwritten or self._is_aborted):
                     self._resetting.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _FLUSH_ON_CLOSE)
         self.end_requests()
         self._unanswered.clear()
         self._unwritten.clear()
-        self.resume_writing()
+        self.resume_writing()  # This wakes a `send` that waits for the client.
 
     def eof_received(self) -> None:
         self.close()
@@ -244,7 +255,8 @@ class HttpConnection(asyncio.Protocol):
         """Close the connection when all that has been written is sent."""
         self.end_requests()
         self._is_closed = True
-        # If a transport with TLS is closed twice, asyncio can no longer abort it.
+        # While slices are unwritten, `_write_slices` calls this method again later. The transport is closed only once,
+        # because asyncio can no longer abort a transport with TLS that was closed twice.
         if not self._unwritten and not self.transport.is_closing():
             self.transport.close()
 
@@ -298,6 +310,7 @@ class HttpConnection(asyncio.Protocol):
         """Parse what has arrived, and pause or resume reading."""
         data = self._unparsed
         start = 0
+        # Stop at two unanswered requests: one runs, and one is pipelined.
         while start < len(data) and len(self._unanswered) < 2 and self._parser is not None:
             self._feed(self._parser, data[start : start + _SLICE_BYTES])
             start += _SLICE_BYTES
@@ -312,6 +325,7 @@ class HttpConnection(asyncio.Protocol):
                 self.transport.resume_reading()
 
     def _feed(self, parser: httptools.HttpRequestParser, data: bytes) -> None:
+        """Give bytes to the parser, which runs the ``on_*`` callbacks. Their exceptions count as invalid HTTP."""
         self._head_bytes += len(data)
         while data:
             try:
@@ -331,6 +345,7 @@ class HttpConnection(asyncio.Protocol):
 
     def _refuse(self, reason: bytes) -> None:
         """End the connection because of invalid HTTP, after the answers to the complete requests before it."""
+        # If `_incoming` is set, the fault is in the body of that request. Otherwise it is in the head of a new request.
         if len(self._unanswered) > 1 and self._incoming is not None:
             # The invalid request is pipelined and has not started, so it is simply dropped.
             self._unanswered.pop()
@@ -363,6 +378,7 @@ class HttpConnection(asyncio.Protocol):
         method = parser.get_method()
         by_name = _checked(version, headers)
         if parser.should_upgrade():
+            # Start no request yet. The parser now raises `HttpParserUpgrade`, and `_feed` parses this head again.
             self._head_without_upgrade = _without_upgrade(method, self._target, version, headers)
             return
         path, _, query = self._target.partition(b"?")
@@ -404,7 +420,7 @@ class HttpConnection(asyncio.Protocol):
         if request is not None:
             request.has_more = False
             request.wake()
-            if request.is_over:
+            if request.is_over:  # It was answered before its body had ended.
                 self.idle_since = self.loop.time()
 
     # --- responses
@@ -435,6 +451,7 @@ class HttpConnection(asyncio.Protocol):
         if is_last:
             headers.append((b"connection", b"close"))
         lines = b"\r\n".join(map(b": ".join, headers))
+        # The only line breaks must be those between the headers. Any other would let a value inject a header.
         if not lines.count(b"\r") == lines.count(b"\n") == len(headers) - 1:
             raise ValueError("a header of the response has a line break")
         return b"HTTP/1.1 %d %b\r\n%b\r\n\r\n" % (status, _PHRASES.get(status, b""), lines)

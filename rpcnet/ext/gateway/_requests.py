@@ -71,7 +71,9 @@ class IncomingRequest:
     _watcher: asyncio.Task[None] | None = None
     _messages: asyncio.Queue[Message]
     _is_receiving = False
+    """Whether a task other than the watcher is waiting in ``receive``."""
     _body: bytes | None = None
+    """The whole body, once it has been read. It is kept, because several versions of the method may have to try it."""
     _gaps: deque[tuple[int, int]] | None = None
     """``(item number, line number)`` for the first item of a stream, and for each item after a blank line. Errors from
     the node name an item, and these pairs translate that into its line."""
@@ -146,6 +148,7 @@ class IncomingRequest:
         description = method.description
         max_depth = self._limits.max_depth
         content_type = request_type(description)
+        # A usual request has exactly this content type and no rare header, and so skips both checks.
         if self._headers.get(b"content-type") != content_type.encode():
             self._check_content_type(content_type)
         if not self._headers.keys().isdisjoint(_RARE_HEADERS):
@@ -259,10 +262,7 @@ class IncomingRequest:
                 yield items
 
     def with_line(self, error: InvalidArgument) -> Exception:
-        """Return the error of a call.
-
-        If the node has refused an item of the stream, the error names that item's line.
-        """
+        """Return a node's error unchanged, unless it is about an item of the stream: then name that item's line."""
         if self._gaps and is_own_error(error) and (match := _ITEM.fullmatch(error.message)):
             refused_item = int(match[1])
             for item, line in reversed(self._gaps):
@@ -282,7 +282,7 @@ def _flattened(groups: AsyncIterable[list[Any]]) -> View:
 class _Items:
     """Yields single items in Trio, from groups that asyncio produces.
 
-    Crossing over costs more than converting a line.
+    The items come in groups, because a switch between asyncio and Trio costs more than converting a line.
     """
 
     def __init__(self, groups: CallerIterator[list[Any]]) -> None:

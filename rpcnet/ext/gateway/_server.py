@@ -9,6 +9,7 @@ The rules of this file:
 * Headers of proxies are ignored, so that a client cannot claim another address.
 * SIGTERM and SIGINT start the *drain*: new connections are refused, and running requests get ``drain_timeout`` seconds.
   After that, they get an error, and a moment to read it. A further SIGINT ends them immediately.
+* The exit code is 1 if the end of the drain has cut off a request. Otherwise it is 130 after SIGINT, and else 0.
 """
 
 from __future__ import annotations
@@ -42,6 +43,7 @@ _RETRY_INTERVAL = 1.0
 _BACKLOG = 2048
 _SIGNALS = [getattr(signal, name) for name in ("SIGINT", "SIGTERM", "SIGBREAK") if hasattr(signal, name)]
 _YOUNG_OBJECTS = 20_000
+"""The garbage collector only runs when the number of objects has grown by this much; see ``_calm_collector``."""
 _ERROR_TIMEOUT = 2
 """Seconds after the drain in which clients may read their errors."""
 
@@ -128,6 +130,7 @@ class GatewayServer:
                 self.stopping.set()
 
         async def serve() -> None:
+            # `exit_limit` ends the process by force if it has not exited some time after the drain.
             with self._signals(), exit_limit.started_by(_SIGNALS, self._drain_timeout):
                 following = asyncio.create_task(follow(self.url_of(listening)))
                 try:
@@ -183,6 +186,7 @@ class GatewayServer:
 
     @contextlib.contextmanager
     def _signals(self) -> Iterator[None]:
+        """Pass the signals to :meth:`_on_signal` while the block runs."""
         call_soon = asyncio.get_running_loop().call_soon_threadsafe  # Windows has no add_signal_handler
 
         def handle(number: int, _: object) -> None:
@@ -196,6 +200,7 @@ class GatewayServer:
                 signal.signal(number, handler)
 
     async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """The ASGI application of the server: answer the probes here, and pass all other requests to the gateway."""
         try:
             if scope["path"] in ("/livez", "/readyz") and scope["method"] in ("GET", "HEAD"):
                 await self._probe(scope["path"])(scope, receive, functools.partial(send_in_time, send))

@@ -5,8 +5,8 @@ this file, an overloaded node would start each call just before that, and answer
 
 So the shedder learns the *patience* of a method's clients: the median time after which they have recently disconnected.
 For example, if clients leave after 2 s, and the queue ahead of a new request takes 5 s, that request gets 429
-immediately. A client that waits clearly longer than the others, until its answer, is a *stay*. It counts as infinite
-patience. Disconnects within ``_MOMENT`` seconds of each other form one *moment*.
+immediately. If a client waits for its answer clearly longer than the others have, that is a *stay*, and enters the
+median as an infinite wait. Disconnects within ``_MOMENT`` seconds of each other form one *moment*.
 
 The rules of this file:
 
@@ -36,6 +36,7 @@ _MIN_DISCONNECTS = 3
 _RECENT = 16
 """How many waits and answers are remembered."""
 _FORGET_AFTER = 5.0
+"""Seconds after a disconnect at which the patience expires, in addition to three times that client's wait."""
 _CLEARLY_LONGER = 1.2
 """Two waits count as different if they differ by more than this factor."""
 _MOMENT = 0.1
@@ -72,6 +73,7 @@ class Shedder:
         """When the patience expires, unless another client leaves."""
         self._short_calls = 0
         self._moments = 0
+        """At how many separate moments clients have left, since the patience last expired."""
         self._moment_at = -math.inf
         self._moment_wait = 0.0
         """These two are the time and the wait of the first disconnect of the latest moment."""
@@ -83,7 +85,7 @@ class Shedder:
         """Return whether a new request without a deadline would be answered too late."""
         if now > self._forget_at or self._patience == math.inf:
             return False
-        # Clients have recently left although requests were being refused; see `_RECOVERY_SHARE`.
+        # If both a disconnect and a probe are recent, clients leave in spite of refusals; see `_RECOVERY_SHARE`.
         is_recovering = now < min(self._moment_at, self._probed_at) + 2 * self._patience
         allowed_seconds = self._patience * _RECOVERY_SHARE if is_recovering else self._patience
         return self._limit.refusal(allowed_seconds, now) is not None

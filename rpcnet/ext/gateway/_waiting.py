@@ -1,8 +1,8 @@
 """Lets requests wait for a worker, so that they can wake a service that has been scaled to zero.
 
 An autoscaler only starts a worker if it sees demand. So the number of waiting requests must appear in some metrics:
-in the gateway's own, if those are being scraped, and otherwise in the metrics of a node, to which the client reports
-it.
+in the gateway's own metrics, if those are being scraped. Otherwise the gateway's client reports the number to a node,
+which shows it in its metrics.
 """
 
 from __future__ import annotations
@@ -51,6 +51,7 @@ class WaitingRoom:
     def unseen_calls(self) -> Mapping[str, int]:
         """Return for each service how many waiting requests a node should count; see ``UnseenDemand``."""
         waiting = +Counter(self._count())  # The unary plus drops the services with a count of 0.
+        # While the gateway's own metrics show the requests, a node must not count them again.
         return dict.fromkeys(waiting, 0) if time.monotonic() < self.scraped_at + _SCRAPED_FOR else waiting
 
     async def wait(self, arrival: asyncio.Event, seconds: float) -> None:

@@ -56,7 +56,10 @@ class _AutomaticTracing(Tracing):
 
 
 def _without_global_tracing(middleware: Sequence[Middleware[Any]]) -> Layers:
-    """Return the middleware for calls that a node forwards to a worker process, which creates their spans itself."""
+    """Return the middleware for calls that a node only forwards to a worker process.
+
+    That process creates the spans for the global provider itself. So a ``Tracing`` with that provider is removed here.
+    """
     shared = (None, trace.get_tracer_provider())
 
     def is_global_tracing(layer: Middleware[Any]) -> bool:

@@ -1,4 +1,12 @@
-"""The metrics of an HTTP gateway."""
+"""The metrics of an HTTP gateway, in the three ways in which a gateway can run.
+
+* An application that mounts a gateway registers a :class:`GatewayExporter`.
+* The command ``rpcnet gateway`` uses :func:`serving_metrics`.
+* With ``--processes``, each child process sends :func:`plain_metrics` to its parent, which serves them together with
+  :func:`serving_gathered_metrics`.
+
+In these functions, ``bind`` is the address of the page, and ``setting`` names that address in error messages.
+"""
 
 from __future__ import annotations
 
@@ -42,6 +50,7 @@ class GatewayExporter(Collector):
 
     def collect(self) -> Iterator[Family]:
         """Read the metrics."""
+        # While these metrics are being read, the gateway need not report its waiting requests to a node.
         self._gateway._backend.waiting.scraped_at = time.monotonic()  # noqa: SLF001 - a part of the same package
         statistics = self._gateway.statistics()
         return (metric.family(statistics) for metric in GATEWAY)

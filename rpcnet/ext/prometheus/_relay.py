@@ -1,4 +1,8 @@
-"""The metrics of a relay."""
+"""The metrics of a relay, which forwards the datagrams of clients that reach the cluster through a tunnel.
+
+Each ``Metric`` has a name, a help text and a function that reads it from the relay. ``_one`` reads a single number.
+``_each`` reads a mapping, whose keys become the values of the label that is named last.
+"""
 
 from __future__ import annotations
 

@@ -81,6 +81,7 @@ def fingerprint(path: str, use: Use) -> object:
             with os.scandir(path) as entries:
                 names = [entry.name for entry in islice(entries, _COMPARED_NAMES)]
             visible = (name for name in names if name[0] != "." and name != "__pycache__")
+            # A huge directory gives True. Any other gives a checksum that does not depend on the order of its names.
             return len(names) == _COMPARED_NAMES or sum(zlib.crc32(os.fsencode(name)) for name in visible)
         if not stat.S_ISREG(status.st_mode):
             return "no file"

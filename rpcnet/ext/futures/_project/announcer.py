@@ -4,7 +4,8 @@ The *mirror* keeps the files from ``mirror=`` equal between the user's program (
 either has its own copy of them, under a directory called the *tree*, or works *in place*, on the script's own files.
 ``watch.py`` wraps ``open`` and the functions of ``os``, and runs the hooks of this file before them. The hooks note:
 
-* *Births*: the names that a task creates. These may be scratch files; see ``_hosts/mirror/births.py``.
+* *Births*: the files and directories that a task creates. The mirror holds them back while the task runs, because they
+  may be scratch files; see ``_hosts/mirror/births.py``.
 * In a tree: the files that a task has begun to write, or has removed. If the task fails and gets a second run on
   another host, that run must not see half-written outputs, and still needs its inputs.
 * In place: the files that a task has written, so that the mirror can tell them from the changes of the script.
@@ -41,9 +42,15 @@ def begin_task() -> None:
 
 
 class Announcer:
-    """The hooks of one worker process. ``tree`` is empty if the host works in place.
+    """The hooks of one worker process.
 
-    Each hook takes the arguments of the function that it precedes. It may raise ``TypeError`` for other signatures.
+    Each hook takes the arguments of the function that it precedes. For a call with other arguments, it may raise
+    ``TypeError``, which ``watch.py`` ignores.
+
+    Args:
+        marker: writes the notes into files that the mirror reads.
+        project: says which paths are mirrored.
+        tree: the directory of the tree; empty if the host works in place.
     """
 
     def __init__(self, marker: Marker, project: Project, tree: str) -> None:
@@ -51,7 +58,9 @@ class Announcer:
         self._project = project
         self._tree = tree
         self._outputs: set[str] = set()
+        """In place: the files that tasks have written since :meth:`take_outputs`."""
         self._begun = begun_files if tree else self._outputs
+        """The set to which the hooks add each file that a task creates or truncates."""
         self.hooks_of_os: dict[str, Callable[..., None]] = {
             "open": self._before_os_open,
             "mkdir": self._before_mkdir,
@@ -74,7 +83,8 @@ class Announcer:
         return stamps
 
     def before_open(self, file: Any, mode: str = "r", *_: object, **__: object) -> None:
-        is_for_writing = bool(mode.strip("rbt"))
+        """The hook of the built-in ``open``."""
+        is_for_writing = bool(mode.strip("rbt"))  # The mode has one of "w", "a", "x" and "+".
         if is_for_writing and (path := self._path_of(file)):
             self._note_birth(path)
             if "w" in mode or "x" in mode:
@@ -97,11 +107,11 @@ class Announcer:
     def _before_remove(self, path: Any, *, dir_fd: int | None = None) -> None:
         if not (self._tree and (path := self._path_of(path, dir_fd))):
             return
-        # The task's own file is being discarded. A file in the task's own directory counts too, because a subprocess,
-        # which has no hooks, may have created it.
+        # Tell the mirror if the task removes a file that it has created itself, so that the script keeps no copy of it.
+        # Any file in a directory that the task has created counts, because subprocesses create files without hooks.
         if not _born.isdisjoint((path, *parents_of(path))):
             self._marker.note_discard(path)
-        if self._marker.is_input(path):
+        if self._marker.is_input(path):  # The file is older than the running tasks.
             self._note(removed_inputs, path)
 
     def _before_rename(self, src: Any, dst: Any) -> None:
@@ -111,7 +121,7 @@ class Announcer:
             self._note(self._begun, path)
 
     def _note_birth(self, path: str) -> None:
-        if self._marker.note_birth(path):
+        if self._marker.note_birth(path):  # It returns False if the path exists already.
             self._note(_born, path)
 
     def _note(self, paths: set[str], path: str) -> None:
@@ -128,5 +138,6 @@ class Announcer:
         path = os.path.abspath(path)
         if not path.startswith(self._tree):
             return ""
+        # `name` is the file's path on the script's machine, in the spelling that the mirror uses.
         name = self._project.without_alias(path.removeprefix(self._tree))
         return self._tree + name if is_within(name, self._project.mirrored) else ""

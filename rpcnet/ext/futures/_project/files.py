@@ -138,6 +138,7 @@ class ProjectFiles:
         if self.mirror is None:
             return parcel.outcomes
         batch = parcel.group.batch
+        # Keep this batch, and the latest other batch. `submitted` needs no more than these two.
         of_other_batches = [(other, moment) for other, moment in self._deliveries.items() if other is not batch]
         self._deliveries = dict([*of_other_batches[-1:], (batch, self.mirror.ledger.now())])
         if parcel.remote is None or not (problem := parcel.remote.receipt.problem):

@@ -69,6 +69,7 @@ class Strays:
 
     def _problem(self, host: str, access: Access) -> str:
         """Return what is wrong with an access, as a clause for the warning; or an empty string if it is harmless."""
+        # `access.found` describes the host's file: it is an `Identity`, a fingerprint, or None if there is no file.
         if access.area is Area.MIRROR:
             return ""
         if isinstance(access.found, Identity):
@@ -77,6 +78,7 @@ class Strays:
         if access.area is Area.OUTSIDE and access.use is not Use.READ and access.found is not None:
             return ""  # It exists, and is expected to differ, such as a listing of /tmp.
         if access.use is Use.WRITE:
+            # The output is gone again, is not a regular file, or is one that `exclude=` keeps on the host.
             is_harmless = access.found in (None, "no file") or self._project.excludes(access.name)
             return "" if is_harmless else f"which stays there as {access.path!r}"
         ours = fingerprint(access.name, access.use)

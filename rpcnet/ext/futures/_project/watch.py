@@ -58,6 +58,7 @@ class FileWatch:
         """With a mirror: marks running chunks in a file, which tells the mirror when files may be incomplete."""
         self.announcer = None if self._marker is None else Announcer(self._marker, self._project, host.tree)
         self._has_raised = False
+        """Whether the current chunk has ended with an error that may have cut a write short."""
         roots = [root for root in (*self._project.roots, *self._project.aliases) if root != "/"]
         self._foreign_roots = [root for root in roots if root not in host.shared]
         """The directories of the project that this host does not share with the script."""
@@ -71,9 +72,13 @@ class FileWatch:
         self._reported: set[Access] = set()
         """The accesses that earlier chunks have reported, and that are not reported again."""
         self._written: set[str] = set()
+        """The paths that this worker has written. Reading them later is not reported."""
         self._outside: defaultdict[Use, set[str]] = defaultdict(set)
+        """The paths outside the project that were recorded, for each kind of use."""
         self._uses = 0
+        """How many new accesses in the project the current chunk has made."""
         self._missing: Access | None = None
+        """The access that has ended the current chunk with ``FileNotFoundError``."""
         self.room = 0
         """How many more calls of the current chunk are looked at."""
         self.is_needed = bool(self._foreign_roots) or not self._is_at_home or not host.homes
@@ -124,7 +129,7 @@ class FileWatch:
         name = path = os.path.abspath(given)
         area = Area.PROJECT
         # Find `name`, the path that the task would have used on the script's machine.
-        if host.tree and path.startswith(f"{host.tree}/"):
+        if host.tree and path.startswith(f"{host.tree}/"):  # The host's copy of the mirrored files.
             name = project.without_alias(path[len(host.tree) :])
             if project.mirrors(name):
                 # The mirror takes care of this file. Only appends from several hosts can go wrong; see `outputs.py`.

@@ -50,7 +50,11 @@ class CacheUse:
         self._begun = time.perf_counter()
 
     def end(self) -> list[str]:
-        """Check the caches with new entries. Return the names of functions whose dropped entry may have been costly."""
+        """Check the caches to which the task has added entries.
+
+        Return the names of the functions that deserve a warning: a slow task has computed their only entry, and the
+        next task will have to compute it again.
+        """
         seconds = time.perf_counter() - self._begun
         lost = []
         for cache, function, misses in self._before:
@@ -65,9 +69,9 @@ class CacheUse:
     def _may_last(self, cache: Cache, function: object) -> bool:
         """Return whether none of the four cases at the top of this file applies to a cache."""
         if any(self._globals.get(name) is not self._values.get(name) for name in cache.version.names):
-            return False
+            return False  # The task has assigned to a global that the function uses.
         if cache.state is None or cache.check_seconds < 0:
-            return False
+            return False  # The function cannot be pickled for a comparison, or the checks have used up their time.
         begun = time.thread_time()
         may_last = _state_of(function) == cache.state and not self._refers_to_task(cache)
         cache.check_seconds -= time.thread_time() - begun
@@ -81,6 +85,7 @@ class CacheUse:
                 return True
             if has_identity(value):
                 unique.add(id(value))
+        # The globals from the initializer are the same objects in all tasks. Only the other globals are copies.
         initialized = scopes.initialized.get(scopes.MAIN, ())
         copies = [value for name, value in self._values.items() if name not in initialized and name[:2] != "__"]
         return bool(unique) and not unique.isdisjoint(map(id, reachable([*self._task, *copies])))

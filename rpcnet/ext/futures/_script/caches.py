@@ -1,7 +1,11 @@
 """Lets functions of the user's script with ``functools.cache`` or ``lru_cache`` keep their entries in a worker.
 
-Each task brings a new copy of the script's functions and globals. A cached ``load_model()`` would so run again for
-every task. Instead, the worker keeps the cache object, and unpickling the function returns that same object.
+Each task brings a new copy of the script's functions and globals. So a cached ``load_model()`` would run again for
+every task. Instead, the worker keeps the wrapper that holds the entries, and unpickling the function returns that same
+wrapper. A wrapper cannot be given another function, so it calls a ``partial``, which can::
+
+    wrapper from lru_cache  ->  partial ("target")  ->  load_model
+    kept, with its entries      kept, and redirected    a new copy in each task
 
 The rules of this file:
 
@@ -9,7 +13,8 @@ The rules of this file:
   another version, the old entries may be wrong, so the worker starts a new cache.
 * Only the entries last. After a miss, the cache calls the current task's copy of the function, with that task's
   globals.
-* ``cache_checks.py`` finds the caches whose entries must not last even so.
+* Some entries are only valid in the task that has added them, such as an entry that refers to that task's globals.
+  ``cache_checks.py`` finds such caches after the task, and clears their ``is_lasting``.
 """
 
 from __future__ import annotations
@@ -23,6 +28,7 @@ import attrs
 from . import scopes
 
 CachedFunction = type(functools.lru_cache(id))
+"""The type of the wrappers from ``cache`` and ``lru_cache``, which has no public name."""
 MAX_CACHES = 64
 
 
@@ -32,6 +38,7 @@ class Version(NamedTuple):
     address: int
     """The ``id`` of the cached function in the script."""
     digest: bytes
+    """The digest of the function's pickle, which includes the values of its globals."""
     names: tuple[str, ...]
     """The names of the globals that the function uses."""
 
@@ -44,13 +51,14 @@ class Cache:
     cached: Any
     """The wrapper from ``lru_cache``, which holds the entries."""
     target: Any
-    """What the wrapper calls. It is a ``partial``, which can be redirected, and adds no frame to a recursion."""
+    """The ``partial`` that the wrapper calls. Unlike a forwarding function, it adds no frame to a recursion."""
     is_lasting: bool
     """Whether the next task gets these entries."""
     state: bytes | None = None
-    """The digest of the function in this worker. A task that adds entries must not change it."""
+    """For ``cache_checks.py``: the digest of the function and its globals before the first task. If it differs after a
+    task, the cached function may have side effects, which later tasks would miss."""
     check_seconds: float = 1
-    """The time that is left for checks. Each task that adds entries increases it by its own duration."""
+    """For ``cache_checks.py``: the time that checks may still take. Each task that adds entries adds its duration."""
 
     def redirect(self, function: object) -> None:
         """Set the function that the cache calls after a miss."""
@@ -67,7 +75,11 @@ _caches: dict[int, Cache] = {}
 
 
 def reduce_cache(cached: Any, version: Version | None) -> Any:
-    """Reduce a cached function without its entries. Without a version, it arrives with a new cache."""
+    """Return how to pickle a cached function, without its entries. Without a version, it arrives with a new cache.
+
+    Loading calls :func:`_find` for the wrapper. It then loads the wrapper's attributes, among which ``__wrapped__`` is
+    the function itself, and passes them to :func:`_set_state`.
+    """
     attributes = {name: value for name, value in vars(cached).items() if name != "cache_parameters"}
     return _find, (version, cached.cache_parameters()), (version, attributes), None, None, _set_state
 
@@ -79,11 +91,13 @@ def _find(version: Version | None, parameters: dict[str, Any]) -> Any:
     cache = _caches.pop(version.address, None)
     is_new = cache is None or cache.version != version
     if cache is None or is_new or not cache.is_lasting:
+        # Start with no entries. A new version gets the chance to last, but a version that has failed a check does not.
         cached = _find(None, parameters)
         cache = Cache(version, cached, cached.__wrapped__, is_lasting=is_new)
     _caches[version.address] = cache
     if len(_caches) > MAX_CACHES:
         del _caches[next(iter(_caches))]
+    # Register the cache with the task that is being loaded. `_set_state` replaces None with that task's function.
     scopes.current.caches[version.address] = cache, None
     return cache.cached
 
@@ -91,12 +105,12 @@ def _find(version: Version | None, parameters: dict[str, Any]) -> Any:
 def _set_state(cached: Any, state: tuple[Version | None, dict[str, Any]]) -> None:
     """Finish unpickling: make the wrapper call the function that has just been loaded."""
     version, attributes = state
-    target = cached.__wrapped__
+    target = cached.__wrapped__  # In a new wrapper, this is the partial. The last line here overwrites the attribute.
     function = attributes["__wrapped__"]
     if version is not None:
         cache, _ = scopes.current.caches[version.address]
         scopes.current.caches[version.address] = cache, function
-        target = cache.target
+        target = cache.target  # The wrapper may be from an earlier task, so only its `Cache` still knows the partial.
     _redirect(target, function)
     vars(cached).update(attributes)
 

@@ -26,22 +26,17 @@ The rules of this file:
 * Several classes may read one large global. A supplement then continues the earlier supplement that has this global,
   instead of repeating it.
 * A task must get each definition only once, or ``is`` and dictionaries would tell the copies apart. So a definition
-  that an item would bring a second time moves into the supplements. Only independent classes may repeat each other's
-  definitions, because all subclasses of one base class do, and their combinations would need too many supplements.
-* Even a few classes have many combinations. So after the first supplements, an item gets a supplement with more classes
-  than it needs. When no further pickle is allowed, the task is pickled as a whole, as by ``submit``.
+  that an item would bring a second time moves into the supplements.
+* As an exception, two independent pickles may contain the same definition. All subclasses of one base class contain
+  that base, and supplements for all their combinations would be too many.
+* Even a few classes have many combinations. So only the first supplements are *exact*, and later supplements have more
+  classes than their item needs. When no further pickle is allowed, the task is pickled as a whole, as by ``submit``.
 * A function in an item is pickled with that item. If its globals share a mutable object with the mapped function,
   the task is pickled as a whole too.
 
-With ``keep_globals``, a worker loads a function once, and keeps it under its digest:
-
-* All classes and top-level functions of items go into supplements, so that their globals are kept too. A worker loads
-  all these supplements once, so each continues the previous one.
-* Two equal objects must not share what their tasks change. So the digest includes an *identity*, which says which
-  objects the function is bound to.
-* ``submit`` reuses the pickle of a large function (:class:`RememberedFunctions`). It then misses only what a forked
-  pool misses too: changes in place to globals. Whatever a forked pool would pickle for each task, such as the
-  arguments of a ``partial``, is compared each time.
+With ``keep_globals``, a worker loads a function once, and keeps it under the digest of its pickles. All classes and
+top-level functions of items then go into supplements, so that their globals are kept too. A worker loads all these
+supplements once, so each continues the previous one. :class:`RememberedFunctions` has the further rules.
 
 An *address* is the ``id()`` of an object in the user's program.
 """
@@ -159,6 +154,7 @@ class FunctionPickler(TaskPickler):
         self._definition_picklers: dict[object, FunctionPickler] = {}
         """The cache of :meth:`addresses_in`."""
         self.original = function
+        """The function itself, for the tasks that have to be pickled as a whole."""
         self.globals: dict[int, Namespace] = {}
         """The globals that were pickled, with their values at that time, by the address of their module's
         dictionary."""
@@ -166,6 +162,7 @@ class FunctionPickler(TaskPickler):
         self._variables: list[tuple[Callable[[], object], object]] = []
         """With ``keep_globals``: a reader for each global, class attribute and closure variable, and its old value."""
         self._addresses: set[int] = set()
+        """The cache of :meth:`addresses`."""
         self._room = _MAX_PICKLES
         """How many further pickles are allowed."""
         self._attributes: list[tuple[object, set[str]]] = []
@@ -476,6 +473,8 @@ class ItemPickler(TaskPickler):
             # Finding the addresses takes another pickle, which is needless for a part of an earlier definition.
             if not any(id(definition) in addresses for addresses in groups):
                 groups.append(self.function.addresses_in(definition))
+        # Compare the item with the function's pickle and with each of those classes. They must have neither a mutable
+        # global in common, nor any other object that a task could tell from its copy.
         for addresses in self.function.addresses(), *groups:
             if not addresses.isdisjoint(self._globals):
                 return True
@@ -535,7 +534,15 @@ def _owners(function: Any) -> Iterator[object]:
 
 
 class RememberedFunctions:
-    """What an executor with ``keep_globals`` knows of its latest functions. Any thread may use it."""
+    """What an executor with ``keep_globals`` knows of its latest functions. Any thread may use it.
+
+    * ``first.train`` and ``second.train`` have equal pickles if the two objects are equal. A worker must still keep
+      them apart, because tasks may change them. So the digest of a function includes an *identity*: a serial number
+      for the objects that the function is bound to.
+    * ``submit`` reuses the pickle of a large function. It then misses only what a forked pool misses too: changes in
+      place to globals. Whatever a forked pool would pickle for each task, such as the arguments of a ``partial``, is
+      compared each time.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.RLock()

@@ -112,6 +112,7 @@ def _content(owner: str, value: object, max_bytes: float = math.inf) -> _Content
         return None
 
     def check_length(piece: Any) -> None:
+        """End the pickling as soon as it has written more than ``max_bytes``."""
         nonlocal max_bytes
         max_bytes -= memoryview(piece).nbytes
         if max_bytes < 0:

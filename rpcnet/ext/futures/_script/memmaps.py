@@ -65,10 +65,11 @@ def reduce_read_only(array: Any, mapping: mmap.mmap, stand_in: Callable[[FileRan
     start = array.ctypes.data - before
 
     buffer = None
-    is_dense = array.flags.forc
+    is_dense = array.flags.forc  # Contiguous, in the order of Fortran or C.
     is_memmap = hasattr(array, "mode")
     is_file_too_large = len(mapping) > _pickles.MAX_BYTES
     if is_file_too_large and ((is_dense and not is_memmap) or array.nbytes > _pickles.MAX_BYTES):
+        # The array travels as a range of its file.
         origin = _origin(array, mapping)
         with suppress(OSError):
             buffer = stand_in(FileRange(OpenFile.at(origin.path, origin.inode), start - origin.zero, size))
@@ -85,7 +86,7 @@ def reduce_read_only(array: Any, mapping: mmap.mmap, stand_in: Callable[[FileRan
 def _array(cls: type, *layout: object) -> Any:
     """Rebuild an array from its shape, dtype, buffer, offset and strides."""
     array = sys.modules["numpy"].ndarray(*layout).view(cls)
-    array.flags.writeable = array.flags.forc  # otherwise its elements may overlap
+    array.flags.writeable = array.flags.forc  # In an array that is not contiguous, elements may overlap.
     return array
 
 

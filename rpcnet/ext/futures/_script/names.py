@@ -33,9 +33,8 @@ def globals_of_class_bodies(code: CodeType) -> tuple[str, ...]:
     """Return the names that class bodies may read before they assign them. cloudpickle overlooks these globals."""
     names = []
     for inner_code in _with_nested(code):
-        is_annotation = (
-            "__classdict__" in inner_code.co_freevars
-        )  # newer Pythons evaluate those in a function of their own
+        # Newer Pythons evaluate the annotations of a class in a separate function, which counts as its body here.
+        is_annotation = "__classdict__" in inner_code.co_freevars
         if inner_code.co_flags & inspect.CO_OPTIMIZED and not is_annotation:
             continue  # It is a function, not a class body.
         assigned = set(_IMPLICIT)
@@ -51,14 +50,14 @@ def globals_of_class_bodies(code: CodeType) -> tuple[str, ...]:
 
 
 def resolve_lazy_imports(function: FunctionType) -> None:
-    """Import what a function names, and its script has imported with the ``lazy import`` of Python 3.15."""
+    """Carry out the ``lazy import`` statements (Python 3.15) of the script for the names that a function uses."""
     namespace = function.__globals__
     names = set(names_in(function.__code__))
     for name in sorted(names):
         if type(namespace.get(name)) is LAZY_IMPORT:
             with suppress(ImportError):  # the task may not need it
                 namespace[name] = namespace[name].resolve()
-    # After `lazy import xml.dom`, that has only imported `xml`.
+    # For `lazy import xml.dom`, the loop above has only imported `xml`. Import the submodules that the function names.
     for module in sorted(getattr(sys, "lazy_modules", ())):
         package, *inner = module.split(".")
         if inner and package in namespace and names.issuperset([package, *inner]):

@@ -30,7 +30,8 @@ _HOOKS = ("__new__", "__setstate__", "__hash__", "__eq__")
 _DISPATCH_ATTRIBUTES = ("register", "dispatch", "registry", "_clear_cache")
 _PYDANTIC_COMPLETE = "__pydantic_complete__"
 _REUSING_PYDANTIC_CORES = ("2.33.0", "2.33.1")
-"""Those of pydantic 2.11.0 to 2.11.3. They load a validator as the one that its class has, if that is complete."""
+"""The versions of pydantic-core in pydantic 2.11.0 to 2.11.3. If a model is marked as complete, they ignore a pickled
+validator, and reuse the validator that the model's class already has."""
 
 
 class ReducedClass(NamedTuple):
@@ -48,6 +49,7 @@ class ReducedClass(NamedTuple):
 
 def corrected_class(cls: type, reduced: Reduced, can_travel: Callable[[object], bool]) -> ReducedClass:
     """Add slots, and the attributes and aliases of an enum's members, to what cloudpickle has made of a class."""
+    # cloudpickle's `args` are (metaclass, name, bases, body, ..., key, extra). Its state begins with the attributes.
     make, args, state, _, _, set_state = reduced
     body = args[3]  # The namespace with which the empty class is created.
     key = args[-2]
@@ -55,6 +57,7 @@ def corrected_class(cls: type, reduced: Reduced, can_travel: Callable[[object], 
     attributes.pop("__slotnames__", None)  # pickle caches this, so the second pickle would differ from the first
     attributes["__qualname__"] = cls.__qualname__
     if issubclass(cls, enum.Enum):
+        # The members are created with the class, from its body. Their own attributes are set afterwards.
         body.clear()
         body.update(_enum_body(cls))
         for name in (*cls.__members__, "_new_member_"):
@@ -71,7 +74,7 @@ def corrected_class(cls: type, reduced: Reduced, can_travel: Callable[[object], 
         attributes["__slots__"] = vars(cls)["__slots__"]
         for name in slots:
             attributes.pop(name, None)
-    is_model = _PYDANTIC_COMPLETE in vars(cls)
+    is_model = _PYDANTIC_COMPLETE in vars(cls)  # Whether it is a model of pydantic.
     if is_model:  # cloudpickle drops the flag if a base class has the same value.
         attributes[_PYDANTIC_COMPLETE] = vars(cls)[_PYDANTIC_COMPLETE]
     hooks = {name: attributes[name] for name in _HOOKS if name in attributes and not issubclass(cls, enum.Enum)}
@@ -79,7 +82,7 @@ def corrected_class(cls: type, reduced: Reduced, can_travel: Callable[[object], 
 
 
 def _make_model(key: str, make: Callable[..., type], args: tuple[Any, ...]) -> type:
-    """Keep a model from getting the validator of its empty class, which would drop all fields."""
+    """Create the class of a pydantic model, and keep it from reusing its first validator, which knows no fields."""
     cls = make_class(key, make, args)
     version = getattr(sys.modules.get("pydantic_core"), "__version__", None)
     if version in _REUSING_PYDANTIC_CORES and key not in own_classes:
@@ -97,6 +100,7 @@ def _enum_body(cls: type[enum.Enum]) -> dict[str, Any]:
     makers = [parent for parent in cls.__mro__ if "__new_member__" in vars(parent) and parent.__module__ != "enum"]
     if not makers or base not in _SIMPLE_BASES:
         return values
+    # The enum has its own `__new__`, so a member's data may differ from its value. `_new_member` restores both.
     members = cls.__members__.items()
     data = {name: (values[name], base, () if base is object else base.__getnewargs__(item)) for name, item in members}
     return {"__new__": _new_member, "__init__": _skip_init, **data}

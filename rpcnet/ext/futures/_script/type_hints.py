@@ -43,7 +43,7 @@ def despite_annotations(pickle: Callable[_P, _T], /, *args: _P.args, **kwargs: _
 
 
 def travelling(annotations: Namespace, can_travel: _CanTravel) -> Namespace:
-    """Return the annotations to pickle for a function or a class."""
+    """Return the annotations to pickle for a function or a class. Only a second attempt replaces any with text."""
     if not _is_second_attempt.get():
         return annotations
     return {name: _or_text(annotation, can_travel) for name, annotation in annotations.items()}
@@ -56,12 +56,14 @@ def _or_text(annotation: object, can_travel: _CanTravel) -> object:
 
 
 def correct_class(cls: type, attributes: Namespace, can_travel: _CanTravel) -> None:
-    """Put the annotations of a class among the attributes that are pickled."""
+    """Adjust the annotations in ``attributes``, the dictionary that is pickled for a class."""
+    # From Python 3.14 on, a class has a function that computes its annotations, and a cache for the result.
     if vars(cls).get("__annotate_func__") or vars(cls).get("__annotations_cache__"):
         attributes["__annotations_cache__"] = travelling(_evaluated(cls), can_travel)  # cloudpickle may drop them
     if type(attributes.get("__annotations__")) is dict:
         attributes["__annotations__"] = travelling(attributes["__annotations__"], can_travel)
     if _is_second_attempt.get() and "__dataclass_fields__" in attributes:
+        # Each field of a dataclass has its annotation too. Change copies, because the script still uses the fields.
         fields = {name: copy.copy(field) for name, field in attributes["__dataclass_fields__"].items()}
         for field in fields.values():
             field.type = _or_text(field.type, can_travel)
@@ -77,7 +79,7 @@ def are_readable(function: FunctionType) -> bool:
 
 
 def readable_copy(function: FunctionType) -> FunctionType:
-    """Return a function that differs only in having forward references for the names that do not exist."""
+    """Return a copy of a function whose annotations can be read: names that do not exist become forward references."""
     twin = FunctionType(function.__code__, function.__globals__, closure=function.__closure__)
     for name in "__name__", "__qualname__", "__module__", "__doc__", "__defaults__", "__kwdefaults__", "__dict__":
         setattr(twin, name, getattr(function, name))
@@ -96,7 +98,10 @@ def _evaluated(definition: Any) -> Namespace:
     return {}
 
 
-# --- Objects of `typing` that pickle sends by name, although a worker does not have the script's names.
+# --- Reducers for objects of `typing`
+#
+# Pickle sends `UserId = NewType("UserId", int)` as the name `__main__.UserId`, which a worker cannot import. Each
+# reducer returns what `__reduce__` would, to build the object again, or `NotImplemented` for the usual treatment.
 
 
 def _is_importable(value: Any) -> bool:
@@ -104,13 +109,15 @@ def _is_importable(value: Any) -> bool:
 
 
 def _reduce_parameter(parameter: Any) -> Any:
+    """Reduce a ``ParamSpec`` or ``TypeVarTuple``."""
     return NotImplemented if _is_importable(parameter) else (type(parameter), (parameter.__name__,))
 
 
 def _reduce_type_variable(variable: Any) -> Any:
+    """Leave a ``TypeVar`` to cloudpickle, unless evaluating its bound or its constraints fails."""
     try:
         _ = variable.__bound__, variable.__constraints__
-    except NameError:  # only a type checker imports it
+    except NameError:  # They name something that only a type checker imports, so leave them out.
         return TypeVar, (variable.__name__,)
     return NotImplemented
 
@@ -122,7 +129,7 @@ def _reduce_new_type(value: Any) -> Any:
 
 
 def _reduce_forward_reference(reference: Any) -> Any:
-    """Leave out the namespaces in which it would be evaluated, which may hold anything."""
+    """Reduce a ``ForwardRef`` without the namespaces in which it would be evaluated, which may hold anything."""
     make = partial(reference.__class__, module=reference.__forward_module__, is_class=reference.__forward_is_class__)
     return make, (reference.__forward_arg__,)
 
@@ -133,13 +140,14 @@ def _reduce_alias(alias: Any) -> Any:
         return NotImplemented
     try:
         value = alias.__value__
-    except NameError as error:  # only a type checker imports it
+    except NameError as error:  # The value names something that only a type checker imports. Use that name as text.
         value = error.name
     if alias.__type_params__:
         if _contains(value, alias):
             value = repr(value)  # The constructor needs the value before the alias exists.
         return partial(alias.__class__, type_params=alias.__type_params__), (alias.__name__, value)
-    # The value comes last, because it may contain the alias, as in `type Tree = list[Tree]`.
+    # The value may contain the alias itself, as in `type Tree = list[Tree]`. So loading first creates an alias that
+    # refers to an empty list, then loads the value, and finally puts the value into that list.
     holder: list[object] = []
     return _make_alias, (alias.__name__, holder), (holder, value), None, None, _set_alias_value
 
@@ -151,6 +159,7 @@ def _contains(hint: object, alias: object) -> bool:
 def _make_alias(name: str, holder: list[object]) -> object:
     """Return an alias for ``holder[0]``, which is set later. Only the ``type`` statement evaluates a value lazily."""
     code = compile("type Alias = holder[0]", "<alias>", "exec")
+    # The name of an alias is read-only, so put the real name into the compiled statement.
     constants = tuple(name if constant == "Alias" else constant for constant in code.co_consts)
     namespace = {"__name__": MAIN, "holder": holder}
     exec(code.replace(co_consts=constants), namespace)  # noqa: S102 - the text above

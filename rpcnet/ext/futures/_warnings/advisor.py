@@ -73,7 +73,7 @@ class Advisor:
                 self.warn(FileRange, text, part.file.path, "wait for them first, or write to a new file")
 
     def is_memory_due(self, added_bytes: int) -> bool:
-        """Take the size of new tasks, and return whether ``check_memory`` is worth its time."""
+        """Count the bytes of new tasks, and return whether enough were added to run ``check_memory`` again."""
         self._bytes_until_check -= added_bytes
         return self._bytes_until_check < 0 and "memory" not in self._warned
 
@@ -96,7 +96,7 @@ class Advisor:
     def note_costs(self, contents: Contents, sizes: tuple[int, int], copy_seconds: float, run_seconds: float) -> None:
         """Add the times of some tasks, and warn if copying dominates.
 
-        ``sizes`` are the function's and the arguments'.
+        ``sizes`` has the bytes of the function's pickle, and the bytes of one task's arguments.
         """
         if sum(sizes) < _LARGE_BYTES or "copies" in self._warned:
             return
@@ -167,5 +167,6 @@ def _draw_equal_numbers(reports: list[Advanced], contents: Contents) -> bool:
     names = {name for code in contents.code.copy() for name in names_in(code)}
     if reports[0].can_be_seeded_by(names):
         return False  # Equal seeds give equal numbers in a plain loop too.
+    # Either all watched tasks have left the generator in the same state, or at least two have certainly drawn numbers.
     have_ended_alike = reports == [reports[0]] * WATCHED_TASKS
     return have_ended_alike or sum(map(Advanced.has_drawn, reports)) > 1

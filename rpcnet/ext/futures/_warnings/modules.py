@@ -90,6 +90,7 @@ class _Uses:
         unread = [(imported, frozenset(names)) for imported in self._start]
         while unread and len(seen) < _MAX_SEARCHED:
             value, used = unread.pop()
+            # A module is searched again for each new set of names. Any other object is searched only once.
             key = id(value), used if type(value) is ModuleType else None
             if key not in seen and (module := _own_module(value)):
                 seen[key] = value
@@ -121,7 +122,7 @@ def _variables(module: str) -> dict[str, Any]:
 
 
 def _own_module(value: Any) -> str | None:
-    """Return the module of an object, if that is neither the script nor a library."""
+    """Return the name of the module that an object comes from; None if that is the script or a library."""
     kind = type(value)
     has_module = kind in (FunctionType, CachedFunction) or issubclass(kind, type)
     if kind is ModuleType:

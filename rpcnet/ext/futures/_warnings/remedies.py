@@ -18,7 +18,7 @@ _QUOTED = re.compile(r"'(\w+)'")
 
 
 def _unpicklable_global(contents: Contents) -> str | None:
-    """Return the name of a global of the script for which pickling has failed."""
+    """Return the name of the first global that a task uses and that cannot be pickled; None if there is none."""
     for name in sorted(contents.globals.copy()):
         value = vars(sys.modules[MAIN]).get(name)
         try:
@@ -29,7 +29,7 @@ def _unpicklable_global(contents: Contents) -> str | None:
 
 
 def explain_pickling(error: Exception, contents: Contents) -> None:
-    """Add a note to the error of a pickler."""
+    """Add a remedy to the error of a pickler. ``contents`` lists what that pickler has taken from the script."""
     if isinstance(error, ValueError) and "the limit is" in str(error):
         return  # The error of `check_size` has its own remedy.
     name = _unpicklable_global(contents)
@@ -47,7 +47,11 @@ def explain_pickling(error: Exception, contents: Contents) -> None:
 
 
 def explain_empty_bodies(error: BaseException) -> None:
-    """Add a note in a worker if a task may have missed what a metaclass reads, such as the ``params`` of backtrader."""
+    """In a worker: add a note if a task's error may come from the way in which its classes were loaded.
+
+    Unpickling creates a class with an empty body, and sets the attributes afterwards. A metaclass that reads the body,
+    as that of backtrader reads ``params``, has then seen nothing.
+    """
     if not isinstance(error, (AttributeError, KeyError, TypeError)):
         return
     names = [cls.__qualname__ for cls in scopes.current.classes.values() if cls in scopes.built_from_empty_body]
@@ -56,7 +60,11 @@ def explain_empty_bodies(error: BaseException) -> None:
 
 
 def explain_missing_name(error: BaseException, summary: str, traceback: str) -> None:
-    """Add a note if a task has looked up a global by a string, as with ``eval`` or ``pickle.load``."""
+    """In the script: add a note if a task has missed a global that the script does have.
+
+    A task gets only the globals that its code names. So it misses a global that it looks up by a string, as with
+    ``eval`` or ``pickle.load``. ``summary`` and ``traceback`` are the texts of the error from the worker.
+    """
     is_lookup = (
         isinstance(error, NameError)
         or (isinstance(error, AttributeError) and (MAIN in summary or "Can't get attribute" in summary))

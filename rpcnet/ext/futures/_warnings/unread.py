@@ -67,6 +67,7 @@ class UnreadFailures:
         unread = [failures for failures in self._open if not failures.is_read]
         self._open = []
         for failures in unread:
+            # Once the future or iterator has been freed, its weak reference is dead, and nobody can read the errors.
             if is_final or (failures.reader is not None and failures.reader() is None):
                 self._machines.update(failures.machines)
                 self._first = self._first or failures.first

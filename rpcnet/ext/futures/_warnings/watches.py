@@ -30,10 +30,11 @@ import xxhash
 from rpcnet.ext.futures._script import scopes
 
 WATCHED_TASKS = 4
+"""How many tasks of each call are watched."""
 SLOW_TASK = 0.05
 """Seconds. If a task is shorter than this, what it computes again is not worth a warning."""
 SHARED_ARRAY = -1
-"""Arrays have serials up to this number. Generators have serials from 0."""
+"""The highest serial of an array. So a negative serial means an array, and any other serial means a generator."""
 _SEEDING = {"seed", "manual_seed", "setstate", "set_state", "bit_generator"}
 _MAX_VALUES = 8
 _MAX_SERIALS = 1024
@@ -91,8 +92,8 @@ Report: TypeAlias = Advanced | Refilled | Overwritten | Setting
 # --- in the script
 
 _serials: dict[int, tuple[int, object]] = {}
-"""By address: the serial and the generator. numpy's have no weak references, so the latest generators are kept
-alive."""
+"""By the ``id`` of each recent generator: its serial, and the generator itself. That reference keeps the id from being
+reused; numpy's generators do not support weak references."""
 _next_serial = itertools.count()
 _lock = threading.Lock()
 
@@ -188,6 +189,7 @@ class _GlobalUses(NamedTuple):
 @lru_cache(maxsize=256)
 def _global_uses(code: CodeType) -> _GlobalUses:
     """Find in bytecode which globals a function tests in a condition, and which it assigns."""
+    # A global counts as tested if a jump, a conversion to bool or None follows it. EXTENDED_ARG may be in between.
     instructions = [instruction for instruction in dis.get_instructions(code) if "ARG" not in instruction.opname]
     tested = {
         first.argval
