@@ -11,7 +11,7 @@ expires unless it is renewed. The rules of this file:
 * A leader counts its lease from before it asks, and a voter counts it from when it is asked. So a leader stops before
   the vote is free again, even if messages are lost or late, nodes are paused, or the network is partitioned. Clocks are
   never compared, but have to run at about the same speed.
-* Only a side of a partition that may continue has a leader: candidates and voters must be ``writable``.
+* During a partition, only a side with a quorum has a leader: candidates and voters must be ``membership.writable``.
 * The electorate changes when nodes join, fail or return, and other voters may notice that later. So after a change, a
   voter accepts no new candidate for ``SETTLE`` seconds. By then, the others have noticed the change, and the lease of
   their leader has expired. The same applies to a node that has just started, since it may have voted before.

@@ -1,4 +1,9 @@
-"""Route calls from any node to a worker in any region, through the leaders of both regions."""
+"""Route calls from any node to a worker in any region, through the leaders of both regions.
+
+Each region is a cluster (*home*). The leaders of all regions form one more cluster (*abroad*)::
+
+    any node --ask_abroad--> its leader --ask--> the other region's leader --report--> a worker there
+"""
 
 from __future__ import annotations
 

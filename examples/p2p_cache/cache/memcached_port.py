@@ -70,6 +70,7 @@ class Answerer:
         touches: list[Change] = [touch for read in reads for touch in read.touches]
         if touches:
             await self._cache.apply(touches)
+        # Take the keys of all reads in one sequence, so that a portion may serve several reads, or a part of one.
         positions = [(read, number) for read in reads for number in range(len(read.keys))]
         for portion in _portions(positions):
             found = await self._cache.find(list(dict.fromkeys(read.keys[number] for read, number in portion)))

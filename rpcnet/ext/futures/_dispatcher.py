@@ -180,7 +180,7 @@ class Dispatcher:
         """Count the workers, and start the thread."""
         self._bridge, remote, _ = self._method.bind()
         self._roster.on_change = partial(self._mailbox.put, None)
-        # The thread has to wake up when a host changes its state, and when the mirror has finished a transfer.
+        # The thread has to wake up when a host changes its state, and when a transfer of the mirror has ended.
         if self._files.mirror is not None:
             self._files.mirror.on_receipt = self._roster.on_change
 

@@ -4,7 +4,8 @@ The dispatcher (``_dispatcher.py``) then sends the tasks from a thread of its ow
 which owns the executor. When the script ends, :func:`_finish_at_exit` waits for the remaining tasks.
 
 Importing the client takes half of the time of all imports. So ``rpcnet.ext.sync`` and the dispatcher are only imported
-when the first executor starts. Meanwhile, its fork server imports the code of the workers on another core.
+when the first executor starts. Meanwhile, the process from which the workers are forked imports their code on another
+core.
 """
 
 from __future__ import annotations
@@ -126,11 +127,13 @@ class ClusterExecutor(Executor):
         _check_not_exiting()
         task_timeout = _checked_timeout(task_timeout)
         contents = Contents()
+        # The workers' service unpickles what it is sent, so it refuses to start without this permission.
         grant = Grant(_pickled_initializer(initializer, initargs, contents), task_timeout)
         self._latest_long_task: Callable[[], Submission | None] = lambda: None
         """A weak reference to the latest task with a long pickle, whose values the next task may repeat."""
 
         # Start the workers.
+        # `project` describes the script's directories, `files` mirrors them, and `roster` follows the hosts' states.
         project = Project("/") if hosts is None else find_project(mirror, exclude, translate_text=translate_text)
         files = ProjectFiles(project, idempotent=idempotent)
         roster = Roster()
@@ -329,6 +332,7 @@ class ClusterExecutor(Executor):
         Raises:
             OSError: files of ``mirror`` have not come back, or are in a conflict that no result has raised.
         """
+        # A finalizer must not wait, because the garbage collector may run it in a thread that the shutdown needs.
         self._dispatcher.shut_down(waits=wait and not is_collecting(), cancels=cancel_futures)
 
     def statistics(self) -> ExecutorStatistics:

@@ -195,7 +195,8 @@ class Gateway:
                 await self._guarded(scope, receive, send)
 
     def _guarded(self, scope: Scope, receive: Receive, send: Send) -> Awaitable[None]:
-        if closes_after_a_body(scope):
+        """Pass a request to the guard, which calls :meth:`_answer` if it permits the request."""
+        if closes_after_a_body(scope):  # An early answer must not close the connection while the body arrives.
             return answer_and_linger(self._guard, scope, receive, send)
         return self._guard(scope, receive, send)
 
@@ -217,8 +218,8 @@ class Gateway:
         except ResponseAborted:
             raise
         except Exception as error:  # noqa: BLE001 - the client gets an answer in any case
-            # `error` is reused, because Python deletes it after this block. Another variable would form a reference
-            # cycle.
+            # The name `error` is reused, because Python deletes it after this block. Any other variable would keep the
+            # exception, whose traceback refers to this frame, and so form a reference cycle.
             error = public_error(error, scope["path"])
             status = error.status
             if response.content_type is None:  # The response has not started yet.
@@ -232,6 +233,7 @@ class Gateway:
                 note_field("status", status.name)
 
     def _route(self, scope: Scope, exchange: Exchange) -> Awaitable[None]:
+        """Choose between a call and a page. Like ``_guarded``, it returns a coroutine instead of adding another."""
         if len(self._running) > (limit := self._backend.limits.max_requests):
             self._backend.shed += 1
             raise overloaded(f"the gateway is at its limit of {limit} requests in progress")

@@ -3,8 +3,8 @@
 The rules of this file:
 
 * The page loads nothing from other hosts, and may run no script but its own and Swagger UI.
-* A browser cannot send a token when it opens a page. So the page is also the body of the 401: it is short, and the same
-  for every gateway. It asks for the token, and fetches everything else with it.
+* A browser cannot send a token when it opens a page, and so gets 401. That response has the page as its body too. The
+  page reveals nothing, because it is the same for every gateway. It asks for the token, and fetches the rest with it.
 """
 
 from __future__ import annotations

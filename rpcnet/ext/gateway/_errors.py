@@ -1,5 +1,8 @@
 """Errors as HTTP clients see them, in the format of the Connect protocol.
 
+Connect is a protocol for RPC over plain HTTP. The body of an error is ``{"code": "not_found", "message": "..."}``, and
+may also have a list of ``details``.
+
 The rules of this file:
 
 * A client gets the message of an error only if it is about the request: a declared error, or a status in ``_PUBLIC``
@@ -137,6 +140,7 @@ def overloaded(message: str) -> HttpError:
 def declared_error(error: StatusError, service: str, fields: Mapping[str, Any]) -> HttpError:
     """Return an error that the method declares, with its fields as a detail."""
     name = type(error).__name__
+    # Connect requires a `value` in base64, and allows a readable `debug`. Both have the same fields.
     value = base64.b64encode(to_json_bytes(fields)).decode().rstrip("=")
     detail = {"type": f"{service}.{name}", "value": value, "debug": fields}
     return HttpError(error.status, error.message, details=[detail])
