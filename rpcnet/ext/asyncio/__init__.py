@@ -89,7 +89,9 @@ def _with_asyncio_jobs(scatter: F) -> F:
             return await run_in_host(bridge, functools.partial(awaitable_of, method, item))
 
         job.__qualname__ = name_of(method)
-        return scatter(job if in_asyncio_task() and is_function(passed(method)) else method, *args, **kwargs)
+        # The method of a stub needs no such job, because it runs in Trio anyway. `passed` removes its asyncio wrapper.
+        is_asyncio_function = in_asyncio_task() and is_function(passed(method))
+        return scatter(job if is_asyncio_function else method, *args, **kwargs)
 
     return cast("F", scatter_here)
 

@@ -87,10 +87,10 @@ _LARGE_CALL = 1 << 20
 _EXTRA_SECOND_RUNS = 64
 """How many second runs do not count as calls in flight. With more workers than this, it is one for each worker."""
 _MAX_CALLS = 3
-"""How often a task is sent if its hosts keep getting lost. It may be the cause, or take longer than their time
-limit."""
-_INITIALIZER = (Stage.LOADING_INITIALIZER, Stage.INITIALIZING)
-_Sorted = tuple[dict[int, Outcome], list[Task]]
+"""How often a task is sent if its hosts keep getting lost. The task itself may bring them down, or may need more time
+than a batch system gives to a host."""
+_INITIALIZER_STAGES = (Stage.LOADING_INITIALIZER, Stage.INITIALIZING)
+_OutcomesAndRest = tuple[dict[int, Outcome], list[Task]]
 """What has become of a chunk: the outcomes of its finished tasks by position, and the tasks to send again."""
 
 
@@ -166,8 +166,8 @@ class Dispatcher:
         self._method: Method = getattr(cluster.stub(Tasks), "run_idempotent" if options.idempotent else "run")
         self._finished = self._failed = 0
         self._unread = UnreadFailures()
-        self._loaded = Kept[int]()
-        """The sizes of the functions that some worker has kept, by digest."""
+        self._kept_functions = Kept[int]()
+        """With ``keep_globals``: the sizes of the functions that some worker has kept, by their digests."""
         self._farm = Farm(self._count_workers)
         self._are_calls_short = self._is_closing = False
         self._over = threading.Event()
@@ -189,9 +189,11 @@ class Dispatcher:
             async with client.keep_warm(Tasks):  # This connects to the nodes, which then announce their slots.
                 self._farm.note(remote.caller, remote.target, math.inf)
                 caller = client._caller  # noqa: SLF001 - as below
-                for node in caller.workers_of(remote.target) if self._roster.hosts else ():
-                    if isinstance(slots := caller.waiting.reach(remote.target, node), RemoteSlots):
-                        caller.waiting.learn(remote.target, slots.rule)  # so that even the first call is a job
+                if self._roster.hosts:
+                    # Tell the client's queue now that the method has slots, so that even the first call waits for one.
+                    for node in caller.workers_of(remote.target):
+                        if isinstance(slots := caller.waiting.reach(remote.target, node), RemoteSlots):
+                            caller.waiting.learn(remote.target, slots.rule)
 
         self._cluster._run("connecting to the workers", follow_slots)  # noqa: SLF001 - private only for users
         self._thread.start()
@@ -559,13 +561,14 @@ class Dispatcher:
             return pack(pickles, independent)
         # If workers are replaced after a number of calls, new workers without the function keep appearing.
         is_needed = self._options.counts_calls or chunk.tasks[0].needs_function
-        if digest is not None and not is_needed and self._loaded.get(digest):
+        if digest is not None and not is_needed and self._kept_functions.get(digest):
             return []
         return pack([pickled.for_sending(in_files=False) for pickled in pickles], independent)
 
     def _may_repeat(self, chunk: _Chunk) -> bool:
         """Return whether a task of the chunk may get a second run on another host."""
-        return self._idempotent and chunk.verdict is not None and chunk.tasks[0].first_run is None
+        has_several_hosts = chunk.verdict is not None
+        return self._idempotent and has_several_hosts and chunk.tasks[0].first_run is None
 
     def _receive(self, job: Job) -> None:
         """Process a call that has ended: pass on its outcomes, and let its other tasks wait again."""
@@ -610,29 +613,40 @@ class Dispatcher:
         self._count(finished=sum([type(outcome) is Pickle for outcome in outcomes.values()]))
         group.finish(outcomes)
 
-    def _after_reply(self, chunk: _Chunk, node: NodeInfo, results: list[Pickle], reply: Reply) -> _Sorted:
-        """Sort out a chunk whose worker has replied. If a task has failed, the last of ``results`` is its exception."""
+    # --- in its own thread: what becomes of a chunk whose call has ended
+    #
+    # A call ends in one of three ways, each with its own method:
+    #
+    # * `_after_reply`: the worker has replied. It runs the tasks in order, and stops at the first failure.
+    # * `_after_crash`: the worker's process has died. Its journal (`_journal.py`) has the results so far.
+    # * `_after_loss`: there is no response at all, for example because the host is gone.
+    #
+    # If it is unknown which task has caused a crash, an idempotent executor sends each suspected task again in a chunk
+    # of its own (`is_alone`), which the farm retries. So only a task that crashes fails.
+
+    def _after_reply(self, chunk: _Chunk, node: NodeInfo, results: list[Pickle], reply: Reply) -> _OutcomesAndRest:
+        """Handle a worker's reply. If a task has failed, the last of ``results`` is its exception."""
         self._learn(chunk, reply, results)
         group = chunk.group
         task = chunk.tasks[len(results) - 1]  # The last task that the worker has begun.
         rest = chunk.tasks[len(results) :]
         if reply.failed is None:
-            self._judge(chunk, has_failed=False)
-            return self._taken(chunk, node.name, results, reply.files), rest
+            self._report_to_farm(chunk, has_failed=False)
+            return self._record_outcomes(chunk, node.name, results, reply.files), rest
 
         # The task has failed. `stage` says whether that was while it ran, or in a step before or after that.
         stage, failure = reply.failed
         may_be_fault_of_host = self._idempotent and stage is Stage.RUNNING and failure.may_be_of_host
-        self._judge(chunk, has_failed=may_be_fault_of_host if stage is Stage.RUNNING else None)
+        self._report_to_farm(chunk, has_failed=may_be_fault_of_host if stage is Stage.RUNNING else None)
         if (retry := self._after_refusal(group, task, node, stage, failure)) is not None:
-            return self._taken(chunk, node.name, results[:-1], reply.files), [retry, *rest]
-        if stage in _INITIALIZER:
+            return self._record_outcomes(chunk, node.name, results[:-1], reply.files), [retry, *rest]
+        if stage in _INITIALIZER_STAGES:
             self._break_for_initializer(failure, results[-1], node.name)
             return {}, []
 
         # The exception becomes the outcome of the task, unless the task gets a second run.
         error = partial(failure.error, results[-1], _machine(node.name))
-        outcomes = self._taken(chunk, node.name, [*results[:-1], error], reply.files)
+        outcomes = self._record_outcomes(chunk, node.name, [*results[:-1], error], reply.files)
         self._hosts.note_failure(node.name, failure.summary, needs_proof=may_be_fault_of_host)
         if may_be_fault_of_host and self._may_repeat(chunk) and not group.is_cancelled:
             first_run = FirstRun(node.name, failure.summary, outcomes.pop(task.position), chunk.verdict)
@@ -641,7 +655,7 @@ class Dispatcher:
             self.note_failure(group, failure.summary, node.name)
         return outcomes, rest
 
-    def _taken(
+    def _record_outcomes(
         self, chunk: _Chunk, host: str, in_order: Sequence[Outcome], files: FileReport | None
     ) -> dict[int, Outcome]:
         """Return the outcomes of a chunk's first tasks by position, given those outcomes in the order of the tasks.
@@ -655,8 +669,8 @@ class Dispatcher:
             self._files.take_report(files, outcomes)
         return outcomes
 
-    def _judge(self, chunk: _Chunk, *, has_failed: bool | None) -> None:
-        """Tell the farm's judge whether the host has failed a chunk. None means that the call says nothing about it."""
+    def _report_to_farm(self, chunk: _Chunk, *, has_failed: bool | None) -> None:
+        """Tell the farm whether the host has failed a chunk. None means that the call says nothing about the host."""
         if chunk.verdict is not None:
             self._bridge.run_soon(partial(chunk.verdict.give, has_failed=has_failed))
 
@@ -674,7 +688,7 @@ class Dispatcher:
         if reply.failed is None:
             group.measure(reply, results)
             if function.digest is not None:
-                self._loaded.put(function.digest, function.size, function.size)
+                self._kept_functions.put(function.digest, function.size, function.size)
         copying = reply.copy_seconds + group.pickling_seconds
         group.pickling_seconds = 0
         sizes = function.size, chunk.tasks[0].arguments.size
@@ -682,8 +696,8 @@ class Dispatcher:
         self.advisor.note_reports(reply.reports, group.contents, self.workers)
         self.advisor.check_files([*function.pickles, chunk.tasks[-1].arguments])
 
-    def _after_loss(self, chunk: _Chunk, error: RpcNetError) -> _Sorted:
-        """Sort out a chunk whose call has ended with an error of rpcnet, so that nothing is known about its tasks."""
+    def _after_loss(self, chunk: _Chunk, error: RpcNetError) -> _OutcomesAndRest:
+        """Handle a call that has ended with an error of rpcnet, so that nothing is known about its tasks."""
         group, tasks, *_ = chunk
         host, cause = _cause_of(error)
         hosts = self._roster.hosts
@@ -700,13 +714,14 @@ class Dispatcher:
             return {}, [task._replace(is_alone=True, lost_calls=task.lost_calls + 1) for task in tasks]
         return self._lose(group, tasks, host, cause, is_crash=not never_ran), []
 
-    def _after_crash(self, chunk: _Chunk, host: str, remains: Remains) -> _Sorted:
-        """Sort out a chunk whose process has crashed or timed out, with the help of the journal that it has left."""
+    def _after_crash(self, chunk: _Chunk, host: str, remains: Remains) -> _OutcomesAndRest:
+        """Handle a chunk whose process has crashed or timed out, with the help of the journal that it has left."""
         group, tasks, *_ = chunk
-        self._judge(chunk, has_failed=True if remains.hung_at is None else None)
+        # A crash counts against the host. A timeout, which has a stack in `hung_at`, does not.
+        self._report_to_farm(chunk, has_failed=True if remains.hung_at is None else None)
         if self._files.mirror is not None:
             self._files.mirror.note_crash(host)
-        outcomes = self._taken(chunk, host, remains.results or (), FileReport(host, [], None))
+        outcomes = self._record_outcomes(chunk, host, remains.results or (), FileReport(host, [], None))
         # The suspect is the first task without a result. If the results were not recorded, all tasks are suspects.
         end = len(tasks) if remains.results is None else len(outcomes) + 1
         suspects = tasks[len(outcomes) : end]
@@ -746,8 +761,8 @@ class Dispatcher:
         if stage is Stage.FINDING_FUNCTION:
             return task._replace(needs_function=True)
 
-        # In all other cases, only another host can help.
-        if stage in _INITIALIZER:
+        # The worker cannot run the initializer, or cannot load the task. Only another host can help with that.
+        if stage in _INITIALIZER_STAGES:
             self._hosts.note_failed_initializer(node.name, node.boot_id)
             has_chance = self._hosts.expects_other_than(frozenset())  # This excludes the host that was just noted.
         else:

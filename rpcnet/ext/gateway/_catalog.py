@@ -82,6 +82,16 @@ def _checked_name(name: object) -> str:
     return name
 
 
+class _Rank(NamedTuple):
+    """The key for sorting the versions of a service. The highest rank is tried first."""
+
+    number: int
+    """The version number that the service declares."""
+    is_of_current_node: bool
+    appearance: int
+    """Counts up with each new description that the gateway gets."""
+
+
 @attrs.frozen(eq=False)
 class _Version:
     """One version of a service."""
@@ -89,8 +99,7 @@ class _Version:
     description: Mapping[str, Any]
     json: Mapping[str, Any] | None
     """The description of the service's JSON; None for an older node."""
-    rank: tuple[int, bool, int]
-    """The key for sorting: the version number, whether it is from a current node, and the order of appearance."""
+    rank: _Rank
     methods: Mapping[str, Method]
     """The exposed methods."""
 
@@ -128,8 +137,8 @@ class Catalog:
         """The workers that have failed to answer, and when to ask them again."""
         self._versions: dict[str, list[_Version]] = {}
         """The versions of each service, in the order in which to try them."""
-        self._current: set[str] = set()
-        """The services whose versions are those of running workers."""
+        self._running: set[str] = set()
+        """The services that a running worker has described. Other services in ``_versions`` have lost their workers."""
         self._incomplete: set[str] = set()
         """The services with a worker that has not described the service yet."""
         self._slots = asyncio.Semaphore(_AT_ONCE)
@@ -139,7 +148,7 @@ class Catalog:
     def known_versions(self, service: str, method: str) -> list[Method]:
         """Return the versions of a method that running workers have described, the newest first."""
         self._refresh()
-        return self._methods(service, method) if service in self._current else []
+        return self._methods(service, method) if service in self._running else []
 
     async def versions(self, service: str, method: str, *, complete: bool = False) -> list[Method]:
         """Return the versions of a method, the newest first, or an empty list if the method does not exist.
@@ -157,7 +166,7 @@ class Catalog:
         self._refresh()
         # Wait for the workers that are being asked. Unless `complete`, the first usable version is enough.
         while tasks := self._tasks_for(service):
-            if not complete and service in self._current and self._methods(service, method):
+            if not complete and service in self._running and self._methods(service, method):
                 break
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         if service not in self._versions:
@@ -171,14 +180,16 @@ class Catalog:
         """Return the versions of a method that requests may use."""
         versions = [version for version in self._versions[service] if method in version.methods]
         if len(versions) > 1:
-            # Drop the versions of older nodes if current nodes have the same version number, which is `rank[0]`.
-            current_numbers = {version.rank[0] for version in versions if version.json is not None}
+            # Drop the versions of older nodes if current nodes have the same version number.
+            current_numbers = {version.rank.number for version in versions if version.rank.is_of_current_node}
             versions = [
-                version for version in versions if version.json is not None or version.rank[0] not in current_numbers
+                version
+                for version in versions
+                if version.rank.is_of_current_node or version.rank.number not in current_numbers
             ]
         if service in self._incomplete:
             # Stop at the first older node, because a worker that has not answered yet may replace it.
-            versions = list(itertools.takewhile(lambda version: version.json is not None, versions))
+            versions = list(itertools.takewhile(lambda version: version.rank.is_of_current_node, versions))
         return [version.methods[method] for version in versions]
 
     async def newest(self) -> list[Method]:
@@ -314,14 +325,15 @@ class Catalog:
             for method, schema in service.methods.items()
             if self._exposure.includes(name, method)
         }
-        return _Version(description, json, (service.version, json is not None, next(self._appearances)), methods)
+        rank = _Rank(service.version, is_of_current_node=json is not None, appearance=next(self._appearances))
+        return _Version(description, json, rank, methods)
 
     def _sort_versions(self) -> None:
         """Recompute the versions of each service from the answers of the running workers."""
         running: dict[str, set[_Version]] = {}
         for worker, version in self._described.items():
             running.setdefault(worker.service, set()).add(version)
-        self._current = set(running)
+        self._running = set(running)
         self._incomplete = {worker.service for worker in (*self._asking, *self._retry_at)}
         for service, versions in running.items():
             self._versions[service] = sorted(versions, key=lambda version: version.rank, reverse=True)

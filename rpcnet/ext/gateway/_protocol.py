@@ -181,8 +181,9 @@ class HttpConnection(asyncio.Protocol):
         """The first request runs, and the others wait."""
         self._incoming: _Request | None = None
         """The request whose body is arriving."""
-        self._headers: Headers = []
         self._unparsed = b""
+        """The bytes that the parser has not got yet, because a pipelined request is already waiting."""
+        self._headers: Headers = []
         self._target = b""
         """The headers and the target (the URL in the first line) of the request that is being parsed."""
         self._head_without_upgrade = b""

@@ -66,8 +66,8 @@ class Cache:
 
     def entries(self) -> list[object]:
         """Return objects that lead to the keys and values. ``lru_cache`` only reveals them to the garbage collector."""
-        no_entries = id(self.target), id(vars(self.cached))
-        return [referent for referent in gc.get_referents(self.cached) if id(referent) not in no_entries]
+        other_parts = id(self.target), id(vars(self.cached))
+        return [referent for referent in gc.get_referents(self.cached) if id(referent) not in other_parts]
 
 
 _caches: dict[int, Cache] = {}

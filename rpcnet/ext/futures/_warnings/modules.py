@@ -97,7 +97,11 @@ class _Uses:
                 self.modules.add(module)
                 unread += self._inside(value, module, used)
         literals = {module: _literals(_variables(module)["__file__"]) for module in self.modules}
-        self.settings = [Setting(at, name, literals[at][name]) for at, name in self._variables if name in literals[at]]
+        self.settings = [
+            Setting(module, name, literals[module][name])
+            for module, name in self._variables
+            if name in literals[module]
+        ]
 
     def _inside(self, value: Any, module: str, names: frozenset[str]) -> list[tuple[object, frozenset[str]]]:
         """Return what to search next from an object, each with the names that are used there."""
