@@ -2,22 +2,34 @@
 
 Each ``Endpoint`` has one pump. The QUIC connections of a port are state machines that do nothing on their own, so the
 pump drives them. It has three jobs: the *reader* takes datagrams from the socket, a *burst* of them at a time; the
-*flusher* sends what the sessions have written; and the *timer* lets QUIC retransmit and time out. A *turn* is one
-iteration of Trio's scheduler. Turns and system calls cost more than a short call does, so most rules avoid them.
+*flusher* sends what has been written; and the *timer* lets QUIC retransmit and time out.
 
-The rules of this file:
+A *turn* is one iteration of Trio's scheduler. A turn or a system call costs more than a short call does, so a server
+handles a whole burst of calls in one task and one turn::
 
-* Reading is a role, not a task. The pump's own reader task has the role by default. While calls flow, the task that
-  runs the handlers takes the role (``take_reading``) and later gives it back (``release_reading``), so that a call
-  needs no task switch between the socket, its handler and the answer.
-* Everything written since the last flush goes out together, so that it shares packets. A task that is about to sleep
-  flushes by itself. Otherwise the flusher does, one turn after the first write. After
-  :meth:`PortPump.expect_writers`, the flusher waits one more turn.
+    await pump.wait_and_read()  # reads a burst, and queues its calls; the pump is now *busy*
+    ...  # handlers run, and their sessions collect the answers (`add_writer`)
+    pump.finish()  # no longer busy; one flush sends all the answers, in shared packets
+
+The rules for reading:
+
+* Only one task reads at a time, and that task has the *reading role*. By default it is the pump's own reader task.
+  While calls flow, the task that runs the handlers takes the role (``take_reading``), and later gives it back.
 * Membership (gossip) and QUIC share the port; the first byte of a datagram tells them apart. Membership datagrams are
-  delivered before QUIC processes its packets, so that the ack of a probe never waits for a handler.
+  delivered before the sessions get QUIC's events, so that the answer to a gossip ping never waits for a handler.
 * The port is *crowded* while more datagrams wait than the largest burst reads. Datagrams from unknown sources are then
   rate-limited (``udp/unknown_sources.py``). Dropped datagrams do not count towards the size of the burst, so that a
   flood of them does not cost many turns.
+
+The rules for writing:
+
+* While the pump is busy, output waits for ``finish``. At other times, the first write wakes the flusher, which sends
+  everything that has been written by the time it runs.
+* A session that has just woken callers can announce their output with ``expect_writers``. ``finish`` then leaves the
+  flush to the flusher, which waits one more turn, so that the new calls share packets with the output that waits.
+
+Other rules:
+
 * If Trio runs as the guest of another event loop (the *host*), callbacks of that loop read, flush and run the timer,
   instead of three Trio tasks (``host_loop.py``).
 * One timer serves all connections; nothing polls.
@@ -61,7 +73,7 @@ RefusalSink = Callable[[Address, float], None]
 _QUIC_FIXED_BIT = 0x40
 _SEALED_FIRST = 0x20
 _SEALED_LAST = 0x3F
-_LARGE_BLOCK = 8 << 20
+_LARGE_BLOCK = 8 << 20  # See `_keep_freed_memory`.
 _MIN_BURST = 4
 _MAX_BURST = 64
 """The number of datagrams in a burst adapts to the traffic, between ``_MIN_BURST`` and this number."""
@@ -69,8 +81,8 @@ _MAX_DROPPED = 512
 """How many dropped datagrams a burst may read in addition to its usual size."""
 _MAX_BEFORE_START = 1024
 """How many QUIC datagrams a starting server keeps until it can process them."""
-_MAX_STARTING = 1024
-_MAX_KNOWN_CODE = 64
+_MAX_STARTING = 1024  # The size of `PortPump.starting_at`.
+_MAX_KNOWN_CODE = 64  # The size of `PortPump.known_code`.
 _STARTING = b"\x1e"
 """The answer of a starting server to the first packet of a connection. Anyone can forge it; see docs/protocol.md."""
 _FIRST_PACKET_BYTES = 1200
@@ -104,7 +116,7 @@ class PumpStatistics:
     """How often the output that had been collected was sent."""
 
 
-@cache  # once is enough, and further blocks would have to be cleared
+@cache  # Once is enough. A second block would come from the kept memory, and would have to be filled with zeros.
 def _keep_freed_memory() -> None:
     """Let the C library keep the memory of long messages for the next ones.
 
@@ -117,8 +129,8 @@ def _keep_freed_memory() -> None:
 class Corkable:
     """Output that can be held back, as with ``TCP_CORK``, so that the writes of one task share a flush.
 
-    Only this file assigns :attr:`busy`. Both operations are on the path of every call, so they are partials, which
-    need no Python frame.
+    Only this file assigns :attr:`busy`; other files call :attr:`cork` and :attr:`uncork`. These two run for every call,
+    so they are ``partial`` objects, which are faster than methods because they need no Python frame.
     """
 
     def __init__(self) -> None:
@@ -136,13 +148,16 @@ class PortPump(Corkable):
     Args:
         port: the UDP port, real or simulated.
         quic: all QUIC connections of the port.
-        sealer: decrypts membership datagrams.
+        sealer: encrypts (*seals*) and decrypts membership datagrams.
         on_membership: takes decrypted datagrams.
         on_refused: takes addresses that the network reports as not listening; None to ignore them.
-        connected: returns the remote addresses of all connections, dialled or verified.
+        connected: returns the addresses of the peers that this side has dialled or verified; these are never limited.
+
+    The pump is the one object that all sessions of a port share. So it also holds some shared state that it does not
+    use itself: ``expiries``, ``code_watchers``, ``known_code`` and ``explain``.
     """
 
-    __slots__ = ("_port", "_quic", "_quic_dirty", "_timer", "_writers")  # for speed, as in `ServerSession`
+    __slots__ = ("_port", "_quic", "_quic_dirty", "_timer", "_writers")  # Slots make the busiest attributes faster.
 
     busy: bool
 
@@ -169,14 +184,14 @@ class PortPump(Corkable):
         self.starting_at: BoundedDict[Address, float] = BoundedDict(_MAX_STARTING)
         """When a dialled address last said that its server is starting."""
         self._unknown_sources = UnknownSourceLimiter(connected, quic.awaits)
-        self._burst = _MIN_BURST
+        self._burst = _MIN_BURST  # How many datagrams the next burst may read.
         self._is_crowded = False
         self._read = 0
         self._dropped = 0
         self._flushes = 0
-        self._reader_taken = False
-        self._parked_reader: trio.lowlevel.Task | None = None
-        self._parked_flusher: trio.lowlevel.Task | None = None
+        self._reader_taken = False  # Whether another task than the pump's own reader has the reading role.
+        self._parked_reader: trio.lowlevel.Task | None = None  # The own reader, while it offers or has lent the role.
+        self._parked_flusher: trio.lowlevel.Task | None = None  # The flusher, while it sleeps.
         self._expects_writers = False
         """Whether :meth:`finish` should leave the flush to the flusher; see :meth:`expect_writers`."""
         self._waits_for_writers = False
@@ -189,8 +204,8 @@ class PortPump(Corkable):
         self.expiries: Expiries = Expiries()
         """The timer for the calls and connections of the port."""
         self.code_watchers: dict[Callable[[Any, int], None], None] = {}
-        """Callbacks of running scatters. Each gets a ``ClientSession``, and the digest of the server's application
-        code that has produced a result on it; see ``scatter/code.py``."""
+        """A callback for each running scatter (a call to many servers). For each result, it gets the ``ClientSession``
+        and the digest of the server's application code, to notice different versions; see ``scatter/code.py``."""
         self.known_code: BoundedDict[int, Code] = BoundedDict(_MAX_KNOWN_CODE)
         """The descriptions of servers' code that scatters have fetched, by digest."""
         self.clock: trio.abc.Clock = trio.lowlevel.current_clock()
@@ -198,9 +213,9 @@ class PortPump(Corkable):
         self.now: float = self.clock.current_time()
         """When the latest burst was read or the timer last fired, in Trio time."""
         self.after_reading: list[Callable[[], None]] | None = None
-        """Functions to call at the end of the current burst, so that their output shares its flush; else None."""
+        """Functions to call at the end of the current burst, so that they share its flush; None between bursts."""
         self.on_calls: Callable[[], None] | None = None
-        """Called by the pump's own reader after a burst: the RPC server wakes a task, which may take the role."""
+        """Called by the pump's own reader after a burst, so that the RPC server can wake a task to run handlers."""
         self.answer_health: Callable[[bytes], bytes | None] = lambda _: None
         """Returns the answer to a health check that came as a datagram; None for no answer."""
         self.explain: Callable[[str], str] | None = getattr(port, "explain", None)
@@ -224,13 +239,14 @@ class PortPump(Corkable):
             task_status = trio.TASK_STATUS_IGNORED
 
     def rebind(self) -> None:
-        """Move a real UDP port to a new port number, if one is free. Only for a port that nobody dials."""
+        """Move a real UDP port to a new port number, if one is free. Only for a client, whose number nobody needs."""
         rebind: Callable[[], None] | None = getattr(self._port, "rebind", None)
         if rebind is not None:
             self._serving.cancel()  # First, so that no task waits for the old socket when it is closed.
             rebind()
 
     async def _serve_socket(self, task_status: trio.TaskStatus[None]) -> None:
+        """Run the reader, the flusher and the timer for the current socket, as tasks or as callbacks of the host."""
         self._hosted = hosted = self._start_in_host()
         try:
             async with trio.open_nursery() as nursery:
@@ -259,10 +275,11 @@ class PortPump(Corkable):
         return hosted if hosted.start(is_asyncio=not isinstance(loop, CallbackLoop)) else None
 
     def _read_in_host(self) -> None:
+        """Read a burst and flush, as the callback of the host for a readable socket."""
         self.busy = True
         self.read_burst()
         if self.on_calls is not None:
-            self.on_calls()  # first, so that the handlers run before the flusher
+            self.on_calls()  # This precedes `finish`, so that the handlers are scheduled before the flush.
         self.finish()
 
     async def answer_health_checks(self) -> None:
@@ -297,7 +314,7 @@ class PortPump(Corkable):
         self.now = now = self.clock.current_time()
         while self._before_start:
             self._quic.receive(*self._before_start.popleft(), now)
-        self._quic.settle(now)
+        self._quic.settle(now)  # Pass the resulting events to the sessions.
         self.finish()
 
     # --- reading
@@ -321,7 +338,7 @@ class PortPump(Corkable):
         elif self._writers:
             self.flush()
         elif self._quic_dirty:
-            self._wake_flusher()
+            self._wake_flusher()  # Only QUIC's own output waits, which may yet share a packet with the next write.
         if self._quic.next_due < self._timer.at:
             self._timer.rearm()
 
@@ -334,19 +351,22 @@ class PortPump(Corkable):
         has_other_datagrams = self._quic.read_open(now)
         if has_other_datagrams or self._is_crowded:
             self._read_others(now)
-        self._quic.settle(now)
+        self._quic.settle(now)  # Pass the events of this burst to the sessions.
         self.after_reading = None
         for function in after:
             function()
-        if self._on_refused is not None:  # Last, so that the packets of this burst can contradict a report.
+        # Reports of closed ports come last, because a packet in this burst may have shown that the peer is alive.
+        if self._on_refused is not None:
             for address in self._port.refused():
                 self._on_refused(address, now)
 
     def _read_others(self, now: float) -> None:
-        """Read the datagrams that the engine has not taken by itself, and route each one by its first byte."""
+        """Read the datagrams that QUIC has not read by itself, and route each one by its first byte."""
         receive = self._quic.reader(now)
         quic_receive = self._quic.receive
-        held = self._quic.held  # Datagrams that have left the socket already, so no later wake-up would announce them.
+        # QUIC has taken these from the socket and left them to this loop. They must all be handled now, whatever the
+        # limit, because they no longer make the socket readable.
+        held = self._quic.held
         is_crowded = self._is_crowded
         admits = self._unknown_sources.admits
         if is_crowded:
@@ -422,7 +442,9 @@ class PortPump(Corkable):
                 await self.wait_and_read()
                 self.finish()
                 if self.on_calls is not None:
-                    self._parked_reader = current_task()  # This offers the role during `on_calls`.
+                    # `on_calls` may call `take_reading`, which succeeds only while this attribute is set. If it does,
+                    # this task sleeps until `release_reading`.
+                    self._parked_reader = current_task()
                     self.on_calls()
                     if self._reader_taken:
                         await wait_task_rescheduled(self._abort_reader)
@@ -443,7 +465,7 @@ class PortPump(Corkable):
             self._wake_flusher()
 
     def expect_writers(self) -> None:
-        """Do not flush at the end of this turn, because tasks that were just woken are about to write."""
+        """Make the next :meth:`finish` postpone its flush, because tasks that were just woken are about to write."""
         self._expects_writers = True
 
     def expect_nothing(self) -> None:
@@ -479,6 +501,7 @@ class PortPump(Corkable):
                 for writer in writers:
                     writer.write_out()
             elif not quic.send_at_once(*only_output, now):
+                # The fast path was not possible, so pass the data to QUIC for the flush below.
                 link, stream_id, data = only_output
                 link.send(stream_id, data)
             self.busy = was_busy

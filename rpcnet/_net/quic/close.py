@@ -1,12 +1,14 @@
 """How a QUIC connection ended: translates the engine's codes into reasons that an owner can act on.
 
-An *engine* (an implementation of QUIC) reports the end of a connection as :class:`Ended`, with a numeric code. The
-*owner* of the connection, or *link*, is a session. It gets a :class:`LinkClosed`, from which it makes the errors of its
-calls. QUIC has two separate sets of codes: its own transport errors, and the codes of the application.
+An *engine* (an implementation of QUIC) reports the end of a connection as :class:`Ended`, with a numeric code. A
+connection is also called a *link*, and its *owner* is the session that makes or receives calls on it. The owner gets a
+:class:`LinkClosed`, from which it makes the errors of its calls.
+
+QUIC has two separate sets of codes: its own *transport* errors, and the codes of the *application*, which is rpcnet.
 
 The rules of this file:
 
-* Application codes below 0x100 belong to this layer, and higher codes to the owner of the link.
+* Application codes below 0x100 are defined here, and higher codes by the owner of the link.
 * Failed authentication is distinct from other failures, because retrying cannot help.
 * During the handshake, QUIC hides the application's code and message, and sends the transport error APPLICATION_ERROR
   instead (RFC 9000, 10.2.3). That is a deliberate close, and not a violation of the protocol.
@@ -26,9 +28,9 @@ CLOSE_UNAUTHENTICATED = 0x01
 CLOSE_HANDSHAKE_TIMEOUT = 0x02
 """The application error code of a connection closed because its handshake took too long."""
 CLOSE_TOO_MANY = 0x03
-"""The application error code of a connection closed because this side, or its address, has reached a limit."""
+"""The application error code of a connection closed because of a limit of connections, in total or per address."""
 CLOSE_INTERNAL_ERROR = 0x04
-"""The application error code of a connection closed because this side failed to handle an event of it."""
+"""The application error code of a connection closed because its handler has raised an exception."""
 
 _MAX_MESSAGE_BYTES = 256
 _CONNECTION_REFUSED = 0x02
@@ -99,7 +101,7 @@ class CloseKind(enum.Enum):
     """The reason why a link ended."""
 
     CLOSED = "closed"
-    """One side closed the link deliberately; the code is its own."""
+    """One side closed the link deliberately, with an application code."""
     UNAUTHENTICATED = "unauthenticated"
     """One side did not prove its identity, or proved another one; the message says what was missing."""
     BUSY = "busy"
@@ -119,7 +121,7 @@ class LinkClosed:
     """How a link ended."""
 
     code: int
-    """The application's code if the kind is ``CLOSED``, else QUIC's or one of this module."""
+    """The error code: an application code if the link was closed deliberately, and otherwise a transport error."""
     message: str
     """The reason, in words; never empty."""
     by_peer: bool
@@ -146,6 +148,7 @@ def describe_end(ended: Ended, peer: str, *, was_ready: bool, had_backlog: bool)
     """
     name = None if ended.is_application else error_name(ended.code)
     is_peers_transport_error = ended.by_peer and not ended.is_application
+    # The peer has closed during the handshake, when QUIC hides the application's code and message.
     is_hidden = is_peers_transport_error and ended.code == _APPLICATION_ERROR
 
     kind = CloseKind.CLOSED
@@ -155,7 +158,7 @@ def describe_end(ended: Ended, peer: str, *, was_ready: bool, had_backlog: bool)
         kind = CloseKind.BUSY
     elif not was_ready:
         kind = CloseKind.HANDSHAKE_FAILED
-    elif ended.is_silent:
+    elif ended.is_silent:  # No close packet was exchanged, as after a timeout.
         kind = CloseKind.IDLE if ended.message == IDLE_MESSAGE and not had_backlog else CloseKind.LOST
     elif not ended.is_application and ended.code and not is_hidden:
         kind = CloseKind.PROTOCOL

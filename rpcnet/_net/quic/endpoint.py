@@ -9,7 +9,8 @@ A :class:`QuicEndpoint` has no task. The port's pump (``pump.py``) drives it in 
 
 A *link* is one connection (``link.py``), and its *handler* is the session that gets its events. An *engine* is an
 implementation of QUIC. Each engine has a subclass, which knows how datagrams find their connection and how events
-arrive. A peer is *verified* when its certificate has been checked; ``link.proof`` is None until then.
+arrive. A peer is *verified* when its certificate has been checked; ``link.proof`` is None until then. A link is
+*dialled* if this side has opened it, and *accepted* otherwise.
 
 The rules of this file:
 
@@ -24,8 +25,9 @@ The rules of this file:
 * Every link ends with exactly one ``link_closed``. The datagram that closes a link may be lost, so this side repeats it
   to a peer that keeps sending (RFC 9000, 10.2.1). For a verified peer, it does so for a long time; see
   ``closed_connections.py``.
-* A peer may open 128 streams of each direction, which is enough for the permanent streams. Only after verification does
-  it get one more for each call in flight, because one frame can open all allowed streams, and each costs over a KiB.
+* A peer may open 128 streams of each direction at first, which is enough for the permanent streams. Only a verified
+  peer may open more, ``max_calls_per_connection`` of them, because one frame can open all allowed streams, and each
+  stream costs over a KiB.
 * To save work, the engine is not asked for a link's next timer if that link wakes within a millisecond anyway.
 """
 
@@ -353,7 +355,10 @@ class QuicEndpoint(ABC):
     def _add_accepted(
         self, make_engine: Callable[[QuicLink], Connection], source: Address, now: float, *, is_proved: bool
     ) -> QuicLink:
-        """Create the link for a connection that a peer opens. ``is_proved`` says that its address passed a Retry."""
+        """Create the link for a connection that a peer opens.
+
+        ``is_proved`` says that the peer has shown that it owns its address, by returning the token of a Retry packet.
+        """
         link = QuicLink(make_engine, None, self._mark_dirty, deadline=now + self._config.connect_timeout)
         self._links[link] = None
         link.slot = self._admission.begin(source, now, is_proved=is_proved)
@@ -399,7 +404,7 @@ class QuicEndpoint(ABC):
         self._deliver_event(link, handler, event)
 
     def _early_name(self, link: QuicLink) -> str | None:
-        """Return the peer's name according to its ticket; None if the certificates behind that are no longer valid."""
+        """Return the peer's name according to its ticket; None if the ticket's certificates are no longer valid."""
         try:
             return self._identity.prove(link).name
         except Exception:  # noqa: BLE001 - the end of the handshake reports why
@@ -501,7 +506,10 @@ class QuicEndpoint(ABC):
         return sent
 
     def _send_paced(self, engine: Connection, now: float) -> int:
-        """Send bursts until the pacer asks for a real pause; return how many datagrams the port has accepted."""
+        """Send bursts until the pacer, which spreads packets over time, asks for a pause.
+
+        Returns how many datagrams the port has accepted.
+        """
         send = self._port.send
         datagrams = engine.datagrams_to_send(now)
         sent = 0
@@ -517,6 +525,7 @@ class QuicEndpoint(ABC):
         return sent
 
     def _repeat_close(self, link: QuicLink) -> None:
+        """Send the close of an ended link again, a limited number of times, because its peer still sends."""
         if link.close_packets and link.close_repeats_left:
             link.close_repeats_left -= 1
             self._port.send(link.close_packets)
@@ -564,6 +573,7 @@ class QuicEndpoint(ABC):
             self._mark_dirty(link)
 
     def _time_out(self, link: QuicLink) -> None:
+        """Give up a handshake that has passed its deadline."""
         message = f"no handshake with {format_address(link.address)} within {self._config.connect_timeout:g} s"
         link.reason = LinkClosed(CLOSE_HANDSHAKE_TIMEOUT, message, by_peer=False, kind=CloseKind.HANDSHAKE_FAILED)
         link.closing = (CLOSE_HANDSHAKE_TIMEOUT, message)
@@ -596,7 +606,7 @@ class QuicEndpoint(ABC):
             else:
                 self._count.handshakes_failed += 1
         if link.close_packets:
-            # Keep the link's ids for the closing period, so that the close can be repeated; see `on_timer`.
+            # Keep the link's ids for the closing period (RFC 9000, 10.2), to repeat the close; see `on_timer`.
             link.close_repeats_left = _MAX_CLOSE_REPEATS
             at = link.engine.get_timer() or link.deadline
             self._set_timer(link, math.ceil(at / _CLOSE_TIMER_STEP) * _CLOSE_TIMER_STEP)
@@ -614,6 +624,7 @@ class QuicEndpoint(ABC):
             self._admission.end(link.slot)
 
     def _forget(self, link: QuicLink) -> None:
+        """Remove the connection ids of a link from the routes."""
         for cid in list(link.cids):
             self._unroute(link, cid)
 

@@ -1,31 +1,20 @@
 """One QUIC connection as its owner sees it, and the verification of the peer at its other end.
 
-A :class:`QuicLink` wraps the connection of an *engine* (aioquic or the native implementation of QUIC). Its *owner* is
-the session that makes or receives calls on it, and its *endpoint* (``endpoint.py``) moves its packets. A *ticket* is a
-TLS session ticket: a secret from an earlier connection, which replaces the certificates in the next handshake, and
-allows *early data* before that handshake is complete.
+A :class:`QuicLink` wraps the connection of an *engine* (aioquic or the native implementation of QUIC). Its *owner*, or
+*handler*, is the session that makes or receives calls on it. Its *endpoint* (``endpoint.py``) moves its packets. A link
+is *dialled* if this side has opened it, and *accepted* otherwise.
+
+A *ticket* is a TLS session ticket: a secret from an earlier connection, which replaces the certificates in the next
+handshake, and allows *early data* before that handshake is complete. :class:`EndpointIdentity`, in the second half of
+this file, holds the certificate and the tickets of an endpoint, and verifies its peers.
 
 The rules for a link:
 
 * The owner writes, resets and closes. It learns everything else from the callbacks of its :class:`LinkHandler`.
 * Writing never waits and has no limit here, so the owner must check ``buffered_bytes`` and pause.
-* After the end of the link, every method does nothing, so that the owner need not check first.
+* After the end of the link, writing, resetting and closing do nothing, so that the owner need not check first.
 * Before the handshake is complete, a link carries data only if a ticket identifies the peer and the owner has an
   :class:`EarlyLinkHandler`. Received early data may be a replay, and sent early data may be lost entirely.
-
-:class:`EndpointIdentity` holds the certificate and the tickets of an endpoint, and verifies its peers:
-
-* A peer's identity comes only from the TLS state of its own connection. That is either the certificates that the peer
-  has shown there, or the certificates behind the ticket that TLS has accepted. In both cases they are verified against
-  the authorities that are trusted now.
-* A new connection uses the current credentials. When keys, certificates or authorities change, all tickets become
-  invalid, so that a peer that is no longer trusted cannot reconnect with a ticket.
-* A client uses a ticket only for the address and name for which it has obtained the ticket.
-* A server keeps its half of each ticket in memory. An unknown ticket, perhaps from before a restart, does no harm: the
-  certificates are then exchanged as usual.
-* An owner can store a value for its next connection to the same peer (``remember``), such as the peer's HELLO. The
-  value is valid only for the same *process* of the peer. That process is recognized by its ticket or, if each process
-  makes a certificate of its own, by its certificate.
 """
 
 from __future__ import annotations
@@ -48,16 +37,16 @@ from .connection import Connection, SessionTicket
 from .tickets import Memory, Proof, Ticket, TicketStore
 
 _LAST_PART = 1 / 12
-"""The last fraction of the idle timeout, in which nothing new starts. It must be longer than a round trip."""
+"""No call starts in this last fraction of the idle timeout. The fraction must be longer than a round trip."""
 NEVER = float("inf")
 """The time of a timer that is not set."""
 DialKey = tuple[str, int, str | None]
 """Host, port and expected name of a peer; a ticket is valid for one such key."""
 
-_WINDOW_BYTES = 8 << 20
+_WINDOW_BYTES = 8 << 20  # The least flow-control window of a connection.
 _CLOCK_STEP = 60.0
 """If the clock is set back by more than this many seconds, this side issues itself a new certificate."""
-C_co = TypeVar("C_co", covariant=True)
+C_co = TypeVar("C_co", covariant=True)  # The type of an engine's settings.
 
 
 class StreamsExhausted(RpcNetError):
@@ -99,9 +88,10 @@ class LinkHandler(Protocol):
         ...
 
     def link_progress(self, link: QuicLink) -> None:
-        """Handle a decrease of ``buffered_bytes``, or permission to open more streams, if ``link.awaits_progress``.
+        """Handle *progress*: the peer has acknowledged data, or allows more streams.
 
-        The flag is cleared before this call. Set it again to be told of the next progress.
+        This is called only if the owner has set ``link.awaits_progress``. The flag is cleared before this call, so the
+        owner must set it again to be told of the next progress.
         """
         ...
 
@@ -117,21 +107,23 @@ class EarlyLinkHandler(LinkHandler, Protocol):
         """Start early; ``link_ready`` or ``link_closed`` follows when the handshake is over.
 
         On a dialled link, data written now goes out with the first packets, and ``link.remembered`` is the value stored
-        on the last connection. On an accepted link, ``peer_name`` comes from the ticket. While ``is_early`` is True,
-        received data may be a replay of that peer's data by an attacker; ``link_ready`` rules that out.
+        on the last connection.
+
+        On an accepted link, ``peer_name`` comes from the ticket. While ``is_early`` is True, received data may be an
+        attacker's replay of that peer's data. Once ``link_ready`` is called, the data is known to be genuine.
         """
         ...
 
     def link_early_lost(self, link: QuicLink) -> None:
         """Handle, on a dialled link, that the peer has not processed any early data and never will.
 
-        Its streams are gone and their numbers start again; ``link_ready`` follows immediately.
+        The streams of the early data are gone, and stream ids start again from zero. ``link_ready`` follows at once.
         """
         ...
 
 
 class _LinkState:
-    """The attributes of a link that only its endpoint uses."""
+    """The attributes of a link that its endpoint maintains."""
 
     __slots__ = (
         "acked",
@@ -171,11 +163,11 @@ class _LinkState:
         """The datagrams of this side's close, to be repeated."""
         self.close_repeats_left: int = 0
         self.dirty: bool = False
-        """Whether the link waits for a flush."""
+        """Whether the link has output, and is in the endpoint's list for the next flush."""
         self.touched: bool = False
-        """Whether the link waits for ``settle``."""
+        """Whether the link has input, and is in the endpoint's list of links whose events it has to deliver."""
         self.acked: bool = False
-        """Whether ``buffered_bytes`` must be recounted."""
+        """Whether ``buffered_bytes`` must be recounted, because an acknowledgement or a reset may have lowered it."""
         self.has_shrunk: bool = False
         """Whether ``buffered_bytes`` has decreased since the last ``report_progress``."""
         self.wake_at: float = NEVER
@@ -187,11 +179,11 @@ class _LinkState:
         self.new_ticket: SessionTicket | None = None
         """The ticket that was sent to the peer. It becomes valid only when the peer is verified."""
         self.proof: Proof | None = None
-        """What the peer has proved; None during the handshake."""
+        """The peer's verified name and certificates; None during the handshake."""
         self.slot: Slot | None = None
         """The link's share of the limits on accepted connections; None if it was dialled."""
         self.memory: Memory = Memory()
-        """Holds the value of ``remember``. The peer's process and the tickets of this link share this object."""
+        """Holds the value of ``remember``. Tickets refer to this object too, and so pass it to the next link."""
         self.early_handler: EarlyLinkHandler | None = None
         """The handler of a dialled link, if it can start early."""
         self.held: list[object] = []
@@ -204,7 +196,7 @@ class QuicLink(_LinkState):
     Args:
         make_engine: creates the connection underneath.
         handler: receives the callbacks; None for an accepted link until its peer is verified.
-        wants_flush: called when there is something to send, once until the endpoint has flushed it.
+        wants_flush: called when the link gets output; not called again until the endpoint has flushed the link.
         deadline: the time by which the handshake must be complete.
         expected_name: the name that the peer must prove; None for any member of the cluster.
     """
@@ -241,17 +233,17 @@ class QuicLink(_LinkState):
         self.is_client: bool = handler is not None
         """Whether this side dialled."""
         self.peer_name: str | None = None
-        """The verified name of the peer; None until the link is ready, or early with a ticket that contains it."""
+        """The verified name of the peer; None until the link is ready, or until a ticket has identified the peer."""
         self.is_early: bool = False
-        """Whether it carries data before the handshake is complete; received data may be a replay."""
+        """Whether the link carries data before the handshake is complete; received data may be a replay."""
         self.closed: LinkClosed | None = None
         """How the link ended; None while it has not."""
         self.progress: int = 0
         """Grows whenever the peer acknowledges data or allows more streams."""
         self.acknowledged_bytes: int = 0
-        """The sum of all decreases of :attr:`buffered_bytes`, as of its last count."""
+        """How many bytes have left :attr:`buffered_bytes` in total, as of the last recount."""
         self.frame_grew_at: float = -NEVER
-        """When a session of either direction last received a part of a frame."""
+        """When a part of an incomplete RPC frame last arrived. Kept here because two sessions may share a link."""
         self.awaits_progress: bool = False
         """Whether the handler wants a call of ``link_progress`` at the next progress."""
         self.engine: Connection = make_engine(self)
@@ -297,16 +289,17 @@ class QuicLink(_LinkState):
 
     @property
     def remembered(self) -> object:
-        """The value passed to :meth:`remember` on an earlier connection to this peer, if it is the same process.
+        """The value that was passed to :meth:`remember` on an earlier connection to the same *process* of this peer.
 
-        None if that is unknown. Before the link is ready, only a ticket can tell.
+        A restarted peer does not count, so the value is None unless the process is recognized. A ticket identifies it.
+        After the handshake, so does its certificate, if each process makes a certificate of its own.
         """
         if self.proof is not None:
             return self.memory.value
         return None if self.ticket is None else self.ticket.memory.value
 
     def remember(self, value: object) -> None:
-        """Store a value for the next connection to this peer."""
+        """Store a value, such as the peer's HELLO, for the next connection to this peer; see :attr:`remembered`."""
         self.memory.value = value
 
     @property
@@ -323,7 +316,7 @@ class QuicLink(_LinkState):
         """Set :attr:`buffered_bytes` to the engine's current count."""
         self.acked = False
         if unacknowledged < self._buffered:
-            self.has_shrunk = True  # A flag, because whoever happens to recount is not the only one who must know.
+            self.has_shrunk = True  # Any reader of `buffered_bytes` may get here, so leave a flag for the endpoint.
             self.acknowledged_bytes += self._buffered - unacknowledged
         self._buffered = unacknowledged
 
@@ -333,7 +326,7 @@ class QuicLink(_LinkState):
 
     @property
     def buffered_at_most(self) -> int:
-        """An upper bound of :attr:`buffered_bytes` that needs no recount: its last count, plus everything since."""
+        """A cheap upper bound of :attr:`buffered_bytes`: the last count, plus everything that was written since."""
         return self._buffered
 
     def report_progress(self) -> None:
@@ -386,7 +379,7 @@ class QuicLink(_LinkState):
             self._want_flush()
 
     def close(self, code: int, message: str) -> None:
-        """Close the link after sending written data once; ``link_closed`` follows with the next flush."""
+        """Close the link. The next flush sends the written data once, and then the close; ``link_closed`` follows."""
         if self.closed is None and self.closing is None:
             self.closing = (code, message)
             self._want_flush()
@@ -432,17 +425,32 @@ class Configure(Protocol[C_co]):
 
 @attrs.frozen
 class _Process:
-    """A peer whose certificates were verified. It is cached only if each process has certificates of its own."""
+    """A peer whose certificates were verified.
+
+    With a shared secret, each process makes its own certificate, so the same certificate means the same process. Only
+    then is this object cached, which saves verifying the certificate again, and keeps ``memory`` without a ticket.
+    """
 
     proof: Proof
     begins: float
-    """The time, in seconds since 1970, from which its certificates are valid."""
+    """The time, in seconds since 1970, from which the certificates are valid."""
     memory: Memory
-    """Holds what the owners of links have stored for this process."""
+    """Holds the value of :meth:`QuicLink.remember` for this process."""
 
 
 class EndpointIdentity(Generic[C_co]):
-    """The credentials and tickets of one endpoint.
+    """The credentials and tickets of one endpoint, and the verification of its peers.
+
+    The rules of this class:
+
+    * A peer's identity comes only from the TLS state of its own connection. That is either the certificates that the
+      peer has shown there, or the certificates *behind* its ticket: those that it showed when the ticket was made. In
+      both cases they are verified against the authorities that are trusted now.
+    * A new connection uses the current credentials. When keys, certificates or authorities change, all tickets become
+      invalid, so that a peer that is no longer trusted cannot reconnect with a ticket.
+    * A client uses a ticket only for the address and name for which it has obtained the ticket.
+    * A server keeps its own copy of each ticket in memory. An unknown ticket, perhaps from before a restart, does no
+      harm: the certificates are then exchanged as usual.
 
     Args:
         security: issues this node's certificate and verifies those of others.
@@ -469,7 +477,7 @@ class EndpointIdentity(Generic[C_co]):
         self.credentials: Credentials | None = None
         """The credentials that were used last."""
         self.generation: int = 0
-        """Changes when keys, certificates or authorities do, and tickets become invalid."""
+        """A number that changes when keys, certificates or authorities change, which makes all tickets invalid."""
         self.wall_clock = wall_clock
         self._name = name
         self._config = config
@@ -479,7 +487,7 @@ class EndpointIdentity(Generic[C_co]):
         self._obtained: TicketStore[DialKey] = TicketStore(config.max_tickets)
         """The tickets that servers have given to this endpoint."""
         self._given: TicketStore[bytes] = TicketStore(config.max_resumable_peers)
-        """This endpoint's half of the tickets that it has given to clients."""
+        """This endpoint's copies of the tickets that it has given to clients."""
         self._processes: BoundedDict[tuple[bytes, ...], _Process] = BoundedDict(config.max_tickets)
         """The peers that were verified recently, by their chain of certificates."""
 
@@ -500,7 +508,8 @@ class EndpointIdentity(Generic[C_co]):
             self._processes.clear()
         credentials = self.credentials
         if credentials is not None and wall_now < credentials.issued_at - _CLOCK_STEP:
-            # The clock was set back. Peers may find the certificate not valid yet, also behind a ticket.
+            # The clock was set back, so peers may find this side's certificate not valid yet. Issue a new one, and drop
+            # the tickets, which stand for the old certificate.
             credentials = None
             self._obtained.clear()
         if credentials is None or wall_now >= credentials.renew_after:
@@ -519,7 +528,7 @@ class EndpointIdentity(Generic[C_co]):
         return configuration
 
     def prove(self, link: QuicLink) -> Proof:
-        """Verify a link's peer and return its identity. On a dialled link, also recall the value stored for the peer.
+        """Verify a link's peer and return its identity. On a dialled link, also look up ``link.remembered``.
 
         Call it after the handshake, or when TLS has accepted early data.
 
@@ -531,7 +540,8 @@ class EndpointIdentity(Generic[C_co]):
         if not shown and ticket is not None:  # aioquic does not keep the certificates behind a ticket
             shown = ticket.proof.chain
         process = self._verify(shown)
-        if link.is_client:  # The memory of the ticket applies only if the ticket came from these very certificates.
+        if link.is_client:
+            # The ticket's memory applies only if the ticket came from a peer with these very certificates.
             link.memory = ticket.memory if ticket is not None and ticket.proof.chain == shown else process.memory
         return process.proof
 
@@ -548,7 +558,7 @@ class EndpointIdentity(Generic[C_co]):
             self._processes.renew(shown, process)
         return process
 
-    # --- tickets of others, for dialling again
+    # --- as a client: the tickets that servers have given
 
     def ticket_for(self, key: DialKey) -> Ticket | None:
         """Remove and return the ticket for a peer that this side is about to dial, if there is one.
@@ -564,10 +574,10 @@ class EndpointIdentity(Generic[C_co]):
                 return None
         return ticket
 
-    # --- tickets for others
+    # --- as a server: the tickets that were given to clients
 
     def find(self, link: QuicLink, name: bytes) -> SessionTicket | None:
-        """Remove and return this side's half of a ticket that the client of an accepted link presents, if it exists."""
+        """Remove and return this side's copy of the ticket that a client presents as ``name``; None if unknown."""
         link.ticket = self._given.take(name, self._clock(), self.wall_clock())
         return None if link.ticket is None else link.ticket.session
 
@@ -578,8 +588,8 @@ class EndpointIdentity(Generic[C_co]):
     def keeper(self, link: QuicLink) -> Callable[[SessionTicket], None] | None:
         """Return the function to which the engine passes the tickets of a link; None if tickets are switched off.
 
-        On an accepted link, the function holds the sent ticket until :meth:`give`. On a dialled link, it stores each
-        received ticket for the next dial, but only if the peer has proved its identity.
+        On an accepted link, the engine passes the ticket that it has sent, which is held until :meth:`give`. On a
+        dialled link, it passes each ticket that it receives, which is stored for the next dial if the peer is verified.
         """
 
         def keep(session: SessionTicket) -> None:

@@ -16,8 +16,8 @@ The rules of this file:
   ticket, the engine returns the certificates that the ticket stands for, and these are verified again. The tickets that
   a server has sent become valid only after it has verified their peer.
 * A panic in the engine arrives as ``RuntimeError``. It ends only the connection or drops the datagram that caused it.
-* While the engine waits for a signature from Python, other threads can run, but the engine accepts no calls. So
-  whatever a handler in a thread may ask for, such as a peer's address, is kept in Python.
+* The engine calls back into Python to sign a handshake. Other threads can run meanwhile, but the engine accepts no
+  calls from them. So whatever a handler in a thread may ask for, such as a peer's address, is kept in Python.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ from .link import LinkHandler, QuicLink
 from .tickets import Ticket
 
 _INTERNAL_ERROR = 0x01
-_ROUTE_SECONDS = 1.0
+_ROUTE_SECONDS = 1.0  # How long `_max_probe_bytes` caches the result for a host.
 _MAX_ROUTES = 1024
 _MAX_DIRECT = 256
 """After this many datagrams of open connections, a turn ends, so that their events are handled."""
@@ -83,7 +83,10 @@ def configure_native(
 
 @attrs.frozen
 class NativeTicket:
-    """A ticket that the native engine has received; the engine checks its expiry."""
+    """A ticket that the native engine has received.
+
+    The other two fields only complete the interface of ``SessionTicket``, because the engine checks the expiry itself.
+    """
 
     session: native.Ticket
     ticket: bytes = b""
@@ -157,7 +160,7 @@ class NativeEndpoint(QuicEndpoint):
             is_signed,
         )
         self._credentials: Credentials | None = None
-        self._generation = 0
+        self._generation = 0  # When the identity's generation differs from this, the engine's tickets are invalid.
         self._by_number: dict[int, QuicLink] = {}
         self._probe_bytes: BoundedDict[str, tuple[int, float]] = BoundedDict(_MAX_ROUTES)
         self._probing = self._port if isinstance(self._port, ProbingPort) else None
@@ -213,6 +216,7 @@ class NativeEndpoint(QuicEndpoint):
             return connection
 
     def _attach(self, link: QuicLink, number: int, address: Address) -> NativeConnection:
+        """Return the Python object for the engine's connection with a number, and register its link."""
         connection = NativeConnection(self._native, number)
         connection.address = address
         connection.route = self._route_to(link)
@@ -249,13 +253,13 @@ class NativeEndpoint(QuicEndpoint):
         self._left = self._left - taken if batch.may_have_more else 0
         for number in batch.connections:
             link = self._by_number[number]
-            link.acked = True
+            link.acked = True  # The datagram may have acknowledged data.
             if not link.touched:  # This repeats `_touch`, to save a function call.
                 link.touched = True
                 self._touched.append(link)
         self.read_directly += taken
         refused = batch.refused
-        if refused:
+        if refused:  # Statistics count all of `read_directly` as processed, so correct that.
             self._count.datagrams -= refused
             self._count.refused += refused
         for datagram in batch.others:

@@ -1,7 +1,8 @@
 """Lets a node distinguish local callers from the clients of a relay that runs on the same machine.
 
-A relay gives each of its clients a UDP port, so their calls come from the relay's IP address. A node that allows local
-callers more than others (``_builtin/admin.py``) would take these remote clients for local ones.
+A *relay* forwards the datagrams of remote clients that cannot use UDP. It gives each client a UDP port, so their calls
+come from the relay's IP address. A node that allows local callers more than others (``_builtin/admin.py``) would take
+these remote clients for local ones.
 
 So the relay *marks* each such port: it binds an abstract Unix socket with the port's number in its name. Such a name
 belongs to the same network namespace as the port, and disappears with its process. Only Linux has abstract sockets.
@@ -62,5 +63,6 @@ def may_be_relayed(address: str) -> bool:
         try:
             udp.bind((host, port))
         except OSError as error:
-            return error.errno not in (errno.EADDRINUSE, errno.EACCES)  # a relay lends no privileged port
+            # "In use" means that the port is open. A privileged port cannot be tested, but a relay never uses one.
+            return error.errno not in (errno.EADDRINUSE, errno.EACCES)
     return True

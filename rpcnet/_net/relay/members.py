@@ -28,7 +28,9 @@ from rpcnet.events import NodeInfo, NodeState
 from .frames import MAX_LISTED
 
 _GONE_SECONDS = 5.0
+"""For how long after its last verification an address stays, if its member has left the cluster."""
 _UNVERIFIED_SECONDS = 30.0
+"""The same for an address whose member is still in the cluster."""
 
 
 class VerifiedMembers:

@@ -57,7 +57,7 @@ from .urls import RelayUrl
 log = logging.getLogger("rpcnet.relay")
 _ASK_INTERVAL = 1.5
 _MAX_SILENT_CHECKS = 3
-"""With this many questions, a silent tunnel is replaced before the default ``silence_timeout`` ends its connections."""
+"""A tunnel is replaced after this many unanswered questions, which is sooner than the default ``silence_timeout``."""
 _HEAD_START = 0.5
 """Seconds before the next relay is tried as well."""
 # The bounds of the exponential backoff between attempts to open a tunnel.

@@ -11,8 +11,8 @@ In a tunnel, a member is identified by its *text*: the ``host:port`` that it adv
 The rules of this file:
 
 * Before its proof, a connection has a limit of time and of bytes, and no UDP port. If there are too many such
-  connections, the oldest connection of the address with the most is closed, so idle connections cannot lock clients
-  out. IPv6 addresses count by their first 64 bits.
+  connections, the relay finds the address that has the most, and closes its oldest one. So idle connections cannot lock
+  clients out. IPv6 addresses count by their first 64 bits, their *block*.
 * A request with an ``Origin`` header comes from a web page, and is refused: the relay has no pages.
 * Only QUIC packets go out, and only to verified members (``members.py``). Only the datagrams of members that a client
   has written to go back to that client.

@@ -100,7 +100,7 @@ class CallStream:
     """
 
     lane: ClassVar[int] = -1
-    """Always -1, which is how a ``PendingCall`` says that it has its own stream instead of a shared lane."""
+    """Always -1: the call has its own stream, not a shared *lane*. ``PendingCall`` has the same attribute."""
 
     __slots__ = (
         "_accepted",

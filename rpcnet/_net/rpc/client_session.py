@@ -4,6 +4,9 @@ A :class:`ClientSession` takes encoded requests and returns encoded results; ``d
 sessions. A *lane* is a long-lived QUIC stream that carries many small calls. A *waiter* is the object that gets the
 answer to a call: a :class:`PendingCall` for a unary call, or a :class:`CallStream` for a streaming call.
 
+A method with *slots* limits its concurrent calls. Further calls wait at the client, which reports them with a DEMAND
+frame; the server answers with OFFER when it has room. ``_core/scheduling/backlog.py`` makes these decisions.
+
 The rules of this file:
 
 * A small call is one frame on a lane. Each flush uses the next lane. A large or streaming call has its own stream.
@@ -162,25 +165,25 @@ class ClientSession(Session):
         self._on_end = on_end
         self._opened = trio.Event()
         self._calls: OutgoingCalls[PendingCall | CallStream] = OutgoingCalls()
-        self._cancelled = CancelledCalls()
-        self._cancelled_streams = CancelledCalls()
+        self._cancelled = CancelledCalls()  # Cancelled calls whose handlers a task waits for, by call id.
+        self._cancelled_streams = CancelledCalls()  # The same for streaming calls, by stream id.
         self.methods: Mapping[tuple[str, str], MethodEntry] = {}
         """The server's description of each method, by ``(service name, method name)``."""
         self.slots: dict[int, RemoteSlots] = {}
-        """For each method that limits its concurrent calls with *slots*, what is known of them; by method number."""
+        """What is known about the server's slots, by method number."""
         self.path: Path = Path()
         """How quickly the server answers a demand for slots."""
         self.reads_notes: bool = False
-        """Whether the server's version understands notes; see ``_core/calls/notes.py``."""
+        """Whether the server's version understands the notes in a call's metadata; see ``_core/calls/notes.py``."""
         self._lanes: list[int] = []
         self._lane = -1  # The lane that the latest call has used.
-        self._max_calls = 0
+        self._max_calls = 0  # The server's limit of calls in flight; 0 until the lanes are open.
         self._next_lanes: Iterator[int] = iter(())
         self._blocked: deque[trio.Event] = deque()
         """One event for each task that waits because the server's limit of calls in flight is reached."""
-        self._request_bytes = ByteSemaphore(config.max_request_bytes)
+        self._request_bytes = ByteSemaphore(config.max_request_bytes)  # Keeps large requests within the server's limit.
         self._incomplete = IncompleteAnswers(config.max_request_bytes)
-        self._sent_parts: SentParts | None = None
+        self._sent_parts: SentParts | None = None  # The *parts* (long, repeated arguments) that the server has.
         self._lane_limit = config.lane_limit_bytes
         self.is_open: bool = False
         """Whether calls can be sent immediately, without another check."""
@@ -191,7 +194,7 @@ class ClientSession(Session):
         self.is_two_way: bool = False
         """Whether the other side may also call on this connection."""
         self.verdicts: dict[tuple[int, str], Limit] = {}
-        """Which calls the server accepts, by method and contract."""
+        """Which calls the server's version of a method accepts, by method and contract (``balancing/versions.py``)."""
         self.is_draining: bool = False
         """Whether the server has said that it accepts no new calls."""
         self.load_estimator: LoadEstimator | None = None
@@ -199,10 +202,10 @@ class ClientSession(Session):
         self._measured: PendingCall | None = None
         """The one call whose duration is being measured for the load estimator."""
         self._measured_since = 0.0
-        self._skip_count = 0
-        self._to_skip = 0
+        self._skip_count = 0  # How many calls are skipped between two measurements.
+        self._to_skip = 0  # How many are left to skip before the next measurement.
         self._flush_after = 0
-        """When this many calls are queued, they are sent without waiting for the next flush; 0 if all calls wait."""
+        """Flush early as soon as this many calls are queued; 0 for never. ``on_lane`` sets this, and says why."""
 
     @property
     def calls_in_flight(self) -> int:
@@ -245,6 +248,7 @@ class ClientSession(Session):
         """Return the slots of a method at the server; None if it has announced none."""
         if method.slots is not None and method.number not in self.slots:
             send = partial(self._send_demand, method.number)
+            # Whether large arguments may be uploaded while their slot is still busy.
             goes_early = method.idempotent or method.shape is Shape.UNARY
             self.slots[method.number] = RemoteSlots(method.slots, send, self, goes_early=goes_early)
         return self.slots.get(method.number)
@@ -263,6 +267,7 @@ class ClientSession(Session):
         """Return how many requests of this size for a method fit into the server's ``max_request_bytes``, at most."""
         room = self._request_bytes.size
         counted_size = min(max(size, 1), room)
+        # The method's worker processes share the memory of repeated arguments, so a request may count only in part.
         return room * self.methods[name].processes // counted_size
 
     def _send_demand(self, number: int, demand: Demand) -> None:
@@ -281,6 +286,7 @@ class ClientSession(Session):
             self.write(lane, frame)
 
     def _begin_lane(self, lane: int) -> None:
+        """Send the first byte of a lane, which tells the server the kind of the stream, and start to read the lane."""
         self.write(lane, bytes([StreamKind.LANE]))
         self.expect(lane, StreamKind.LANE)
 
@@ -329,13 +335,14 @@ class ClientSession(Session):
             self._measure(waiter, self.load_estimator)
         pump = self._pump
         queued = self._output.get(self._lane)
-        if queued is not None:  # All calls of one flush share a lane, and hence their packets.
+        if queued is not None:  # Calls already wait on the current lane. Join them, to share their packets.
             waiter.lane = self._lane
             queued.append(frame)
             if len(queued) == self._flush_after and not pump.busy:
                 self._flush_after = 0
                 pump.flush()
             return
+        # This is the first call since the last flush, so it takes the next lane.
         waiter.lane = lane = self._lane = next(self._next_lanes)
         if lane not in self._streams:
             self._begin_lane(lane)
@@ -343,7 +350,8 @@ class ClientSession(Session):
         if more_may_follow:
             self.write(lane, frame)
         elif self._link is None or not pump.send_at_once(self._link, lane, frame):
-            # Other output is waiting. Flushing it now, with this call, is sooner than waking the pump's flusher.
+            # Other output is waiting. Flush it now, with this call. The cork keeps `write` from waking the pump's
+            # flusher task, which would be slower.
             pump.cork()
             self.write(lane, frame)
             pump.finish()
@@ -373,6 +381,7 @@ class ClientSession(Session):
             self.load_estimator.abandoned(self.peer_hello.node_id)
 
     async def _call_on_stream(self, call: LargeCall) -> bytes:
+        """Make a call that is too large for a lane."""
         check_request(call.body, self.message_limit, self.peer_name)
         if (layout := layout_of(call.body)) is not None:
             return await self._call_with_parts(call, layout)
@@ -397,7 +406,8 @@ class ClientSession(Session):
         if server is None or not server.keeps_parts:
             return await self._call_counted(call, size)
         if size >= MAPPED_BYTES and not layout.borrowed_bytes:
-            # Let the tasks that were started with this one encode their arguments, which shows the parts that repeat.
+            # Tasks that were started together with this one may be about to send the same long argument. Let them
+            # encode their requests first, which reveals that the argument repeats.
             await trio.lowlevel.checkpoint()
         if self._sent_parts is None:
             self._sent_parts = SentParts(self._pump, server, self._send_keep)
@@ -510,17 +520,20 @@ class ClientSession(Session):
             self._cancel_call(stream)
 
     def _cancel_call(self, stream: CallStream) -> None:
+        """Cancel a streaming call."""
         self._calls.end(stream.call_id)
         self._make_room()
         if stream.stream_id >= 0:
             self._cancel_stream(stream.stream_id, is_awaited=self._cancelled_streams.add(stream.stream_id))
 
     def _cancel_stream(self, stream_id: int, *, is_awaited: bool = False) -> None:
+        """Reset a call's own stream. With ``is_awaited``, a task waits until the server's handler has ended."""
         self._forget_stream(stream_id)
         self._output.pop(stream_id, None)
         self._long.drop(stream_id)
         self.link.reset(stream_id, STREAM_CANCELLED)
-        if not is_awaited:  # a stopped stream ends immediately, not when its handler has ended
+        # The server ends a stopped stream at once. Otherwise it ends the stream when the handler has ended.
+        if not is_awaited:
             self.link.stop(stream_id, STREAM_CANCELLED)
 
     async def exchange_state(self, payload: bytes) -> bytes:
@@ -563,6 +576,7 @@ class ClientSession(Session):
         if waiter is self._measured:
             self._end_measuring(has_result=False)
         if waiter.lane >= 0:
+            # A call on a lane counts as in flight until the server has answered it.
             self._calls.cancel(waiter.call_id)
         elif self._calls.end(waiter.call_id) is not None:
             self._make_room()
@@ -663,6 +677,7 @@ class ClientSession(Session):
             raise ProtocolError(f"the server may not open a {kind.name} stream")
 
     def _meet_stream(self, stream_id: int, data: bytes, *, end: bool) -> InboundStream | None:
+        """Also reject data on a lane that this side has opened but not used yet."""
         if stream_id in self._lanes and not end:
             raise ProtocolError("the server wrote on a lane that the client has not used")
         return super()._meet_stream(stream_id, data, end=end)
@@ -681,7 +696,7 @@ class ClientSession(Session):
             waiter = calls.pop(call_id, None)
             if self._blocked:
                 self._make_room()
-            if waiter is None or waiter.lane < 0:
+            if waiter is None or waiter.lane < 0:  # The call was cancelled, or it has a stream of its own.
                 self._on_stray_answer(stream, kind, call_id, waiter)
                 continue
             if waiter is self._measured:
@@ -707,6 +722,7 @@ class ClientSession(Session):
     def _on_other_than_result(self, stream: InboundStream, frame: Frame) -> None:
         if frame.kind == FrameKind.ERROR:
             self._on_error(stream, frame)
+        # In the frames about slots, `a` is the number of the method.
         elif frame.kind in _ABOUT_SLOTS and stream.kind is StreamKind.LANE and frame.a in self.slots:
             self._on_slot_frame(frame)
         else:
@@ -734,7 +750,10 @@ class ClientSession(Session):
         raise ProtocolError(f"{FrameKind(kind).name} frame on a {stream.kind.name} stream for a call on another")
 
     def _note_code(self, digest: int) -> None:
-        """Tell the running scatters the digest of the code that has produced a result, before the result ends them."""
+        """Report the digest of the server's code to each running scatter (a call to many servers).
+
+        This happens before the result is delivered, because the result may end the scatter.
+        """
         if not digest:
             return
         for watcher in tuple(self._pump.code_watchers):
@@ -762,6 +781,7 @@ class ClientSession(Session):
             self.path.on_offer(frame.a, self.round_trip, self.unsent_bytes, self._pump.clock.current_time())
             self.slots[frame.a].on_offer(decode_offer(frame))
         elif isinstance(waiter := self._calls.get(frame.call_id), PendingCall) and waiter.is_tentative:
+            # The caller still waits, so let the server start the call.
             waiter.is_tentative = False
             self._write_in_order(encode_frame(FrameKind.CONFIRM, frame.call_id, frame.a))
 
@@ -796,6 +816,7 @@ class ClientSession(Session):
                 waiter.fail(error)
             self._make_room()
         if call_stream is not None and not call_stream.is_over:
+            # The call has its answer, so close this side's half of the stream.
             self.write_last(stream_id, b"")
 
     def on_stream_end(self, stream_id: int, stream: InboundStream) -> None:

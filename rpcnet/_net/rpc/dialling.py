@@ -1,15 +1,23 @@
 """Opens, shares and drops the connections on which one port makes calls.
 
 Each ``Endpoint`` has one :class:`Dialler`. Callers ask it for the connection to a *key*: an address, and the name that
-the peer must prove in its certificate (or None for any member of the cluster). To *dial* is to open a connection. A
-dial begins with a QUIC handshake, and the connection is *open* when both sides have sent HELLO. A server *drains*
-while it shuts down gracefully. *Early* calls are sent before the connection is open; see ``early.py``.
+the peer must prove in its certificate (or None for any member of the cluster). A *session* is the object that makes the
+calls on one connection.
+
+To *dial* is to open a connection. A dial begins with a QUIC handshake, and the connection is *open* when both sides
+have sent their first frame, HELLO. *Early* calls are sent before that; see ``early.py``. A server *drains* while it
+shuts down gracefully. The main route through this file is::
+
+    connect             repeats `_try` until `connect_timeout`, if the caller wants that
+      _try              joins a connection or a dial in progress, or else calls `_dial`; waits until it is open
+        _dial           resolves the address, and starts the handshake of a new `DialledSession`
+    _opened, _ended     are called by that session, and record the result
 
 The rules for sharing connections:
 
 * There is one connection per key, shared by all calls to that peer. Concurrent callers dial only once.
-* Two nodes share one connection for the calls of both. So before a node dials, it looks for a connection that the other
-  node has dialled; see ``shared_links.py``.
+* A connection between two nodes is *two-way*: it carries the calls of both. So before a node dials, it looks for a
+  connection that the other node has dialled; see ``shared_links.py``.
 * A connection that ends is forgotten immediately, and the next call dials again. A connection with a draining server
   gets no new calls, but stays open for the calls that run on it.
 
@@ -17,24 +25,17 @@ The rules for dials that fail:
 
 * After a failed dial, the address has a *pause* (backoff) in which it is not dialled; see
   ``_core/balancing/redialling.py``. Calls to the address wait meanwhile, for ``connect_timeout`` seconds in all.
-* A server that has reached its limit of connections is not dialled again for the same call. A server that is *busy*,
-  with too many handshakes in progress, is dialled again whatever the caller's :class:`Pause` says. That condition
-  passes soon, and QUIC would also have repeated a first packet that was lost.
-* If another process answers at the address of a cluster member, the error is ``Unavailable``, because the member is
-  gone. If the user has named the server, or if the server refuses this side, the error is ``Unauthenticated``.
+* A server that has reached its limit of connections is not dialled again for the same call. But a server that is only
+  *busy*, with too many handshakes in progress, is always dialled again, because that condition passes soon.
+* If the wrong process answers at the address of a cluster member, the error is ``Unavailable``, because the member is
+  gone. The error is ``Unauthenticated`` if the user has named the server, or if the server refuses this side.
 * After each failed dial to a host name, the next dial tries the next of its IP addresses. The time of DNS lookups does
   not count towards ``connect_timeout``, because a resolver with one dead name server needs about as long by itself.
 
-The rules for dials that get no answer:
+There are two remedies for dials that get no answer at all:
 
-* QUIC repeats an unanswered first packet with exponential backoff, so a long dial would be late to notice that its
-  server has come up. Such a dial therefore starts a *spare* handshake every few seconds, which replaces the previous
-  spare. The first handshake continues, because the network may just be slow. Whichever handshake opens first is kept.
-  A spare carries no early calls.
-* A NAT or a load balancer chooses a target once for each source port, and keeps that target while datagrams flow, even
-  if the target is gone. So a client binds a new port after repeated unanswered handshakes, unless that could break a
-  connection, or a dial that may still succeed. A dial needs two round trips within ``connect_timeout``, so a dial
-  without any answer after half of that time cannot succeed.
+* The dial starts additional, *spare* handshakes; see "spare handshakes" below.
+* A client moves to a new port number; see ``_is_port_stale``.
 """
 
 from __future__ import annotations
@@ -103,7 +104,7 @@ def _no_connection(key: DialKey, config: RpcConfig, why: object) -> str:
 
 @contextmanager
 def _stopped(timeout: trio.CancelScope) -> Iterator[None]:
-    """Stop the clock of a timeout during a block."""
+    """Stop the clock of a timeout during a block: the deadline moves by the time that the block takes."""
     left = timeout.deadline - trio.current_time()
     timeout.deadline = math.inf
     try:
@@ -120,11 +121,21 @@ class Pause(enum.Enum):
     AGAIN = "again"
     """Wait for the end of the pause, and dial again as long as nothing answers: there is no other server."""
     IGNORE = "ignore"
-    """Dial immediately: the caller has pauses of its own."""
+    """Dial immediately: the caller does its own backoff."""
 
 
 class DialledSession(EarlyClientSession):
-    """The dialling side of a connection, with details of the dial."""
+    """The session of a connection that this side dials, with the state of its handshake.
+
+    Args:
+        key: the address and the name to dial.
+        pump: the pump of the port.
+        config: limits.
+        hello: this side's HELLO.
+        on_known: called with the server's HELLO if both sides support two-way connections.
+        on_open: called when the connection is open.
+        on_end: called when the connection has ended, whether or not it was open.
+    """
 
     __slots__ = (
         "_has_expired",
@@ -155,23 +166,23 @@ class DialledSession(EarlyClientSession):
         self.key = key
         """The address and name that were dialled."""
         self.dialled_at = trio.current_time()
-        """When it was dialled, in Trio time."""
+        """When the handshake began, in Trio time."""
         self.has_failed = False
-        """Whether the dial has already been reported as failed."""
+        """Whether this side has given the handshake up, so that its end must not be recorded as a failed dial."""
         self._has_expired = False
         self.is_abandoned = False
         """Whether the handshake was given up without a failure: the port's address changed, or a spare replaced it."""
         self.first: DialledSession | None = None
-        """For a pending spare handshake, the first handshake of its dial."""
+        """If this is a spare handshake that has not opened yet, the first handshake of its dial; otherwise None."""
         self.spares: trio.CancelScope | None = None
         """The cancel scope of the task that starts the spare handshakes of this dial."""
         self.is_to_member = False
-        """Whether the address and the name come from membership."""
+        """Whether the address and the name come from the cluster's list of members, and not from the user."""
 
     @property
     def is_to_starting_server(self) -> bool:
         """Whether the server has not accepted the connection, but has said since the dial that it is starting."""
-        address = self.far_end
+        address = self.far_end  # The IP address and port that were dialled.
         said_at = None if address is None or self.was_open else self._pump.starting_at.get(address)
         return said_at is not None and said_at >= self.dialled_at
 
@@ -180,7 +191,7 @@ class DialledSession(EarlyClientSession):
         """Whether the server has acknowledged anything, or has refused the connection."""
         if self._closed is not None:
             return self.was_open or self._closed.by_peer
-        return self.was_open or self.round_trip > 0
+        return self.was_open or self.round_trip > 0  # The first acknowledgement gives the first round-trip time.
 
     @property
     def has_idled_out(self) -> bool:
@@ -196,6 +207,7 @@ class DialledSession(EarlyClientSession):
         """Return the error for a call on this connection, which has ended, with the details of the dial."""
         reason = self._closed
         if self.is_to_member and reason is not None and reason.kind is CloseKind.UNAUTHENTICATED and not reason.by_peer:
+            # This side has rejected the process at a member's address, so the member itself is gone.
             address, name = self.key
             return Unavailable(f"what answers at {address} is not {name}: {reason.message}", never_ran=True)
         if self._has_expired:
@@ -236,7 +248,7 @@ class DialledSession(EarlyClientSession):
         super().on_hello(hello)
         self.allow_calls_back(hello)
         self._on_open(self)
-        self._pump.expect_writers()  # the first call goes out with the rest
+        self._pump.expect_writers()  # Delay the flush, so that the first call shares a packet with the pending output.
 
     @property
     def end(self) -> RpcNetError:
@@ -256,9 +268,9 @@ class Dialler:
         names: resolves host names, for the port's address family.
         config: limits.
         hello: returns the HELLO of a new connection.
-        rng: for the jitter.
-        owner: the kind of the port's owner, for messages.
-        may_rebind: whether the port may change its number, because nobody dials it.
+        rng: for the jitter of pauses.
+        owner: "node", "server" or "client", for messages.
+        may_rebind: whether the port may change its number, which is true for a client, because nobody dials it.
         knows_members: whether the names that are dialled, and their addresses, come from membership.
         shared: finds a node's existing connections with other nodes; None if the owner is not a node.
         on_two_way: called with each dialled connection on which the other node may call back, and that node's HELLO.
@@ -326,7 +338,7 @@ class Dialler:
     # --- connections
 
     def session(self, address: str, name: str | None) -> ClientSession | None:
-        """Return the open connection to an address if its server accepts calls, or None."""
+        """Return the open connection to an address if its server accepts calls, or None. Never dials."""
         session = self._current.get((address, name))
         if session is None or not session.is_open:
             session = self._open_session((address, name))
@@ -342,6 +354,7 @@ class Dialler:
         if session is not None and session.is_open:
             return session
         now = trio.current_time()
+        # A dormant connection may be about to idle out, so check how much time it has left; see `_review`.
         if session is not None and session.is_dormant and self._review(session, now):
             return session
         if session is not None and (session.is_dormant or session.is_closed):
@@ -351,6 +364,7 @@ class Dialler:
         shared = None if self._shared is None else self._shared.find(key, now)
         if shared is None:
             return None
+        # A `ServerSession` only receives calls, so calling on its connection needs a second, *reverse* session.
         session = shared if isinstance(shared, ClientSession) else self._reverse_session(shared, now)
         self._current[key] = session
         self.redialling.succeeded(key)
@@ -359,15 +373,15 @@ class Dialler:
     def _review(self, session: ClientSession, now: float) -> bool:
         """Return whether a call may still start on a two-way connection, which may be close to its idle timeout.
 
-        If the connection may time out before the next :meth:`review_sessions`, it becomes *dormant*: ``is_open`` is
-        cleared, so that each new call comes here first.
+        If the connection may time out before the next :meth:`review_sessions`, this method makes it *dormant*, by
+        clearing ``is_open``. A new call then misses the fast path in :meth:`session`, and is checked here first.
         """
         seconds_left = session.link.usable_for(now)
         session.is_open = seconds_left > self._config.idle_timeout / 3
         return seconds_left > 0
 
     def review_sessions(self) -> None:
-        """Find connections that may end soon, and duplicates; to be called three times per idle timeout."""
+        """Find connections that may idle out soon, and duplicates. Must be called three times per idle timeout."""
         now = trio.current_time()
         for session in self._sessions:
             if session.is_two_way and (session.is_open or session.is_dormant):
@@ -382,10 +396,11 @@ class Dialler:
         """If there are several connections with a node, switch new calls to the one that both nodes prefer."""
         current = self._current.get(key)
         preferred = None if self._shared is None or current is None else self._shared.find(key, now)
-        if isinstance(preferred, ServerSession):  # The other node has dialled it.
+        if isinstance(preferred, ServerSession):
+            # The other node has dialled the preferred connection, so this side calls through its reverse session.
             preferred = preferred.reverse
             if preferred is None and current is not None and current.was_open:
-                # This side has not called on it yet. The next call finds the connection, and creates the session.
+                # There is no reverse session yet. Without an entry, the next call creates one, in `_open_session`.
                 del self._current[key]
         if preferred is not None:
             self._current[key] = preferred
@@ -398,7 +413,7 @@ class Dialler:
             self._prefer_shared(key, trio.current_time())
 
     def _reverse_session(self, server: ServerSession, now: float) -> ReverseClientSession:
-        """Return the session that calls a node on a connection that it has dialled."""
+        """Return the session for this side's calls on a connection that the other node has dialled, creating it."""
         session = server.reverse
         if session is None:
             session = ReverseClientSession(
@@ -434,7 +449,7 @@ class Dialler:
             name: the name that the peer must prove; None for any member of the cluster.
             pause: what to do while the address is in its pause after a failed dial.
             even_draining: whether to accept a connection whose server is draining.
-            is_early: whether to accept a connection that is not open yet, but can send calls that may run twice.
+            is_early: whether the call is safe to run twice, so that it may use a connection that is not open yet.
 
         Raises:
             Unavailable: no connection could be made; nothing ran.
@@ -450,7 +465,7 @@ class Dialler:
             raise Unavailable(f"the {self._owner} has stopped", never_ran=True)
         timeout = self._config.connect_timeout
         next_pause = pause
-        # Lookups stop the clock of the inner timeout, and the outer timeout limits their sum.
+        # The clock of the inner timeout stops during DNS lookups, so the outer timeout limits the total time.
         with trio.move_on_after(timeout + LOOKUP_TIMEOUT), trio.move_on_after(timeout) as limit:
             while True:
                 try:
@@ -459,7 +474,9 @@ class Dialler:
                     is_busy = isinstance(self.redialling.error(key), ResourceExhausted)
                     if not (is_busy or pause is Pause.AGAIN) or self.is_closed:
                         raise
-                    next_pause = Pause.ONCE if is_busy else pause
+                    next_pause = Pause.ONCE if is_busy else pause  # A busy server gets its pause even with IGNORE.
+
+        # The time is up.
         self._expire_dial(key)
         session = self._find(key, even_draining=even_draining)  # the other side may have dialled meanwhile
         if session is not None:
@@ -467,6 +484,7 @@ class Dialler:
         raise self._timeout_error(key)
 
     def _find(self, key: DialKey, *, even_draining: bool) -> ClientSession | None:
+        """Return the open connection for a key; None if there is none, or if it drains and that is not acceptable."""
         session = self._open_session(key)
         return session if session is not None and (even_draining or not session.is_draining) else None
 
@@ -485,7 +503,8 @@ class Dialler:
         """Return whether a handshake with an address, or the first lookup of its host, is in progress."""
         session = self._current.get(key)
         if session is None:
-            # Later lookups do not count: they hold a dial up only briefly, and each new dial would look silent again.
+            # Only the first lookup counts. Later lookups delay a dial only briefly, and counting them would make every
+            # new dial look as if the server had not answered.
             return self._names.awaits_first_answer(parse_address(key[0])[0])
         return not (session.was_open or session.is_closed)
 
@@ -516,13 +535,14 @@ class Dialler:
         try:
             await session.wait_open()
         except RpcNetError:
-            # The engine ends a silent handshake after ``idle_timeout``, even if the caller wants to wait longer.
+            # In two cases the dial has not failed, and starts again: its handshake was abandoned, or QUIC has ended a
+            # silent handshake after `idle_timeout` although the caller wants to wait longer.
             if isinstance(session, DialledSession) and (session.is_abandoned or session.has_idled_out):
                 return await self._try(key, pause, limit, even_draining=even_draining, is_early=is_early)
             other_session = self._find(key, even_draining=even_draining)
             if other_session is None:
                 raise
-            return other_session  # The other node has dialled this one meanwhile.
+            return other_session  # The other node has dialled this node meanwhile.
 
         # A server that turns out to be draining counts as a failed dial.
         if session.is_draining and not even_draining:
@@ -547,9 +567,12 @@ class Dialler:
             self._supersede(key, existing)
         dialled = self._new_session(key)
         self._current[key] = dialled
-        # Send no early data after trouble with a server: it may be draining, and would reject call after call.
+        # `may_assume` allows early calls. Send none after trouble with a server: it may be draining, and would reject
+        # call after call.
         dialled.may_assume = existing is None and key not in self.redialling.unreachable
         self._start_handshake(dialled, resolved)
+
+        # Spares are useful if the dial may take long, or if a pending DNS lookup may yet bring a new address.
         is_long = self._config.connect_timeout > SPARE_INTERVAL
         may_have_moved = self._names.is_looking_up(parse_address(key[0])[0])
         if (is_long or may_have_moved) and self._nursery is not None:
@@ -582,8 +605,10 @@ class Dialler:
         early = dialled if dialled.may_assume else None
         expected = dialled.key[1] or None
         now = trio.current_time()
+        # Cork the pump, so that the first packet does not wake the pump's flusher task. If the pump is busy already,
+        # the task that made it busy will flush. Otherwise this method sends the packet, below.
         was_busy = self._pump.busy
-        self._pump.cork()  # the flusher need not wake
+        self._pump.cork()
         try:
             dialled.attach(self._quic.dial(resolved, dialled, expected_name=expected, now=now, early=early))
         finally:
@@ -592,24 +617,31 @@ class Dialler:
         self._pump.note_dial(dialled.link.address)
         if not was_busy:
             if dialled.is_early:
-                self._pump.finish()  # the first call goes out with the first packet
+                self._pump.finish()  # HELLO is already written, as early data, and goes out with the first packet.
             else:
                 self._pump.flush()
 
     def _is_port_stale(self) -> bool:
-        """Return whether repeated handshakes from this port were unanswered, and nothing else needs the port."""
+        """Return whether a client should move to a new port number, because its handshakes get no answer.
+
+        A NAT or a load balancer chooses a target once for each source port. It keeps that target while datagrams flow,
+        even if the target is gone, so only a new port gets a new target. But moving would break every connection and
+        dial on the port. So the port must have only dials that cannot succeed any more, and their spares.
+        """
         if self._n_handshakes < _UNANSWERED_PER_PORT:
             return False
+        # A dial needs two round trips within `connect_timeout`, so it is hopeless without an answer after half of that.
         hopeless_until = trio.current_time() - self._config.connect_timeout / 2
         for session in self._sessions:
             if not isinstance(session, DialledSession) or session.is_answered or session.is_to_starting_server:
                 return False
             is_spare = session.first is not None
             if not is_spare and session.dialled_at > hopeless_until:
-                return False  # Its answer may be on a slow link.
+                return False  # The answer may still be on its way over a slow network.
         return True
 
     def _allow_reverse_calls(self, dialled: DialledSession, hello: Hello) -> None:
+        """Make a dialled connection two-way, if it leads to another node."""
         if self._shared is not None and self._shared.is_with_other(dialled.link, hello):
             dialled.send_two_way()
             self._on_two_way(dialled, hello)
@@ -637,9 +669,9 @@ class Dialler:
         if dialled.was_open or dialled.has_failed:
             return
         first = dialled.first
-        if first is not None:
+        if first is not None:  # `dialled` is a spare.
             if first.link.closing is not None or first.is_closed or first.is_answered:
-                return  # The first handshake has its own result.
+                return  # The first handshake will decide the result of the dial.
             # The server has refused the spare, so the callers should hear why instead of waiting for the timeout.
             self._supersede(key, first)
             first.abandon("a later handshake was refused")
@@ -647,6 +679,16 @@ class Dialler:
             self.redialling.failed(key, dialled.end, trio.current_time())
 
     # --- spare handshakes
+    #
+    # QUIC repeats an unanswered first packet with exponential backoff, so a long dial would be late to notice that its
+    # server has come up. Such a dial therefore starts a *spare* handshake every few seconds, which replaces the
+    # previous spare. The *first* handshake continues, because the network may just be slow:
+    #
+    #     first      |------------------------------ abandoned
+    #     spare 1             |-------- abandoned
+    #     spare 2                      |--- opens, and takes over the callers
+    #
+    # Whichever handshake opens first is kept. A spare carries no early calls.
 
     @enable_ki_protection
     async def _start_spares(self, first: DialledSession, scope: trio.CancelScope, address: Address) -> None:
@@ -655,6 +697,7 @@ class Dialler:
         host, port = parse_address(key[0])
         spare: DialledSession | None = None
         with scope:
+            # `turn` counts on from the failed dials, so that each spare tries the next IP address of a host name.
             for turn in itertools.count(self.redialling.failures(key) + 1):
                 # The next spare starts after the interval, or as soon as the host name gets a new address.
                 with trio.move_on_after(SPARE_INTERVAL) as interval:
@@ -677,10 +720,13 @@ class Dialler:
     def _replace_first(self, first: DialledSession, spare: DialledSession) -> None:
         """Move the callers of a dial to its spare handshake, which has opened."""
         if first.link.proof is not None:
-            return  # The first handshake is complete too, and may carry calls of the other node. The spare idles out.
+            # The first handshake has verified its peer too, and may already carry calls of the other node. So it is
+            # kept, and the spare ends when it has been idle.
+            return
         self._supersede(first.key, first)
         self._current.setdefault(spare.key, spare)
-        # Early calls are idempotent, so they are sent again on the spare. Only their responses may have been lost.
+        # The early calls fail with an error that makes their callers send them again, now on the spare. They may have
+        # run already, but only calls that are safe to run twice are sent early.
         first.drop_early_data("a later handshake has replaced the one that carried the call", never_ran=False)
         first.abandon("a later handshake has succeeded")
 
@@ -696,7 +742,8 @@ class Dialler:
         except OSError as error:
             problem = str(error) if isinstance(error, NoRouteError) else unresolved(host, error)
             unknown = Unavailable(problem, never_ran=True)
-            is_counted = self.redialling.failures(key) > failures  # by another caller that waited for this lookup
+            # Several callers may have waited for the same lookup, and only the first of them records the failure.
+            is_counted = self.redialling.failures(key) > failures
             if not is_counted:
                 self.redialling.failed(key, unknown, trio.current_time())
             raise unknown from error
@@ -704,7 +751,7 @@ class Dialler:
     async def _resolve(self, key: DialKey, turn: int) -> Address:
         """Return the address for a handshake after ``turn`` failed handshakes, or raise ``OSError``."""
         host, port = parse_address(key[0])
-        if trio.current_time() < self._routed_until.get(host, 0.0):
+        if trio.current_time() < self._routed_until.get(host, 0.0):  # `host` is an IP address that was just checked.
             return host, port
         ip = await self._names.resolve(host, turn)
         self._names.check_route(ip)
@@ -747,7 +794,7 @@ class Dialler:
                 self._supersede(session.key, session)
                 session.abandon("the tunnel has changed during the handshake")
 
-    # --- for callers with a choice
+    # --- for callers that can choose among several servers
 
     def avoids(self, address: str, name: str | None) -> bool:
         """Return whether a call that can go elsewhere should avoid an address, because the last dial failed.

@@ -11,8 +11,9 @@ The rules of this file:
   twice are sent early.
 * Without a ticket, early calls go out with the end of the handshake, if the server's certificate shows that the server
   is the same process as before. These calls may overtake this side's HELLO, so they are sent only to a server that has
-  announced ``holds_calls``: it keeps such calls until HELLO arrives. If both sides are nodes, a TWO_WAY frame goes out
-  with HELLO, so that the other node can immediately call back on the same connection.
+  announced ``holds_calls``: it keeps such calls until HELLO arrives.
+* In that case, if both sides are nodes, a TWO_WAY frame goes out with HELLO, so that the other node can immediately
+  call back on the same connection.
 * The server's new HELLO must promise the same methods and limits as the assumed HELLO. It always does, because a
   restarted server accepts none of the old tickets, and has another certificate.
 * A server that rejects early data has not processed it. The callers get :class:`EarlyDataLost`, and call again.
@@ -77,6 +78,7 @@ class EarlyClientSession(ClientSession):
             self._assume(link.remembered)
 
     def _assume(self, hello: Hello) -> None:
+        """Prepare for calls as if this HELLO had arrived."""
         self.learn(hello)
         self.open_lanes(hello)
         self._assumed = hello
@@ -102,6 +104,8 @@ class EarlyClientSession(ClientSession):
         """Send HELLO, unless it was sent early, and allow early calls if the server is known."""
         if self._assumed is None:
             super().on_ready()
+            # `remembered` is the HELLO of the last connection to the same process. `_control` is negative if sending
+            # this side's HELLO has failed.
             known = self.link.remembered if self.may_assume and self._control >= 0 else None
             if isinstance(known, Hello) and known.holds_calls:
                 self._assume(known)

@@ -22,9 +22,9 @@ from rpcnet.errors import ProtocolError
 
 _PIECE_BYTES = 256 << 10
 _SHORT_BYTES = 4 << 20
-"""Older servers send answers up to this size concurrently, so only the bytes of an answer beyond this size count."""
+"""An incomplete answer counts only beyond this size, because older servers send shorter answers concurrently."""
 _MAX_INCOMPLETE = 4
-"""How many times ``max_request_bytes`` the incomplete answers of one server may take; it sends long ones in turn."""
+"""The incomplete answers of one server may take this many times ``max_request_bytes``."""
 
 
 class LongBodies:
@@ -42,7 +42,7 @@ class LongBodies:
         self._waiting: dict[int, tuple[Iterator[bytes], int]] = {}
         """The remaining pieces and the full size of each message, by stream id, oldest first."""
         self._had_turn = False
-        """Whether the last room went to the long messages, so that the next room goes to the other senders."""
+        """Whether the long messages got the room of the last acknowledgement, so that the other senders are next."""
         self.size: int = 0
         """The total size of the messages, including those that are partly passed on."""
 

@@ -2,7 +2,7 @@
 
 QUIC buffers whatever it is given until the peer acknowledges it. Without a limit, a fast sender would fill the memory,
 and every other call would wait behind its data. So each session has a :class:`SendQueue`, in which the *senders* wait:
-the values of streaming calls, and large requests.
+the values of streaming calls, and large requests. A *turn* is the permission to send one value or request.
 
 The rules of this file:
 

@@ -1,30 +1,34 @@
 """The serving side of a connection: receives calls, queues them and sends the answers.
 
 A :class:`ServerSession` turns the frames of one connection into :class:`IncomingCall` objects, and hands them to the
-*sink*, which is the call queue of the port. The code that runs the handlers later calls ``answer`` or ``refuse``.
+*sink*, which is the call queue of the port. The code that runs the handlers later ends each call with one of three
+methods: ``answer`` sends a result, ``refuse`` sends an error, and ``forget`` ends the call without an answer.
 
-A small call arrives on a *lane*, a long-lived QUIC stream that many calls share. A large or streaming call has a stream
-of its own. A call is *in flight* from its arrival until it has ended here. The *watermark* is the setting
-``send_watermark_bytes``: how much output may be unacknowledged before senders have to wait.
+The base class (``session.py``) cuts the bytes of the QUIC connection, the *link*, into frames, and calls the ``on_*``
+methods here. A small call arrives on a *lane*, a long-lived stream that many calls share. A large or streaming call has
+a stream of its own. A call is *in flight* from its arrival until it has ended here.
 
-The rules of this file:
+The rules for calls:
 
 * A call is passed on undecoded; the RPC server interprets it.
-* An answer returns on the stream of its call. An answer that is too large for a lane gets its own stream.
+* An answer returns on the stream of its call. An answer that is too large for a lane gets a new stream, a RESULT
+  stream.
 * A CANCEL frame, or a reset or stop of a call's own stream, cancels the handler. The call stays in flight until the
-  handler has ended. An ERROR on the lane, or the end of the call's stream, then tells a caller that waits for that.
-* While the unacknowledged output exceeds the watermark, new requests are held back, and still count as in flight. So a
-  client that reads nothing makes this side buffer at most the watermark and one answer per call in flight.
-* Answers that are longer than the watermark wait here, and are sent one after another (``long_bodies.py``). While they
-  take more than ``max_request_bytes``, new requests are held back as well.
-* The bytes of large requests are limited too. They count from the first byte until the call has ended. A client that
-  respects the limits in this side's HELLO never reaches that bound. QUIC itself limits the number of streams.
+  handler has ended. Some callers wait for that, so it is reported: with an ERROR on the lane, or by ending the stream.
 * A client that is a node may also accept calls on the same connection; see ``two_way.py``.
 
-A method may have *slots*, which limit how many of its calls run concurrently. Waiting calls then stay at the client,
-which reports them with DEMAND; the server answers with OFFER when it has room. A *loose* call may be returned to its
-caller if there is no room after all. A *tentative* call is uploaded ahead of time, and starts only after both sides
-have sent CONFIRM. This file only carries those frames; ``_core/scheduling/`` makes the decisions.
+The rules that bound the memory which one client can make this side use:
+
+* The *watermark* (``send_watermark_bytes``) is how much output may be unacknowledged. Above it, new requests are *held
+  back*: they count as in flight, but do not go to the sink yet. So a client that reads nothing makes this side buffer
+  at most the watermark and one answer per call in flight.
+* A *long* answer is one that exceeds the watermark by itself. Long answers wait here, and are sent one after another
+  (``long_bodies.py``). While they take more than ``max_request_bytes``, new requests are held back as well.
+* The bytes of large requests count from the first byte until the call has ended, and are limited too. A client that
+  respects the limits in this side's HELLO (the first frame of each side) never exceeds that.
+
+This file also carries the frames about *slots*, with which a method limits its concurrent calls. They are explained
+beside their methods, under "slots".
 """
 
 from __future__ import annotations
@@ -89,6 +93,7 @@ from .session import MAX_STATE_BYTES, STREAM_CANCELLED, STREAM_DONE, InboundStre
 from .shared_arguments import KeptParts
 from .two_way import ReverseClientSession
 
+# Sets of frame kinds.
 _LOOSE_CALLS = frozenset({LOOSE_CALL, int(FrameKind.LOOSE_CALL_WITH_METADATA), *TENTATIVE_CALLS})
 _CALLS = _LOOSE_CALLS | {CALL, CALL_WITH_METADATA, CALL_WITH_KEY}
 _WITH_METADATA = _CALLS - {CALL, LOOSE_CALL, int(FrameKind.TENTATIVE_CALL)}
@@ -104,16 +109,17 @@ _MAX_STATES = 4
 _MAX_LOAD = 0xFFFF
 """Each result reports the number of calls in progress, in a field of 16 bits."""
 _MAX_UNREAD_OFFERS = 1 << 16
+"""After this many OFFER frames in a row to a client that is behind with reading, another DEMAND is an error."""
 _UPLOAD_PAUSE = 1.0
 """Seconds without a new byte after which an incomplete request no longer counts as arriving."""
 _CANCELLED = encode_error(CallCancelled("given up by the caller"))
 
 
 class Binding(enum.Enum):
-    """Whether a call that has not started is committed to this node, and what it waits for."""
+    """Whether a call that has not started will stay at this node, and what it waits for."""
 
     BOUND = enum.auto()
-    """The call stays at this node."""
+    """The call stays at this node. This is the usual case."""
     LOOSE = enum.auto()
     """The call may be returned to its caller if its method has no free slot."""
     QUEUED = enum.auto()
@@ -127,7 +133,7 @@ LOOSE = Binding.LOOSE
 
 
 class ForwardedResponse(Protocol):
-    """The response that a worker process owes for a call."""
+    """The response that a worker process still has to send for a call that was forwarded to it."""
 
     on_end: Callable[[], None] | None
 
@@ -145,7 +151,10 @@ class HandlerScope(Protocol):
 
 
 class CallSession(Protocol):
-    """What a call needs from the connection on which it arrived, here or at the node of this worker process."""
+    """What a call needs from the connection on which it arrived.
+
+    That is a :class:`ServerSession`, or a stand-in for one, as in a worker process, whose calls come from its node.
+    """
 
     @property
     def peer_name(self) -> str | None: ...
@@ -168,23 +177,25 @@ class CallSession(Protocol):
 class IncomingCall:
     """A peer's call. The code that takes it from the sink answers it through its session.
 
+    The attributes have their defaults on the class, so that creating a call is cheap.
+
     Args:
         session: the connection.
-        stream_id: the stream that it arrived on.
-        call_id: its number on the connection.
+        stream_id: the stream that the call arrived on.
+        call_id: the call's number on the connection.
         number: the number of the method.
         body: the encoded arguments.
     """
 
     own_stream: bool = False
-    """Whether the stream is only for this call."""
+    """Whether the call has a stream of its own, instead of a lane."""
     size: int = 0
-    """The bytes that the call takes of the connection's ``max_request_bytes``; 0 for a call on a lane."""
+    """How many bytes the call counts towards the connection's ``max_request_bytes``; 0 for a call on a lane."""
     metadata: bytes = b""
     note: Note = Note(stays=True)
     """What only the caller knows about the call, such as how deeply it is nested in other calls."""
     affinity: Affinity | None = None
-    """What the caller says about the call's routing key. This only selects a worker process, and is not checked."""
+    """The caller's hint about the call's routing key. It only selects a worker process, so it is not verified."""
     deadline: float = math.inf
     binding: Binding = BOUND
     is_tentative: bool = False
@@ -193,32 +204,36 @@ class IncomingCall:
     """Cancels the call while it waits for a slot, or while its handler is suspended."""
     is_cancelled: bool = False
     is_early: bool = False
-    """Whether it arrived before the handshake was complete."""
+    """Whether the call arrived before the handshake was complete, so that it may be a replay by an attacker."""
     stream: CallStream | None = None
+    """Carries the values of a streaming call, once the call has been accepted."""
+
+    # The code that runs the handlers keeps its own state of a call in the remaining attributes.
     forwarded: ForwardedResponse | None = None
-    """The call's cancelled stream to a worker process, whose handler may go on after the answer."""
+    """Set if the call was cancelled in a worker process. The handler there runs until this response has ended."""
     final_error: StatusError | None = None
-    """An error that no handler here has raised, and that is sent unchanged if the call ends with it."""
+    """An error from rpcnet or a worker process, not from a handler here. If it ends the call, it is sent unchanged."""
     failed_in: Context | None = None
-    """The context variables at its first error, until it ends."""
+    """The context variables at the time of the call's first error, for logging that error later."""
     code: int = 0
-    """The digest of the code in the worker process that has returned its result."""
+    """The digest of the application's code in the worker process that has returned the result; otherwise 0."""
     trace_id: int = 0
     """The trace id of the call's span, for the log."""
     log_id: str | None = None
     """The call id that ``rpcnet calls`` has shown, under which a failure is logged."""
     may_have_run: bool = False
-    """Whether its arguments have been decoded for the handler, or passed on to a worker process."""
+    """Whether the arguments have been decoded for the handler, or passed on to a worker process."""
     context: object = None
     """The object that describes the call to the application, once something has asked for it."""
     attributes: dict[str, object] | None = None
-    """What the application has set on ``context``, which is created again for a task that outlives the call."""
+    """The attributes that the application has set on ``context``. They are kept here because a task that outlives the
+    call gets a new ``context``."""
     waits_since: float | None = None
     """When the call was first found waiting, in the queue or for a slot."""
     arrived_at: float | None = None
     """When the call arrived; only set if calls are measured."""
     started_at: float | None = None
-    """When its handler started; only reliable if it is measured."""
+    """When the handler started; only reliable if calls are measured."""
     timeout: float | None = None
     """The timeout of the call's method, if that timeout has determined the deadline."""
     is_answered: bool = False
@@ -248,7 +263,7 @@ class IncomingCall:
 
 @attrs.frozen
 class StateRequest:
-    """A peer's full state, and the function that answers it."""
+    """A *state exchange*: a peer has sent its whole list of cluster members, and waits for this node's list."""
 
     payload: bytes
     """The peer's state, undecoded."""
@@ -266,7 +281,7 @@ class CallSink(Protocol):
     waiting: deque[IncomingCall]
     """Calls that have arrived and not started."""
     on_demand: Callable[[ServerSession, int, Demand], None] | None
-    """Takes the demand of a caller for a method; raises ProtocolError if the method has no slots."""
+    """Takes a caller's session, a method number and its DEMAND; raises ProtocolError if the method has no slots."""
     on_confirm: Callable[[IncomingCall], None] | None
     """Takes a tentative call that its caller has confirmed."""
 
@@ -338,15 +353,15 @@ class ServerSession(Session):
         """The ids of the streams whose state exchange is not answered yet."""
         self._on_end = on_end
         self._incoming: IncomingCalls[IncomingCall] = IncomingCalls(config.max_calls_per_connection)
-        self._own_streams: dict[int, IncomingCall] = {}
-        self._request_bytes = 0
+        self._own_streams: dict[int, IncomingCall] = {}  # The calls with a stream of their own, by stream id.
+        self._request_bytes = 0  # The bytes of incomplete frames, and of the large requests in flight.
         self._kept_parts = KeptParts(pump, hello)
         self._short = 0
         """The largest result that fits on a lane; 0 until the client's limits are known."""
         self._long_results: dict[int, tuple[int, IncomingCall]] = {}
         """The stream id and the call of each long result that is being sent, by call id, so that CANCEL can stop it."""
         self.began_early: bool = False
-        """Whether it received data before the handshake was complete."""
+        """Whether this session received data before the handshake was complete."""
         self.is_two_way: bool = False
         """Whether the client accepts calls on this connection as well."""
         self.is_client_draining: bool = False
@@ -354,12 +369,12 @@ class ServerSession(Session):
         self.reverse: ReverseClientSession | None = None
         """The session through which this side calls the client; None before the first such call."""
         self._overtaking: list[tuple[int, bytes, bool]] = []
-        """The ``(stream id, data, end)`` that arrived before HELLO, which is on another stream."""
+        """The ``(stream id, data, end)`` that arrived before HELLO. QUIC keeps no order between streams."""
         self._lane_count = 0
         self._demands: dict[int, int] = {}
         """The lane on which the latest DEMAND arrived, by method number."""
         self.results: dict[int, Sent] = {}
-        """The transfer of the latest large result, by the number of a method with a demand."""
+        """For each method with a DEMAND, how the sending of its latest large result went; by method number."""
         self.arrivals: dict[int, Arrivals] = {}
         """How long the client's large requests take to arrive, by method number; for ``_core/scheduling/slots.py``."""
         self.distance: Distance = Distance()
@@ -382,7 +397,7 @@ class ServerSession(Session):
 
     @property
     def peer_address(self) -> str:
-        """The source address of its datagrams."""
+        """The source address of the peer's datagrams."""
         return format_address(self.link.address)
 
     @property
@@ -390,6 +405,7 @@ class ServerSession(Session):
         """Whether both sides make calls on the connection."""
         if self.reverse is not None:
             return self.reverse.has_called
+        # Without `reverse`, the connection is two-way if this side has dialled it, and the other side has called back.
         return self._lane_count > 0 and self.link.is_client
 
     def send_goaway(self) -> None:
@@ -398,6 +414,16 @@ class ServerSession(Session):
             self.write(self._control, encode_frame(FrameKind.GOAWAY, 0))
 
     # --- slots
+    #
+    # A method with slots runs a limited number of calls concurrently. Further calls wait at the client:
+    #
+    #     client -> server    DEMAND      calls of this method are waiting
+    #     server -> client    OFFER       there is room for some of them
+    #     client -> server    the calls
+    #
+    # A *loose* call may be returned to its caller if there is no room after all. A *tentative* call is uploaded while
+    # its slot is still busy. When the slot is free, the server sends CONFIRM, and the call starts only after the client
+    # has answered with CONFIRM. This file only carries these frames; `_core/scheduling/` makes the decisions.
 
     @property
     def is_uploading(self) -> bool:
@@ -427,7 +453,7 @@ class ServerSession(Session):
         if self.link.is_early or self._unread_offers > _MAX_UNREAD_OFFERS:
             raise ProtocolError("DEMAND frame before the handshake is complete, or while the offers are not read")
         demand = decode_demand(frame)
-        number = frame.a
+        number = frame.a  # The number of the method.
         if self._sink.on_demand is not None:
             self._demands[number] = lane
             try:
@@ -456,7 +482,7 @@ class ServerSession(Session):
             pump = self._pump
             # Waiting for the next flush only pays if other answers may share it.
             is_only_call = load == 1
-            ends_burst = pump.busy and not self._sink.waiting
+            ends_burst = pump.busy and not self._sink.waiting  # The last of the calls that were read together.
             is_last = is_only_call or ends_burst
             if not (is_last and pump.send_at_once(self.link, call.stream_id, frame)):
                 self.write(call.stream_id, frame)
@@ -478,7 +504,7 @@ class ServerSession(Session):
         self._send(call, head, body)
 
     def forget(self, call: IncomingCall) -> None:
-        """End a call without an answer, and tell the client that the handler of a cancelled call has ended."""
+        """End a call without an answer. If the client has cancelled the call, tell it that the handler has ended."""
         self._end(call)
         if self.is_closed:
             return
@@ -490,6 +516,7 @@ class ServerSession(Session):
     def open_stream(self, call: IncomingCall, window: int) -> CallStream:
         """Accept a streaming call, allow the client to send ``window`` bytes, and return the call's stream."""
         credit = 0 if self.peer_hello is None else self.peer_hello.stream_window_bytes
+        # `credit` is how many bytes this side may send at first, and `window` is the same for the client.
         call.stream = CallStream(
             self, call.stream_id, call.call_id, credit=credit, window=window, watermark=self._watermark
         )
@@ -497,9 +524,9 @@ class ServerSession(Session):
         if inbound is not None:
             inbound.call_stream = call.stream
             call.stream.accept(window)
-        elif call.is_cancelled:  # by a reset, or with its connection
+        elif call.is_cancelled:  # The stream is gone because the client has reset it, or the connection has ended.
             call.stream.fail(CallCancelled("cancelled by the caller"))
-        else:  # the client has already closed its half
+        else:  # The client has already closed its half of the stream, so no values will come.
             call.stream.accept(0)
             call.stream.end()
         return call.stream
@@ -523,6 +550,7 @@ class ServerSession(Session):
             self._end(call)
             self.write_last(call.stream_id, head, body)
             if call.stream is not None and not call.stream.has_ended:
+                # The handler has answered before the client's last value, so ask the client to stop sending.
                 self.link.stop(call.stream_id, STREAM_DONE)
         elif len(body) <= self._config.lane_limit_bytes:
             self._end(call)
@@ -533,13 +561,13 @@ class ServerSession(Session):
     def _send_large(self, stream_id: int, call: IncomingCall, head: bytes, body: bytes) -> None:
         """Send an answer that is too large for its lane on a RESULT stream that has just been opened."""
         self._end(call)
-        if call.is_cancelled:  # while the answer waited for its stream
+        if call.is_cancelled:  # The caller gave up while the answer waited for its stream.
             self.link.reset(stream_id, STREAM_CANCELLED)
             self.forget(call)
         else:
             self.write_last(stream_id, bytes([StreamKind.RESULT]) + head, body)
-            if self._long:
-                # Forget the results that have been sent meanwhile, and remember this one if it is still being sent.
+            if self._long:  # The long answers that are still being sent, by stream id.
+                # Update `_long_results`: drop the results that have been sent meanwhile, and add this one if necessary.
                 self._long_results = {
                     call_id: (result_stream, answered)
                     for call_id, (result_stream, answered) in self._long_results.items()
@@ -580,7 +608,7 @@ class ServerSession(Session):
                 super().link_data(link, *held)
 
     def on_ready(self) -> None:
-        """Wait for the client's HELLO."""
+        """Do nothing: the client sends its HELLO first."""
 
     def on_hello(self, hello: Hello) -> None:
         """Answer with this side's HELLO."""
@@ -588,11 +616,12 @@ class ServerSession(Session):
         self.send_hello(self._control)
 
     def serve_back(self, client: Session, hello: Hello) -> None:
-        """Accept calls on a connection that this side has dialled."""
+        """Accept calls on a connection that this side has dialled; ``client`` is the session that makes its calls."""
         self.share(client, hello)
         self._learn(hello)
 
     def _learn(self, hello: Hello) -> None:
+        """Derive this session's settings from the peer's HELLO."""
         self._implied_note = implied_note(hello)
         self._short = min(self._config.lane_limit_bytes, self.message_limit)
 
@@ -615,7 +644,7 @@ class ServerSession(Session):
         if kind is StreamKind.RESULT:
             raise ProtocolError("a client may not open a RESULT stream")
         if kind is StreamKind.CONTROL:
-            if self._control >= 0:
+            if self._control >= 0:  # The id of the control stream is already known.
                 raise ProtocolError("a second CONTROL stream")
             self._control = stream_id
         elif kind is StreamKind.LANE:
@@ -628,11 +657,13 @@ class ServerSession(Session):
 
         The values of a streaming call are not counted here, because the credit of their stream limits them.
         """
+        # `stream.counted` is the size that was counted for this stream last time.
         if stream.call_stream is not None:
             self._request_bytes -= stream.counted
             size = 0
         elif stream.kind is not _CONTROL:
             self._request_bytes += size - stream.counted
+            # This bound closes the connection, so it is well above the limit at which `_accept` refuses single calls.
             limit = 2 * self._config.max_request_bytes + max(self._config.max_message_bytes, MAX_STATE_BYTES)
             if self._request_bytes > limit:
                 raise ProtocolError(f"CALL frame: more than {limit} bytes of requests in flight")
@@ -646,7 +677,7 @@ class ServerSession(Session):
         accepted: list[IncomingCall] = []
         try:
             for fields in frames:
-                if fields[0] not in _CALLS:
+                if fields[0] not in _CALLS:  # The first field is the kind of the frame.
                     if accepted:  # The frame may refer to one of these calls, so the sink must have them first.
                         self._sink.accept(accepted)
                         accepted = []
@@ -655,7 +686,8 @@ class ServerSession(Session):
                     continue
                 call = self._call_of(lane, fields, now)
                 has_room = not is_full and len(incoming) < incoming.limit
-                if has_room and incoming.setdefault(call.call_id, call) is call:  # Its id was free.
+                # The fast path of `_accept`. `setdefault` registers the call as in flight, unless its id is in use.
+                if has_room and incoming.setdefault(call.call_id, call) is call:
                     accepted.append(call)
                 else:
                     self._accept(call)  # This holds the call back, refuses it, or reports that its id is in use.
@@ -664,6 +696,7 @@ class ServerSession(Session):
                 self._sink.accept(accepted)
 
     def _on_other_than_call(self, lane: int, stream: InboundStream, frame: Frame) -> None:
+        """Handle a frame on a lane that is not a call."""
         if frame.kind == FrameKind.CANCEL:
             running = self._incoming.get(frame.call_id)
             if running is not None:
@@ -680,6 +713,7 @@ class ServerSession(Session):
     def on_frame(self, stream_id: int, stream: InboundStream, frame: Frame) -> None:
         """Handle a call with a stream of its own, a state exchange or a frame of a streaming call."""
         kind = frame.kind
+        # A stream has no `call_id` until its first frame has arrived.
         if stream.call_stream is not None:
             self._on_call_stream(stream.call_stream, frame)
         elif kind in _CALLS and stream.kind is StreamKind.CALL and stream.call_id is None:
@@ -699,16 +733,17 @@ class ServerSession(Session):
     def _on_sharing(self, stream_id: int, stream: InboundStream, frame: Frame) -> None:
         """Handle a frame about shared parts: long arguments that are uploaded once for many calls.
 
-        See ``shared_arguments.py``. This is the last case of each dispatch, so it refuses any other frame.
+        SHARE uploads a part, SPLICED_CALL is a call that refers to uploaded parts, and KEEP lists the parts that the
+        client still needs; see ``shared_arguments.py``. The callers come here last, so any other frame is refused.
         """
         may_share = self._hello.keeps_parts and not self.link.is_early
-        kind = frame.kind if may_share else None
-        is_first = stream.kind is StreamKind.CALL and stream.call_id is None
+        kind = frame.kind if may_share else None  # None matches no case, so the frame is refused.
+        is_first = stream.kind is StreamKind.CALL and stream.call_id is None  # The first frame of a call's own stream.
         if kind == FrameKind.KEEP and stream.kind is _LANE:
             self._kept_parts.on_keep(bytes(frame.body))
         elif kind == FrameKind.SHARE and is_first:
             stream.call_id = frame.call_id
-            part_number = frame.a << 32 | frame.b
+            part_number = frame.a << 32 | frame.b  # The number takes both numeric fields of the header.
             self._kept_parts.add(part_number, frame.body)
             self.write_last(stream_id, encode_frame(RESULT, frame.call_id))
         elif kind == FrameKind.SPLICED_CALL and is_first:
@@ -740,6 +775,7 @@ class ServerSession(Session):
         return call
 
     def _on_call_stream(self, call_stream: CallStream, frame: Frame) -> None:
+        """Handle a later frame of a streaming call: a value, more credit for sending, or the end of the values."""
         kind = frame.kind
         if kind == FrameKind.ITEM and not call_stream.has_ended:
             call_stream.put(frame.body)
@@ -753,7 +789,11 @@ class ServerSession(Session):
             raise refuse_unexpected(frame, "call")
 
     def _call_of(self, stream_id: int, fields: Fields, now: float) -> IncomingCall:
-        """Return the call in a frame. Its arguments may follow a key, a note and metadata, in this order."""
+        """Return the call in a frame.
+
+        The body may have up to three items before the arguments, in this order: a routing key, a :class:`Note`, and the
+        application's metadata.
+        """
         kind, call_id, number, timeout_ms, body = fields
         call = IncomingCall(self, stream_id, call_id, number, body)
         call.note = self._implied_note
@@ -778,9 +818,9 @@ class ServerSession(Session):
     def _accept(self, call: IncomingCall) -> None:
         """Pass a call to the sink, hold it back until the client has read more answers, or refuse it at a limit."""
         config = self._config
-        if not self._incoming.begin(call.call_id, call):
+        if not self._incoming.begin(call.call_id, call):  # Too many calls are in flight.
             limit = config.max_calls_per_connection
-            if self._is_full():
+            if self._is_full():  # A refusal would only add to the output that the client does not read.
                 raise ProtocolError(f"CALL frame: more than {limit} calls in flight, and their answers are not read")
             self._refuse_unaccepted(call, f"more than {limit} calls in flight on one connection")
             return
@@ -799,6 +839,7 @@ class ServerSession(Session):
             self._sink.accept((call,))
 
     def _accept_state(self, stream_id: int, frame: Frame) -> None:
+        """Pass a state exchange to membership, or hold it back like a call."""
         self._states.add(stream_id)
         if len(self._states) > _MAX_STATES:
             raise ProtocolError(f"STATE frame: more than {_MAX_STATES} exchanges at once")
@@ -809,6 +850,7 @@ class ServerSession(Session):
             self._state_sink(request)
 
     def _refuse_unaccepted(self, call: IncomingCall, message: str) -> None:
+        """Refuse a call that has reached a limit of the connection, and is not counted as in flight."""
         body = encode_error(ResourceExhausted(message))
         never_ran = 1
         frame = encode_frame(FrameKind.ERROR, call.call_id, ResourceExhausted.status, never_ran, body)
@@ -818,18 +860,19 @@ class ServerSession(Session):
             self.write(call.stream_id, frame)
 
     def _is_full(self) -> bool:
-        """Return whether new requests are held back: behind earlier ones, or until the client has read more answers."""
+        """Return whether a new request must be held back, because of unread output or of earlier held requests."""
         if self._link is None or self._held:
             return True
         return self._has_backlog(self._link)
 
     def _has_backlog(self, link: QuicLink) -> bool:
         """Return whether too much output is unacknowledged, or too many bytes of long answers wait."""
+        # `buffered_at_most` is a cheap upper bound, which usually saves the exact check.
         is_full = link.buffered_at_most > self._watermark and self.senders.is_full(link)
         return is_full or self._long.size > self._config.max_request_bytes
 
     def _hold(self, accept: Callable[[], None]) -> None:
-        self.link.awaits_progress = True
+        self.link.awaits_progress = True  # Ask for a call of `link_progress` at the client's next acknowledgement.
         self._held.append(accept)
 
     def link_progress(self, link: QuicLink) -> None:
@@ -860,7 +903,7 @@ class ServerSession(Session):
         if call is not None:
             call.cancel()
         elif stream is None or stream.call_id is None or stream_id in self._states:
-            self.link.reset(stream_id, STREAM_CANCELLED)  # no answer follows
+            self.link.reset(stream_id, STREAM_CANCELLED)  # No answer will end this side's half, so end it now.
         self._states.discard(stream_id)
 
     def on_stream_stopped(self, stream_id: int) -> None:
@@ -878,7 +921,8 @@ class ServerSession(Session):
             call.cancel()
             if call.stream is not None:
                 call.stream.fail(Unavailable(f"connection with {self.peer_name} ended: {reason.message}"))
-        for number in self._demands:  # Withdraw each demand, and decline all offers that are still open.
+        # Withdraw each demand on behalf of the client, and decline all offers that are still open.
+        for number in self._demands:
             if self._sink.on_demand is not None:
                 self._sink.on_demand(self, number, Demand(0, declined=MAX_OFFERS))
         self._on_end(self)

@@ -76,7 +76,7 @@ MAX_STATE_BYTES = 32 << 20
 """The largest full-state exchange, in bytes: about 200,000 members."""
 _MAX_CANCELLED = 1024
 """How many abandoned streams a session remembers, in order to ignore their late data."""
-_MAX_STALLS = 3
+_MAX_STALLS = 3  # See `expect_progress`.
 # The two lowest bits of a stream id (RFC 9000, 2.1).
 _OPENED_BY_SERVER = 1
 _UNIDIRECTIONAL = 2
@@ -115,7 +115,7 @@ class InboundStream:
         self.since: float = since
         """When the stream was opened, or an incomplete frame last grew, in Trio time."""
         self.counted: int = 0
-        """Bytes of the incomplete frame that the session has counted."""
+        """The size of the stream's incomplete frame, as last counted by ``Session.count_partial``."""
         self.call_id: int | None = None
         """The call that the stream carries, if any."""
         self.call_stream: CallStream | None = None
@@ -150,19 +150,21 @@ class Session(ABC):
         self._queued = False
         """Whether this session is registered with the pump for the next flush."""
         self._long = LongBodies(config.send_watermark_bytes)
+        """The messages that are so long that they are passed to QUIC in pieces; false while there are none."""
         self._throughput = Throughput()
         self._all_sent = trio.Event()
+        """Wakes :meth:`wait_sent`; it is only unset while a task has asked to be woken."""
         self._all_sent.set()
         self._unopened: deque[tuple[Callable[[int], None], bool]] = deque()
-        """The arguments of the calls of :meth:`with_stream` that wait until the peer allows another stream."""
+        """The ``(use, unidirectional)`` of each :meth:`with_stream` that waits until the peer allows another stream."""
         self._last_progress = 0
         self._stalls = 0
         self._control = -1
         """The id of the control stream; -1 until it is open."""
         self.senders: SendQueue = SendQueue(config.send_watermark_bytes, config.window_growth_bytes)
-        """The senders that wait on the connection."""
+        """The tasks that wait because too much output is unacknowledged."""
         self.growth: GrowthBudget = GrowthBudget(config.window_growth_bytes)
-        """Limits the growth of the connection's windows."""
+        """Limits by how much the receive windows of the connection's streaming calls may grow in total."""
         self.peer_hello: Hello | None = None
         """The other side's HELLO; None until it has arrived."""
         self.message_limit: int = 0
@@ -221,7 +223,7 @@ class Session(ABC):
 
     @property
     def knows_unset(self) -> bool:
-        """Whether the peer knows the key that lists the unset fields of a model."""
+        """Whether the peer's version understands the extra key with which an encoded model lists its unset fields."""
         return self.peer_hello is not None and self.peer_hello.knows_unset
 
     @property
@@ -403,7 +405,7 @@ class Session(ABC):
     def link_ready(self, link: QuicLink) -> None:
         """Start, now that the peer is verified."""
         self._link = link
-        link.awaits_progress = True  # something may have been written already
+        link.awaits_progress = True  # Ask for `link_progress`, because something may have been written already.
         self.on_ready()
 
     def link_data(self, link: QuicLink, stream_id: int, data: bytes, end: bool) -> None:  # noqa: FBT001
@@ -448,7 +450,7 @@ class Session(ABC):
             self._long.feed(link, others_wait=bool(self.senders), limit=self.senders.limit(link))
         self.senders.serve(link)
         self._report_all_sent()
-        # The attribute is cheap to check. The property updates the measurement, which may end it.
+        # Check the attribute first, which is cheap. The property also updates the measurement, which may then be over.
         is_measuring = self._throughput.is_busy and self.throughput.is_busy
         # The link reports progress only once per request, so ask again while anything still waits.
         if is_measuring or self._unopened or self._long or self.senders or not self._all_sent.is_set():
@@ -498,8 +500,8 @@ class Session(ABC):
 
     def _meet_stream(self, stream_id: int, data: bytes, *, end: bool) -> InboundStream | None:
         """Begin to read a stream that is not known; return None if there is nothing to read."""
-        is_own = stream_id & _OPENED_BY_SERVER != self.link.is_client
-        if is_own:  # This side has cancelled the stream, and the data was already on its way.
+        is_own = stream_id & _OPENED_BY_SERVER != self.link.is_client  # Whether this side has opened the stream.
+        if is_own:  # This side has cancelled and forgotten the stream, and the data was already on its way.
             if end:
                 self.on_stream_reset(stream_id, None)
             return None
@@ -513,7 +515,9 @@ class Session(ABC):
     def _take_frames(self, stream_id: int, stream: InboundStream, frames: list[Fields]) -> None:
         """Handle the frames of a stream that is not a lane."""
         if stream.call_stream is not None:
-            if frames and frames[0][0] == _CREDIT:  # the first values often arrive with the acceptance of the call
+            # A streaming call takes consecutive values in one step. Its first values often arrive right behind the
+            # CREDIT frame that accepts the call, so handle that frame first. The first field of a frame is its kind.
+            if frames and frames[0][0] == _CREDIT:
                 self.on_frame(stream_id, stream, as_frame(frames.pop(0)))
             frames = stream.call_stream.take_values(frames)
         for fields in frames:
@@ -543,7 +547,7 @@ class Session(ABC):
             kind = StreamKind(first_byte)
         except ValueError:
             raise ProtocolError(f"stream of unknown kind {first_byte}") from None
-        if kind is not StreamKind.CONTROL and not self.message_limit:
+        if kind is not StreamKind.CONTROL and not self.message_limit:  # The limit is 0 until HELLO is known.
             raise ProtocolError(f"{kind.name} stream before HELLO")
         self.check_stream(stream_id, kind)
         is_unidirectional = bool(stream_id & _UNIDIRECTIONAL)
@@ -564,7 +568,7 @@ class Session(ABC):
         return stream
 
     def expire_streams(self, timeout: float) -> None:
-        """Cancel the peer's streams that have been silent for ``timeout`` seconds after being opened or in a frame.
+        """Cancel the peer's streams that have stalled for ``timeout`` seconds, before their first frame or within one.
 
         Nothing is cancelled while a frame grows on any stream of the connection: the peer sends long messages one after
         another, so the other streams may simply be waiting for their turn.

@@ -11,7 +11,8 @@ The rules of this file:
   certificate authority. The authority's certificate has fixed dates and a fixed serial number, so every process creates
   the same certificate. Each process then issues itself a key and a certificate, in memory.
 * Alternatively, a cluster uses an organisation's own files. The organisation's authority then decides who may join, and
-  each certificate names the cluster and the node, or a prefix of node names (``certificates.py``).
+  each certificate names the cluster and the node. A certificate may also name only a prefix of node names; its holder
+  then adds a *claim* of the name that it has chosen (``certificates.py``).
 * Secrets never appear in a repr, an error, a log or the variables of a stack (see ``_util/hidden.py``), and cannot be
   pickled.
 """

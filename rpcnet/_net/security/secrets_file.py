@@ -118,7 +118,7 @@ def derive_key(material: bytes, cluster: str, purpose: str, size: int) -> bytes:
 
 
 def _without_repetition(material: bytes) -> bytes:
-    """Return the pattern of a secret that repeats one at least twice, such as ``abc`` for ``abcabcab``; else all."""
+    """Return the pattern of a secret that only repeats one, such as ``abc`` for ``abcabcab``; else the whole secret."""
     for period in range(1, len(material) // 2 + 1):
         if material.startswith(material[period:]):
             return material[:period]

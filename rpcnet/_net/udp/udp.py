@@ -20,7 +20,8 @@ The rules of this file:
 * The error of a send may belong to an earlier datagram, so the current datagram is sent again, once.
 * A socket that is bound to all addresses answers from the address that the peer has written to
   (``local_addresses.py``).
-* Datagrams above the safe size are sent without probing only over loopback, whose MTU the kernel reports.
+* Datagrams above ``SAFE_DATAGRAM_BYTES`` are sent only after *probes* of that size have arrived (path MTU discovery),
+  or over loopback, whose MTU the kernel reports.
 """
 
 from __future__ import annotations
@@ -287,7 +288,7 @@ class UdpPort:
             return sendto(data, to_socket(address))
 
     def send_probe(self, data: bytes, address: Address) -> int:
-        """Send a datagram that is lost if it needs fragmentation; return how many the kernel accepted."""
+        """Send a probe of path MTU discovery, which is lost if it is too large; return 1 if the kernel accepted it."""
         with self._fragmenting(_NEVER_FRAGMENT):
             return self.send([(data, address)])
 

@@ -1,6 +1,6 @@
 """One QUIC connection on aioquic, with the interface that the rest of rpcnet needs (``../connection.py``).
 
-In this directory, *the engine* means aioquic's own code. :class:`Engine` is the last of a chain of subclasses::
+:class:`Engine` is the last of a chain of subclasses, which use many private attributes of aioquic::
 
     QuicConnection         aioquic
     ReceivingConnection    adds a fast path for receiving (``fast_receive.py``)
@@ -14,35 +14,33 @@ The rules of this file:
 
 * aioquic, including its private names, is used only here, in the files of the fast paths (``fast*.py``) and in
   ``first_packets.py``. Their tests fail if one of the private names changes its meaning.
-* A private switch makes aioquic request client certificates, but it only checks that the peer holds their key (RFC
-  8446, 4.4.3). It does not check server certificates either (``CERT_NONE``). So nothing that a connection receives may
-  be used before :attr:`Engine.peer_chain` has been verified.
+* aioquic verifies no certificates here. A private switch makes it request a client's certificate, and it checks that
+  each peer holds the key of its certificate (RFC 8446, 4.4.3), but not who has issued it. So nothing that a connection
+  receives may be used before rpcnet has verified :attr:`Engine.peer_chain`.
 * An unverified peer can make a connection buffer only 32 KiB of handshake data, instead of aioquic's 512 KiB.
 * With a ticket, the peer presents no certificate: knowing the ticket's secret proves its identity. If a server does not
   know a ticket, it asks for the certificate as usual.
 * If the server rejects early data, the data is dropped with its streams, as if nothing had been sent (RFC 9001, 4.6.2).
   The data is not sent again here, because it may have been meant for the previous server process.
 
-aioquic 1.7 to 1.10 are supported. Where they differ:
+aioquic 1.7 to 1.10 are supported, and rpcnet behaves the same with each of them:
 
-* **Receive windows.** From 1.8 on, credit follows delivered data, and the windows double up to 16 times. rpcnet keeps
-  them at their initial size (``FastConnection._open_windows``): 8 MiB per round trip is more than Python can process on
-  any usual path, and a peer that respects its credit then never exceeds what may wait out of order.
-* **Accepted handshakes** end after 10 seconds from 1.9 on. rpcnet removes that limit: ``connect_timeout`` applies.
-* **Stopped streams.** From 1.9 on, there is no ``StopSendingReceived`` if the stream's end was written before. Nothing
-  needs it then: a call is over for its server once the answer is written.
-* **Tickets** are accepted from 1.8 on with another cipher of the same hash, as RFC 8446, 4.2.11, says. rpcnet allows
-  this: the ticket's secret identifies the peer, whatever the cipher. So the server decides whether to ask for a
-  certificate when the ticket has been accepted or rejected, not when it is found.
-* **Gaps.** From 1.9 on, a stream with more than 64 gaps ends its connection. rpcnet allows 1,024, see
+* **Receive windows.** From 1.8 on, aioquic lets them grow 16-fold. rpcnet keeps their initial size, because 8 MiB per
+  round trip is more than Python can process; see ``FastConnection._open_windows``.
+* **Handshakes.** From 1.9 on, aioquic ends an accepted handshake after 10 seconds. rpcnet uses ``connect_timeout``.
+* **Stopped streams.** From 1.9 on, there is no ``StopSendingReceived`` event if the stream's end was written before.
+  rpcnet does not need the event then: a call is over for its server once the answer is written.
+* **Tickets.** From 1.8 on, a ticket is also accepted with another cipher of the same hash (RFC 8446, 4.2.11). So the
+  server asks for a certificate depending on whether TLS has accepted the ticket, not on whether the ticket was found.
+* **Gaps.** From 1.9 on, a stream with more than 64 gaps ends its connection. rpcnet allows 1,024; see
   ``fast_streams.py``.
-* **The queue of streams** is a dict from 1.10 on, and only its streams grant credit. A probe timeout then sends two
-  probes in one flush. See ``FastConnection._write_application``.
+* **The queue of streams.** From 1.10 on, it is a dict, only the streams in it grant flow-control credit, and a probe
+  timeout sends two probes in one flush; see ``FastConnection._write_application``.
 * **Path MTU discovery** exists from 1.10 on, and stays off: rpcnet sets the size of datagrams.
 * **Key exchange** could be X25519MLKEM768 from 1.9 on. rpcnet keeps X25519, which every released version supports.
 """
 
-# ruff: noqa: SLF001 - this file knows the private names of the engine
+# ruff: noqa: SLF001 - this file knows the private names of aioquic
 
 from __future__ import annotations
 
@@ -98,7 +96,7 @@ __all__ = [
 ALPN = "rpcnet/1"
 
 Configuration = QuicConfiguration
-"""The engine's settings, from :func:`configure`."""
+"""aioquic's settings, from :func:`configure`."""
 
 _MAX_HANDSHAKE_BYTES = 32 << 10
 _RESET_MESSAGE = "the peer has lost this connection, probably in a restart"
@@ -114,17 +112,17 @@ if _engine_log.level == logging.NOTSET:
 
 
 class Engine(FastConnection):
-    """One QUIC connection, sans-IO: aioquic's five methods, and those that the rest of rpcnet needs.
+    """One QUIC connection. It does no I/O: its endpoint passes datagrams and the time in, and takes datagrams out.
 
     Args:
         configuration: from :func:`configure`.
         route: called with every connection id that datagrams to this connection may carry.
         original_destination: on a server, the connection id that the client chose for its first packet.
-        retry_source: on a server, the connection id that it sent to the client together with a token; None without one.
-        find_ticket: on a server, returns the other half of a ticket that the client presents, if it exists.
-        keep_ticket: called with received tickets, or with the sent one; None to use no tickets.
+        retry_source: on a server that has sent a Retry packet, the connection id in that packet; otherwise None.
+        find_ticket: on a server, returns the server's copy of a ticket that the client presents, if it exists.
+        keep_ticket: called with each ticket that a client receives or a server sends; None to use no tickets.
         takes_early: on a server, whether the sent tickets allow early data.
-        resets: makes the connection ids and their tokens; None for random ones.
+        resets: makes connection ids for which a later process can send a stateless reset; None for random ids.
     """
 
     def __init__(
@@ -148,13 +146,14 @@ class Engine(FastConnection):
         )
         self._takes_early = takes_early
         self.ended: Ended | None = None
-        """Set once, when nothing more can be sent or received."""
+        """How the connection ended. Set once, when nothing more can be sent or received."""
         self.allows_streams: bool = False
         """Set whenever the peer allows more streams; the link clears it when it has reported that."""
         self.lost_early: bool = False
         """Set when the peer has rejected early data."""
         self._route = route
         self._resets = resets
+        # aioquic has made a random first connection id, which is replaced before it is ever sent.
         self._renew_ids(self._host_cids)
         self.host_cid = self._local_initial_source_connection_id = self._host_cids[0].cid
         route(self.host_cid)
@@ -163,7 +162,7 @@ class Engine(FastConnection):
 
     @property
     def peer_chain(self) -> list[bytes]:
-        """The certificate whose key the peer holds, and the rest of its chain, as DER; unverified."""
+        """The peer's certificate and the rest of its chain, as DER. Only the possession of its key is verified."""
         certificate = self.tls._peer_certificate
         chain = self.tls._peer_certificate_chain
         return [] if certificate is None else [member.public_bytes(Encoding.DER) for member in (certificate, *chain)]
@@ -190,7 +189,7 @@ class Engine(FastConnection):
 
     @property
     def reset_token(self) -> bytes:
-        """The end of a datagram with which the peer can say that it has lost this connection; empty if it cannot."""
+        """The token with which a restarted peer can end this connection (a stateless reset); empty if there is none."""
         return self._peer_cid.stateless_reset_token or b""
 
     def end_by_reset(self) -> None:
@@ -234,13 +233,13 @@ class Engine(FastConnection):
         limit = self._remote_max_streams_uni if unidirectional else self._remote_max_streams_bidi
         if stream_id // 4 >= limit:  # The two lowest bits of an id are its type, and the rest counts the streams.
             return None
-        self.send_stream_data(stream_id, b"")
+        self.send_stream_data(stream_id, b"")  # This creates the stream.
         return stream_id
 
     def allow_more_streams(self, count: int) -> None:
         """Allow the peer that many more open streams per direction, in addition to the initial 128.
 
-        When streams end, the engine allows others in their place (RFC 9000, 4.6).
+        When streams end, aioquic allows others in their place (RFC 9000, 4.6).
         """
         for limit in (self._local_max_streams_bidi, self._local_max_streams_uni):
             limit.value += count
@@ -249,6 +248,7 @@ class Engine(FastConnection):
         """Write to a stream; return False and do nothing if it was reset, stopped or finished."""
         stream = self._streams.get(stream_id)
         if stream is None or stream.sender._reset_error_code is not None or stream.sender._buffer_fin is not None:
+            # The stream is gone, was reset, or has had its end written.
             return False
         stream.sender.write(data, end)
         return True
@@ -270,14 +270,15 @@ class Engine(FastConnection):
         """Whether a flush could send more than an acknowledgement."""
         return self._table.has_data or self.has_other_output
 
-    # --- changes to the engine's behaviour
+    # --- changes to aioquic's behaviour
 
     def _initialize(self, peer_cid: bytes) -> None:
         """Set up TLS for a handshake, with rpcnet's changes to aioquic's defaults."""
-        for space in self._spaces.values():  # a client starts again when a server asks for a token
+        # A client comes here a second time after a Retry packet. The packets of its first attempt are then lost.
+        for space in self._spaces.values():
             self._lose(space)
         super()._initialize(peer_cid)
-        self._handshake_deadline = None
+        self._handshake_deadline = None  # `connect_timeout` applies instead.
         self.tls._request_client_certificate = not self._is_client
         self.tls._supported_groups = [tls.Group.X25519]  # otherwise, every dial generates four key pairs
         if not self._takes_early:
@@ -291,13 +292,14 @@ class Engine(FastConnection):
     def _update_traffic_key(
         self, direction: tls.Direction, epoch: tls.Epoch, cipher_suite: tls.CipherSuite, secret: bytes
     ) -> None:
-        """Install a new key. At two of these moments, TLS has just decided about early data or about the ticket."""
+        """Install a new key. This is also used as a hook: two of the keys are installed right after TLS decides."""
         if self._is_client and direction is tls.Direction.ENCRYPT and epoch is tls.Epoch.ONE_RTT:
+            # Now the client knows whether the server has accepted its early data.
             self.lost_early = self.can_send_early and not self.tls.early_data_accepted
             if self.lost_early:
                 self._forget_streams()
         elif not self._is_client and direction is tls.Direction.ENCRYPT and epoch is tls.Epoch.HANDSHAKE:
-            # Now the ticket is either accepted or rejected; a resumed handshake has no certificate.
+            # Now the server has accepted or rejected the ticket. It asks for a certificate only without a ticket.
             self.tls._request_client_certificate = not self.tls.session_resumed
         super()._update_traffic_key(direction, epoch, cipher_suite, secret)
 
@@ -308,15 +310,17 @@ class Engine(FastConnection):
         self._streams_blocked_bidi.clear()
         self._streams_blocked_uni.clear()
         self._streams_blocked_pending = False
-        self._local_next_stream_id_bidi = 0
+        self._local_next_stream_id_bidi = 0  # The first ids of a client's streams (RFC 9000, 2.1).
         self._local_next_stream_id_uni = 2
         self._remote_max_data_used = 0
 
     def _unblock_streams(self, is_unidirectional: bool) -> None:  # noqa: FBT001 - aioquic's signature
+        """Note that the peer allows more streams."""
         super()._unblock_streams(is_unidirectional)
         self.allows_streams = True
 
     def _replenish_connection_ids(self) -> None:
+        """Let aioquic issue more connection ids, replace them with rpcnet's kind, and register them for routing."""
         before = len(self._host_cids)
         super()._replenish_connection_ids()
         self._renew_ids(self._host_cids[before:])
@@ -343,10 +347,12 @@ class Engine(FastConnection):
         super()._handle_crypto_frame(context, frame_type, buf)
 
     def _close_begin(self, is_initiator: bool, now: float) -> None:  # noqa: FBT001 - aioquic's signature
+        """Record the end of a connection that either side has closed."""
         super()._close_begin(is_initiator, now)
         self._end(by_peer=not is_initiator, is_silent=False)
 
     def _close_end(self) -> None:
+        """Record a silent end, such as a timeout. After ``_close_begin``, the end is already recorded."""
         super()._close_end()
         self._end(by_peer=False, is_silent=True)
 
@@ -364,7 +370,7 @@ class Engine(FastConnection):
         return self._close_event is None and self._close_at is not None and now >= self._close_at
 
     def end_idle(self, now: float) -> list[tuple[bytes, NetworkAddress]]:
-        """End an idle connection silently; return the datagrams for a peer that still sends."""
+        """End an idle connection silently. Return the datagrams of a close, to keep for a peer that still sends."""
         self.close(reason_phrase=IDLE_MESSAGE)
         close_packets = self.datagrams_to_send(now)
         self.ended = Ended(
@@ -375,14 +381,14 @@ class Engine(FastConnection):
     def _end(self, *, by_peer: bool, is_silent: bool) -> None:
         event = self._close_event
         if self.ended is None and event is not None:
-            is_application = event.frame_type is None
+            is_application = event.frame_type is None  # Only a transport error names a frame.
             self.ended = Ended(event.error_code, is_application, event.reason_phrase, by_peer, is_silent)
 
 
 def configure(
     credentials: Credentials, *, is_client: bool, max_datagram_bytes: int, window_bytes: int, idle_timeout: float
 ) -> QuicConfiguration:
-    """Return the engine's settings for new connections.
+    """Return aioquic's settings for new connections.
 
     Args:
         credentials: this side's certificate and key.

@@ -1,8 +1,11 @@
 """The sending fast path: builds the packets of an established connection with less work than aioquic does.
 
-aioquic (*the engine*, or *the inherited code*) checks every kind of frame and every stream for each packet. Nearly all
-packets contain only an acknowledgement and stream data, so :class:`FastConnection` builds these packets itself. It
-works on the engine's own state, so either code can build the next packet. The packets are standard QUIC.
+aioquic (*the inherited code*) checks every kind of frame and every stream for each packet. Nearly all packets contain
+only an acknowledgement and stream data, so :class:`FastConnection` builds these packets itself. It works on aioquic's
+own state, so either code can build the next packet. The packets are standard QUIC.
+
+The terms are those of RFC 9000. A packet is *ack-eliciting* if the peer has to acknowledge it, and a *space* holds the
+state of the sent and received packets. A *flush* is one call of ``datagrams_to_send``.
 
 The rules of this file:
 
@@ -18,7 +21,7 @@ The rules of this file:
   kept for late packets.
 """
 
-# ruff: noqa: SLF001 - this file knows the private names of the engine
+# ruff: noqa: SLF001 - this file knows the private names of aioquic
 
 from __future__ import annotations
 
@@ -51,7 +54,7 @@ _PING = b"\x01"
 _STREAM = 0x0A
 _FIN = 0x01
 _OFFSET = 0x04
-_KINDS = [bytes((_STREAM | flags,)) for flags in range(8)]
+_KINDS = [bytes((_STREAM | flags,)) for flags in range(8)]  # The type byte for each combination of flags.
 _LENGTH_BYTES = 0x4000  # Marks a variable-length integer as having two bytes.
 _UNACKNOWLEDGED_PACKETS = 32
 """Packets after which a side that only acknowledges requests an acknowledgement."""
@@ -103,7 +106,7 @@ class FastConnection(ReceivingConnection):
 
     @property
     def _owes_limits(self) -> bool:
-        """Whether the peer should get more connection credit, or more streams."""
+        """Whether the peer should be told a higher limit of data on the connection, or of streams."""
         data = self._local_max_data
         bidi = self._local_max_streams_bidi
         uni = self._local_max_streams_uni
@@ -122,7 +125,7 @@ class FastConnection(ReceivingConnection):
     def _open_windows(self) -> None:
         """Grant more credit wherever half of a receive window is used, and keep each window at its initial size.
 
-        This runs before the engine does the same, because the engine would also grow the windows up to 16-fold. With
+        This runs before aioquic does the same, because aioquic would also grow the windows up to 16-fold. With
         fixed windows, a peer's credit never exceeds the limit of bytes that may wait out of order.
         """
         data = self._local_max_data
@@ -140,6 +143,7 @@ class FastConnection(ReceivingConnection):
 
     @property
     def _application_space(self) -> QuicPacketSpace | None:
+        """The space of the packets after the handshake; None if it does not exist yet."""
         established = self._established
         return self._spaces.get(tls.Epoch.ONE_RTT) if established is None else established.space
 
@@ -162,9 +166,9 @@ class FastConnection(ReceivingConnection):
         return datagrams
 
     def _send_slow(self, now: float) -> list[tuple[bytes, NetworkAddress]]:
-        """Send with the engine's code.
+        """Send with aioquic's code.
 
-        The engine pads the datagrams of a handshake to the full size. So until the handshake is confirmed, that size is
+        aioquic pads the datagrams of a handshake to the full size. So until the handshake is confirmed, that size is
         set to the smallest that QUIC allows.
         """
         if self._handshake_confirmed:
@@ -177,7 +181,7 @@ class FastConnection(ReceivingConnection):
             self._max_datagram_size = full
 
     def _write_application(self, builder: QuicPacketBuilder, network_path: QuicNetworkPath, now: float) -> None:
-        """Let the engine write its packets, with a queue that has only the streams with output.
+        """Let aioquic write its packets, with a queue that has only the streams with output.
 
         The queue is built anew for each call, because a loss between two probes of one flush can add streams.
         """
@@ -197,6 +201,7 @@ class FastConnection(ReceivingConnection):
             self._streams_queue.clear()
 
     def _on_keys(self) -> None:
+        """Note a change of keys, so that :meth:`_maintain_keys` runs with every flush until the change is complete."""
         self._keys_since = self._packet_number
         self._former_keys_until = None
         self._check_keys_from = 0
@@ -242,6 +247,7 @@ class FastConnection(ReceivingConnection):
         else:
             self._loss_at = space.loss_time
         at = self._close_at
+        # The earliest of four times: the idle timeout, a delayed acknowledgement, loss detection and the pacer.
         for timer in (space.ack_at, self._loss_at, self._pacing_at):
             if timer is not None and (at is None or timer < at):
                 at = timer
@@ -294,7 +300,7 @@ class FastConnection(ReceivingConnection):
             parts.append(_PING)
             is_eliciting = True
 
-        # Encrypt the packet, and record it as the engine would.
+        # Encrypt the packet, and record it as aioquic would.
         number = self._packet_number
         datagram = established.keys.seal(b"".join(parts), peer_cid, number, spin=self._spin_bit)
         self._packet_number = number + 1
@@ -391,5 +397,5 @@ def _is_probed(path: QuicNetworkPath) -> bool:
 
 
 def _owes_streams(limit: Limit) -> bool:
-    """Whether to allow the peer more streams, by the engine's own rule."""
+    """Whether to allow the peer more streams, by aioquic's own rule."""
     return limit.sent - limit.used < limit.value - limit.sent

@@ -1,6 +1,6 @@
 """The bytes of 1-RTT packets: variable-length integers, and packet protection.
 
-The fast paths (``fast.py`` and ``fast_receive.py``) use this file instead of the general code of aioquic, *the engine*.
+The fast paths (``fast.py`` and ``fast_receive.py``) use this file instead of the general code of aioquic.
 A 1-RTT packet is any packet after the handshake. It has a short header, and is protected in two steps (RFC 9001, 5)::
 
     | first byte | connection id | packet number | frames | tag |
@@ -12,16 +12,16 @@ whenever the keys change.
 The rules of this file:
 
 * Only packets with a short header and the current key phase are decrypted here. For any other packet the result is
-  None, nothing has changed, and the engine's own code handles the packet.
-* The ciphers are the engine's own objects, called directly: one call to seal or open, and one for the mask. They are
-  fetched again after the engine has changed its keys.
-* After a key change, the previous keys still decrypt late packets. The engine alone would drop these packets. After a
+  None, nothing has changed, and aioquic's own code handles the packet.
+* The ciphers are aioquic's own objects, called directly: one call to seal or open, and one for the mask. They are
+  fetched again after aioquic has changed its keys.
+* After a key change, the previous keys still decrypt late packets. aioquic alone would drop these packets. After a
   change that this side has started, it would lose everything that the peer had in flight.
 * Integers are read without checking the length of the data. A truncated integer raises ``IndexError``, which the reader
   of the frame catches.
 """
 
-# ruff: noqa: SLF001 - this file knows the private names of the engine
+# ruff: noqa: SLF001 - this file knows the private names of aioquic
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ TAG_BYTES = 16
 _SAMPLE_BYTES = 16
 _LONGEST_NUMBER = 4
 _SHORT_HEADER = 0x40
-_SENT_NUMBER_BYTES = 2  # as the engine sends them
+_SENT_NUMBER_BYTES = 2  # as aioquic sends them
 _PHASE_AND_RESERVED = 0x1C  # The bits of the first byte for the key phase, and two bits that must be zero.
 _HIGHEST_NUMBER = 1 << 62
 _BYTES = [bytes((value,)) for value in range(256)]  # A lookup is faster than creating the object.
@@ -71,7 +71,7 @@ def write_varint(value: int) -> bytes:
 
 
 class RenewableKeys(CryptoPair):
-    """The engine's pair of 1-RTT keys, extended to keep the previous receiving keys for a while after a change."""
+    """aioquic's pair of 1-RTT keys, extended to keep the previous receiving keys for a while after a change."""
 
     on_change: Callable[[], None]
     """Called when new keys are requested, and when they are in use, whichever side started the change."""
@@ -88,7 +88,7 @@ class RenewableKeys(CryptoPair):
         self.on_change()
 
     def update_key(self) -> None:
-        """Use new keys from the engine's next packet on."""
+        """Use new keys from aioquic's next packet on."""
         super().update_key()
         self.on_change()
 
@@ -115,7 +115,7 @@ class PacketKeys:
     """Protects and unprotects the packets of one connection.
 
     Args:
-        pair: the engine's 1-RTT keys of both directions; they must exist.
+        pair: aioquic's 1-RTT keys of both directions; they must exist.
     """
 
     __slots__ = (
@@ -136,7 +136,7 @@ class PacketKeys:
         self._fetch()
 
     def _fetch(self) -> None:
-        """Fetch the ciphers after the engine has changed its keys."""
+        """Fetch the ciphers after aioquic has changed its keys."""
         recv = self.pair.recv
         send = self.pair.send
         if recv.aead is None or send.aead is None or recv.hp is None or send.hp is None:
@@ -149,7 +149,7 @@ class PacketKeys:
         self._iv_out = send.aead._iv
         self._mask_in: Callable[[bytes], bytes] = recv.hp._mask if recv.hp._is_chacha20 else recv.hp._encryptor.update
         self._mask_out: Callable[[bytes], bytes] = send.hp._mask if send.hp._is_chacha20 else send.hp._encryptor.update
-        self._phase = recv.key_phase << 2
+        self._phase = recv.key_phase << 2  # The key phase, at its position in the first byte.
 
     def open(self, data: bytes, offset: int, expected: int) -> tuple[int, int, bytes] | None:
         """Decrypt a datagram that contains one packet with a short header.
@@ -161,7 +161,7 @@ class PacketKeys:
 
         Returns:
             The unprotected first byte, the packet number and the frames; None if the packet is not authentic, has
-            another key phase or is invalid. The engine then finds out which of these applies.
+            another key phase or is invalid. aioquic then finds out which of these applies.
         """
         if self.pair.recv.aead is not self._opens:
             self._fetch()

@@ -1,8 +1,11 @@
 """The receiving fast path: handles packets of an established connection without the steps for handshakes.
 
-aioquic (*the engine*, or *the inherited code*) takes every packet through the steps for all kinds of packets and
-frames. Nearly all packets contain only an acknowledgement and the next bytes of some streams, so
-:class:`ReceivingConnection` handles these itself. It works on the engine's own state, so it can hand over at any point.
+aioquic (*the inherited code*) takes every packet through the steps for all kinds of packets and frames. Nearly all
+packets contain only an acknowledgement and the next bytes of some streams, so :class:`ReceivingConnection` handles
+these itself. It works on aioquic's own state, so it can hand over at any point.
+
+The terms are those of RFC 9000. A packet is *ack-eliciting* if it has to be acknowledged, and a *space* holds the state
+of the sent and received packets. Packets after the handshake are called *1-RTT*, and have a *short header*.
 
 The rules of this file:
 
@@ -16,7 +19,7 @@ The rules of this file:
   that a peer that only sends is not held back (RFC 9000, 13.2.2).
 """
 
-# ruff: noqa: SLF001 - this file knows the private names of the engine
+# ruff: noqa: SLF001 - this file knows the private names of aioquic
 
 from __future__ import annotations
 
@@ -57,7 +60,7 @@ _OFFSET = 0x04
 _ACK_DELAY = 0.008
 """Seconds that an acknowledgement waits for data; the peer allows for 25 ms (RFC 9000, 18.2)."""
 _OUT_OF_ORDER_BYTES = 32 << 20
-"""Bytes that may wait for missing bytes, or four windows if that is more. A peer never has so much in flight."""
+"""How many bytes may be buffered behind gaps, or four windows if that is more. A peer never has so much in flight."""
 _MAX_UNANSWERED = 8
 """After this many packets, the acknowledgement waits no longer."""
 _LEAST_SEALED = 4 + 16  # The longest packet number, and the sample for header protection after it.
@@ -103,6 +106,7 @@ class ReceivingConnection(QuicConnection):
         self._renew_streams()
 
     def _initialize(self, peer_cid: bytes) -> None:
+        """Let aioquic set up its state for a handshake, and replace two of its objects with extended ones."""
         super()._initialize(peer_cid)
         self._spaces[_ONE_RTT].ack_queue = PacketRanges()
         keys = self._cryptos[_ONE_RTT]
@@ -112,7 +116,7 @@ class ReceivingConnection(QuicConnection):
         self._keys = keys
 
     def _on_keys(self) -> None:
-        """Handle new keys, or a request to use them for the next packet."""
+        """Handle new keys, or a request to use them for the next packet; ``FastConnection`` overrides this."""
 
     def _renew_streams(self) -> None:
         """Start without any streams."""
@@ -142,7 +146,7 @@ class ReceivingConnection(QuicConnection):
         handshake_spaces = (self._spaces[tls.Epoch.INITIAL], self._spaces[tls.Epoch.HANDSHAKE])
         for keys in (zero_rtt.recv, zero_rtt.send):
             # aioquic 1.7.0 keeps the keys for early data even after a 1-RTT packet has arrived.
-            if keys.is_valid() and self._spin_highest_pn:
+            if keys.is_valid() and self._spin_highest_pn:  # This packet number is 0 until 1-RTT packets arrive.
                 keys.teardown()
         if (
             not all(space.discarded for space in handshake_spaces)
@@ -165,14 +169,14 @@ class ReceivingConnection(QuicConnection):
     def _discard_finished(self) -> None:
         """Remove streams that have ended; each allows the peer to open another (RFC 9000, 4.6)."""
         for stream_id in self._table.remove_finished():
-            is_opened_by_peer = (stream_id & 1) == self._is_client
+            is_opened_by_peer = (stream_id & 1) == self._is_client  # The lowest bit is set if the server opened it.
             if is_opened_by_peer:
                 self._stream_limit(stream_id).value += 1
 
     # --- packets
 
     def _receive_fast(self, established: Established, data: bytes, addr: NetworkAddress, now: float) -> bool:
-        """Process a datagram on the fast path. Return False, with nothing changed, if the engine must handle it."""
+        """Process a datagram on the fast path. Return False, with nothing changed, if aioquic must handle it."""
         host_cid = self.host_cid
         offset = 1 + len(host_cid)
         path = self._network_paths[0]
@@ -242,6 +246,7 @@ class ReceivingConnection(QuicConnection):
     # --- frames
 
     def _handle_ack_frame(self, context: QuicReceiveContext, frame_type: int, buf: Buffer) -> None:
+        """Tell aioquic which packets the fast path has sent, before it checks an ACK frame against that."""
         if context.epoch is _ONE_RTT:
             space: Any = self._spaces[_ONE_RTT]
             space.largest_sent_packet = self._packet_number - 1  # checked from aioquic 1.9 on
@@ -269,7 +274,7 @@ class ReceivingConnection(QuicConnection):
             if after is None:
                 break
             position = after
-        # The engine handles the remaining frames. It also reports the error for a packet without any frames.
+        # aioquic handles the remaining frames. It also reports the error for a packet without any frames.
         if position < end or not end:
             context = QuicReceiveContext(_ONE_RTT, self.host_cid, path, None, now, None)
             is_rest_eliciting = self._payload_received(context, frames[position:])[0]
@@ -313,8 +318,8 @@ class ReceivingConnection(QuicConnection):
         if stream is None:
             return None
         receiver = stream.receiver
-        stop = start + after - position
-        grown = stop - receiver.highest_offset
+        stop = start + after - position  # The offset in the stream after this frame.
+        grown = stop - receiver.highest_offset  # How much flow-control credit the frame uses.
         limit = self._local_max_data
         if receiver.is_finished or receiver._final_size is not None:
             return None

@@ -1,13 +1,13 @@
-"""Tracks sent and received packets for the fast paths, with less work per packet than aioquic (*the engine*) needs.
+"""Tracks sent and received packets for the fast paths, with less work per packet than aioquic needs.
 
 *Recovery* is QUIC's term for handling acknowledgements, detecting losses and measuring round-trip times (RFC 9002).
-``fast.py`` and ``fast_receive.py`` use the classes here in place of the engine's, and read and write ACK frames here.
+``fast.py`` and ``fast_receive.py`` replace some classes of aioquic with those here, and read and write ACK frames here.
 
 The rules of this file:
 
-* Loss detection, pacing and congestion control are the engine's own, with its state; only the code that leads to them
+* Loss detection, pacing and congestion control are aioquic's own, with its state; only the code that leads to them
   is shorter. Rare cases are left to the inherited code.
-* The engine measures the variation of round-trip times by their distance from the shortest round trip. If packets queue
+* aioquic measures the variation of round-trip times by their distance from the shortest round trip. If packets queue
   on the path, that distance is the whole queueing delay, and the probe timeout grows by four times as much. Here the
   variation is the distance from the smoothed round-trip time, as in RFC 9002, 5.3.
 * An acknowledgement visits only the packets that it acknowledges, and the packets sent before them. The latter are few,
@@ -36,7 +36,7 @@ _FIXED_RANGES = 3  # The fixed part of an ACK frame takes at most as much room a
 
 
 class SentPacket(QuicSentPacket):
-    """A 1-RTT packet in flight, without the lists that the engine's class creates in advance."""
+    """A 1-RTT packet in flight, without the lists that aioquic's class creates in advance."""
 
     epoch = tls.Epoch.ONE_RTT
     packet_type = QuicPacketType.ONE_RTT
@@ -66,7 +66,7 @@ class PacketRanges(RangeSet):
     def __init__(self) -> None:
         super().__init__()
         self.ranges = self._RangeSet__ranges
-        """The engine's private list of the ranges, in ascending order. The list object is never replaced."""
+        """aioquic's private list of the ranges, in ascending order. The list object is never replaced."""
 
     def add(self, start: int, stop: int | None = None) -> None:
         ranges = self.ranges
@@ -91,7 +91,7 @@ class PacketRanges(RangeSet):
 
 
 class Recovery(QuicPacketRecovery):
-    """The engine's recovery, with a shorter path for acknowledgements."""
+    """aioquic's recovery, with a shorter path for acknowledgements."""
 
     def on_loss_detection_timeout(self, *, now: float) -> None:
         """Handle a probe timeout, and double the next one within a limit."""
@@ -99,7 +99,7 @@ class Recovery(QuicPacketRecovery):
         self._pto_count = min(self._pto_count, _MAX_DOUBLINGS)
 
     def on_ack_received(self, *, ack_rangeset: RangeSet, ack_delay: float, now: float, space: QuicPacketSpace) -> None:
-        """Handle an acknowledgement that the engine has read."""
+        """Handle an acknowledgement that aioquic has read."""
         self.acknowledge(list(ack_rangeset), ack_delay, now, space)
 
     def register(self, packet: SentPacket, space: QuicPacketSpace, now: float) -> None:

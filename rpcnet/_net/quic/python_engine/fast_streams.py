@@ -1,25 +1,28 @@
 """Streams that report when they have something to do, so that a flush need not check all of them.
 
-aioquic, *the engine*, looks at every stream for each packet, which is slow with hundreds of calls in flight. So the
-connection's dict of streams is replaced with a :class:`StreamTable`. When the engine adds a stream, the table changes
-the classes of the stream and its two halves to the subclasses in this file, which keep the table's queues up to date.
+aioquic looks at every stream for each packet, which is slow with hundreds of calls in flight. So the connection's dict
+of streams is replaced with a :class:`StreamTable`. When aioquic adds a stream, the table changes the classes of the
+stream and of its sender and receiver to the subclasses in this file, which keep the table's queues up to date.
+
+*Credit* is QUIC's flow control: the offset in a stream up to which the receiver allows data.
 
 The rules of this file:
 
-* A stream with output waits in one of two queues: ``fresh`` if it has written little, and ``waiting`` if it has much to
-  send. Fresh streams go first, but every other packet starts with a waiting stream, so that neither kind starves.
+* A stream with output is in one of two queues. After a small write it is in ``fresh``. After a large write, or if its
+  output did not fit into a packet, it is in ``waiting``. Fresh streams go first, so that a small call does not wait
+  behind a bulk transfer. But if a packet has passed a waiting stream over, the next packet starts with one.
 * A queue keeps the order of arrival, never that of a hash or an address, so that simulated runs are reproducible.
 * ``sender.buffer_is_empty`` is False exactly while the stream is in a queue.
 * A table keeps no reference to a removed stream, which is therefore freed without the garbage collector.
-* The subclasses keep every method of the engine's classes, so the engine's own code still works with these streams.
-* When bytes arrive out of order, the engine allocates memory for the gap before them too. Up to aioquic 1.7, it also
-  grants credit by the highest offset instead of by what has arrived, so a peer could make the gaps grow without end.
-  So the bytes out of order, including the missing bytes, are limited here.
-* From aioquic 1.9 on, the engine closes a connection whose stream has more than 64 gaps. Many small packets on a path
+* The subclasses keep every method of aioquic's classes, so aioquic's own code still works with these streams.
+* When bytes arrive out of order, aioquic allocates memory for the gap before them too. Up to version 1.7, it also
+  grants credit by the highest offset that it has seen, so a peer could make the gaps grow without end. So the table
+  limits the memory of such bytes, including the gaps.
+* From version 1.9 on, aioquic closes a connection whose stream has more than 64 gaps. Many small packets on a path
   that loses or reorders them exceed that, so the limit here is ``_MAX_GAPS``, for every version.
 """
 
-# ruff: noqa: SLF001 - this file knows the private names of the engine
+# ruff: noqa: SLF001 - this file knows the private names of aioquic
 
 from __future__ import annotations
 
@@ -43,29 +46,29 @@ _MAX_GAPS = 1024
 """The limit of separate parts of a stream that wait for missing data between them."""
 
 GRANTS_BY_DELIVERY = hasattr(connection, "MAX_WINDOW_GROWTH")
-"""Whether the engine grants credit by delivered data (from aioquic 1.8 on) or by the highest offset."""
+"""Whether aioquic grants credit as data is delivered in order (from 1.8 on), and not by the highest offset seen."""
 _TOO_MANY_RANGES: type[Exception] | tuple[()] = getattr(stream, "TooManyRangesError", ())
-"""The engine's error for too many gaps. In versions without that error, the empty tuple catches nothing."""
+"""aioquic's error for too many gaps. In versions without that error, the empty tuple catches nothing."""
 
 
 class StreamTable(dict[int, QuicStream]):
     """The streams of a connection by number, and those that have something to do.
 
-    The engine creates its own streams; the table converts them to :class:`Stream`.
+    aioquic creates the streams, and the table converts them to :class:`Stream`.
     """
 
     def __init__(self, max_out_of_order: int) -> None:
         super().__init__()
         self.max_out_of_order = max_out_of_order
-        """The limit of bytes that may wait for earlier ones in all streams, including the missing ones."""
+        """The limit of the bytes that all streams may buffer behind a gap, including the size of the gaps."""
         self.out_of_order = 0
         """The number of bytes that count towards :attr:`max_out_of_order`."""
         self.unacknowledged = 0
         """Stream bytes that are not acknowledged, whether sent or not."""
         self.fresh: deque[Stream] = deque()
-        """Streams with little output since their last packet."""
+        """Streams with a small write, which have not been served since."""
         self.waiting: deque[Stream] = deque()
-        """Streams with more output than fits into a packet or two."""
+        """Streams with a large write, or with output left after their last packet."""
         self.controls: dict[int, Stream] = {}
         """Streams with a frame other than data to send: a reset, or a request to stop."""
         self.limits: dict[int, Stream] = {}
@@ -73,11 +76,12 @@ class StreamTable(dict[int, QuicStream]):
         self.finished: list[Stream] = []
         """Streams that have ended in both directions since the last check."""
         self._owes_waiting = False
-        """Whether a fresh stream went before a waiting stream in this packet."""
+        """Whether a fresh stream went before a waiting stream in the current packet."""
         self._turn_of_waiting = False
         """Whether this packet must start with a waiting stream, because the previous packet owed one."""
 
     def __setitem__(self, stream_id: int, stream: QuicStream) -> None:
+        """Add a stream that aioquic has created, and convert it to the classes of this file."""
         stream.__class__ = Stream
         stream.sender.__class__ = StreamSender
         stream.receiver.__class__ = StreamReceiver
@@ -117,9 +121,9 @@ class StreamTable(dict[int, QuicStream]):
             self.finished.append(stream)
 
     def has_received(self, stream: Stream) -> None:
-        """Record a stream if the peer should get more credit on it."""
+        """After data has arrived on a stream, record the stream if the peer should get more credit on it."""
         if stream.owes_limit:
-            self.limits[stream.stream_id or 0] = stream
+            self.limits[stream.stream_id or 0] = stream  # aioquic's type allows None, but these streams all have ids.
 
     def remove_finished(self) -> list[int]:
         """Remove the streams that have ended, and return their numbers."""
@@ -154,7 +158,7 @@ class StreamTable(dict[int, QuicStream]):
         return list(dict.fromkeys((*self.controls.values(), *self.fresh, *self.waiting)))
 
     def requeue(self, streams: Iterable[QuicStream]) -> None:
-        """Rebuild the queues from the engine's own queue, after the engine has written packets itself."""
+        """Rebuild the queues after aioquic has written packets without the fast path; ``streams`` is its own queue."""
         converted = [stream for stream in streams if isinstance(stream, Stream)]
         self.fresh.clear()
         self.waiting = deque(stream for stream in converted if not stream.sender.buffer_is_empty)
@@ -175,7 +179,11 @@ class StreamSender(QuicStreamSender):
         | sent, and not all acknowledged    | never sent         |
 
     Within the sent part, ``_lost`` has the ranges to send again, and ``_islands`` has the ranges that were acknowledged
-    before the bytes in front of them.
+    although earlier bytes were not. Both are plain lists, for fast reading. They are changed only through the range
+    sets that own them, ``_pending`` and ``_acked``.
+
+    ``_buffer_fin`` is the offset of the stream's end, once that is written, and ``_pending_eof`` says that the end
+    still has to be sent.
     """
 
     def adopt(self, table: StreamTable) -> None:
@@ -186,7 +194,7 @@ class StreamSender(QuicStreamSender):
         self._renew_ranges()
 
     def _renew_ranges(self) -> None:
-        """Clear the ranges of lost bytes and of those acknowledged out of order, and keep their inner lists at hand."""
+        """Start without any lost bytes, and without any bytes that were acknowledged out of order."""
         self._pending = PacketRanges()
         self._acked = PacketRanges()
         self._lost = self._pending.ranges
@@ -253,7 +261,7 @@ class StreamSender(QuicStreamSender):
         return start, self._buffer[start - base : stop - base], ends
 
     def get_frame(self, max_size: int, max_offset: int | None = None) -> QuicStreamFrame | None:
-        """Take the content of the next frame, for the engine's own code."""
+        """Take the content of the next frame, for aioquic's own code."""
         if max_size < 0:
             return None
         taken = self.take(max_size, self._buffer_stop if max_offset is None else max_offset)
@@ -271,7 +279,7 @@ class StreamSender(QuicStreamSender):
             return
         if start == self._buffer_start and not self._islands:  # The usual case: acknowledged in order.
             self._forget(stop - start)
-        elif stop > start:
+        elif stop > start:  # Record the range. If it closes the gap at the front, the first island can be freed.
             self._acked.add(start, stop)
             first = self._islands[0]
             if first.start == self._buffer_start:
@@ -329,7 +337,7 @@ class StreamReceiver(QuicStreamReceiver):
 
     table: StreamTable
     _pulled: bytes
-    """The bytes last taken from the front of the buffer."""
+    """The bytes last taken from the front of the buffer; kept for the case of too many gaps in ``handle_frame``."""
 
     def _pull_data(self) -> bytes:
         self._pulled = super()._pull_data()
@@ -346,7 +354,8 @@ class StreamReceiver(QuicStreamReceiver):
             raise QuicConnectionError(QuicErrorCode.FLOW_CONTROL_ERROR, QuicFrameType.STREAM_BASE, why)
         try:
             event = super().handle_frame(frame)
-        except _TOO_MANY_RANGES:  # The engine has stored the bytes before it raises, so only the event is missing.
+        except _TOO_MANY_RANGES:
+            # Ignore aioquic's own limit of gaps. It stores the bytes before it raises, so only the event is missing.
             event = StreamDataReceived(self._pulled, False, self._stream_id or 0) if self._pulled else None  # noqa: FBT003
         self.table.out_of_order += len(self._buffer) - waiting
         if len(self._ranges) > _MAX_GAPS:
@@ -400,7 +409,7 @@ class Stream(QuicStream):
 
     @property
     def is_half_used(self) -> bool:
-        """Whether the engine would grant more credit."""
+        """Whether aioquic would grant more credit."""
         limit = self.max_stream_data_local
         if GRANTS_BY_DELIVERY:
             return (limit - self.receiver._buffer_start) * 2 < self.max_stream_data_local_window
