@@ -553,7 +553,9 @@ class EndpointIdentity(Generic[C_co]):
             certificates = [parse_certificate(der) for der in shown]
             name = self.security.verify(certificates[0] if shown else None, certificates[1:], now)
             begins, ends = zip(*map(validity_of, certificates), strict=True)
-            process = _Process(Proof(name, min(ends), shown), max(begins), process.memory if process else Memory())
+            # The chain is valid only while all of its certificates are.
+            proof = Proof(name, min(ends), shown)
+            process = _Process(proof, max(begins), process.memory if process else Memory())
         if self.security.issues_per_process:
             self._processes.renew(shown, process)
         return process

@@ -113,6 +113,9 @@ _MAX_UNREAD_OFFERS = 1 << 16
 _UPLOAD_PAUSE = 1.0
 """Seconds without a new byte after which an incomplete request no longer counts as arriving."""
 _CANCELLED = encode_error(CallCancelled("given up by the caller"))
+# Values of the outcome in an ERROR frame; `RETURNED` and `MISSING_PART` are further values.
+_MAY_HAVE_RUN = 0
+_NEVER_RAN = 1
 
 
 class Binding(enum.Enum):
@@ -428,9 +431,10 @@ class ServerSession(Session):
     @property
     def is_uploading(self) -> bool:
         """Whether a large request is arriving."""
-        since = trio.current_time() - _UPLOAD_PAUSE
+        recently = trio.current_time() - _UPLOAD_PAUSE
+        # Look for a stream whose first frame has begun (`counted`), is not complete (no call id yet), and still grows.
         return any(
-            stream.counted and stream.call_id is None and stream.since > since for stream in self._streams.values()
+            stream.counted and stream.call_id is None and stream.since > recently for stream in self._streams.values()
         )
 
     def send_offer(self, number: int, offer: Offer) -> None:
@@ -498,8 +502,13 @@ class ServerSession(Session):
     def refuse(self, call: IncomingCall, error: StatusError) -> None:
         """Send the error that a call ended with."""
         body = encode_error(error, self.message_limit)
-        # The outcome tells the client whether it may safely send the call again: 0 if the handler may have run.
-        outcome = RETURNED if error.never_ran and isinstance(error, Returned) else int(error.never_ran)
+        # The outcome tells the client whether it may safely send the call again.
+        if not error.never_ran:
+            outcome = _MAY_HAVE_RUN
+        elif isinstance(error, Returned):
+            outcome = RETURNED
+        else:
+            outcome = _NEVER_RAN
         head = encode_head(FrameKind.ERROR, call.call_id, error.status, outcome, len(body))
         self._send(call, head, body)
 
@@ -852,8 +861,7 @@ class ServerSession(Session):
     def _refuse_unaccepted(self, call: IncomingCall, message: str) -> None:
         """Refuse a call that has reached a limit of the connection, and is not counted as in flight."""
         body = encode_error(ResourceExhausted(message))
-        never_ran = 1
-        frame = encode_frame(FrameKind.ERROR, call.call_id, ResourceExhausted.status, never_ran, body)
+        frame = encode_frame(FrameKind.ERROR, call.call_id, ResourceExhausted.status, _NEVER_RAN, body)
         if call.own_stream:
             self.write_last(call.stream_id, frame)
         else:

@@ -369,7 +369,7 @@ class FastConnection(ReceivingConnection):
         start, data, ends = taken
         size = len(data)
         self._remote_max_data_used += sender.highest_offset - highest
-        kind = _KINDS[(_OFFSET if start else 0) | ends]
+        kind = _KINDS[(_OFFSET if start else 0) | (_FIN if ends else 0)]
         parts += (kind, stream.prefix, encoded_offset, (size | _LENGTH_BYTES).to_bytes(2, "big"), data)
         handlers.append((sender.on_data_delivery, (start, start + size, ends)))
         return header + size

@@ -346,10 +346,11 @@ class StreamReceiver(QuicStreamReceiver):
     def handle_frame(self, frame: QuicStreamFrame) -> StreamDataReceived | None:
         """Store the bytes of a frame; return those that are now in order."""
         was_finished = self.is_finished
-        waiting = len(self._buffer)
+        buffered_before = len(self._buffer)
         # By how many bytes this frame makes the buffer grow, including any gap before the frame.
-        ahead = frame.offset + len(frame.data) - self._buffer_start - waiting
-        if frame.offset > self._buffer_start and self.table.out_of_order + ahead > self.table.max_out_of_order:
+        growth = frame.offset + len(frame.data) - self._buffer_start - buffered_before
+        is_out_of_order = frame.offset > self._buffer_start
+        if is_out_of_order and self.table.out_of_order + growth > self.table.max_out_of_order:
             why = "too many bytes out of order"
             raise QuicConnectionError(QuicErrorCode.FLOW_CONTROL_ERROR, QuicFrameType.STREAM_BASE, why)
         try:
@@ -357,7 +358,7 @@ class StreamReceiver(QuicStreamReceiver):
         except _TOO_MANY_RANGES:
             # Ignore aioquic's own limit of gaps. It stores the bytes before it raises, so only the event is missing.
             event = StreamDataReceived(self._pulled, False, self._stream_id or 0) if self._pulled else None  # noqa: FBT003
-        self.table.out_of_order += len(self._buffer) - waiting
+        self.table.out_of_order += len(self._buffer) - buffered_before
         if len(self._ranges) > _MAX_GAPS:
             raise QuicConnectionError(QuicErrorCode.INTERNAL_ERROR, QuicFrameType.STREAM_BASE, "too many gaps")
         stream = self.table.get(self._stream_id or 0)
@@ -371,10 +372,10 @@ class StreamReceiver(QuicStreamReceiver):
         self, *, final_size: int, error_code: int = QuicErrorCode.NO_ERROR, **more: int | None
     ) -> StreamReset | None:
         was_finished = self.is_finished
-        waiting = len(self._buffer)
+        buffered_before = len(self._buffer)
         event = super().handle_reset(final_size=final_size, error_code=error_code, **more)
         if self.is_finished and not was_finished:
-            self.table.out_of_order -= waiting
+            self.table.out_of_order -= buffered_before
             self._buffer.clear()
             self.table.may_have_ended(self._stream_id or 0)
         return event
