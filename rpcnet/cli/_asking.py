@@ -226,7 +226,7 @@ class Question:
         if node is None and (changes_it or not seeds):
             node = LOCAL
         async with AsyncExitStack() as stack:
-            if node is not None and ":" in node:
+            if node is not None and ":" in node:  # An address can be dialled. A name must be looked up in the cluster.
                 yield (await self._connect(stack, node)).stub
             else:
                 client = await self._connect_cluster(stack, seeds)
@@ -253,9 +253,12 @@ class Question:
     ) -> AsyncGenerator[Members, None]:
         """Yield the nodes that the options allow a command to ask.
 
-        If ``--node`` is an address, or no option selects a node, this first connects directly to that address or to the
-        local node. The rest of the cluster is only looked up when the command needs it. That must happen in the task
-        and the cancel scopes in which this context was entered, because this context closes the connections.
+        The result has two parts, so that a command only connects to the whole cluster if it has to:
+
+        * ``first`` is a direct connection: to ``--node`` if that is an address, or to the local node if no option
+          selects a node. Otherwise it is None.
+        * ``find`` looks up all eligible nodes. It adds its connections to this context, so the command must call it in
+          the same task and the same cancel scopes in which it has entered this context.
         """
         seeds = split_seeds(self.seeds)
         selector = Selector.parse(where or "")
@@ -283,6 +286,7 @@ class Question:
                 if not nodes:
                     raise self._no_workers_error(client.registry.nodes(), where)
                 nodes.sort(key=lambda node: (node.state is not rpcnet.NodeState.ALIVE, node.address not in seeds))
+                # Unless the user has named a node, a command may also let the client balance its calls over the nodes.
                 balanced = partial(client.stub, where=selector) if self.node is None else None
                 return [
                     Member(node.name, partial(client.stub, node=node.id), node.services, balanced) for node in nodes

@@ -64,7 +64,7 @@ async def _save(results: AsyncIterator[bytes], files: Transfer, target: Path, pr
     if target == PIPE:
         async for block in counted(results, progress):
             await write_output(block)
-    elif files.overlap:
+    elif files.overlap:  # A resumed download repeats the end of the saved part, which is compared and then skipped.
         async with aclosing(files.after_overlap(results)) as rest:
             await rpcnet.save_file(target, rest, start=files.start, progress=progress)
     else:
@@ -72,7 +72,10 @@ async def _save(results: AsyncIterator[bytes], files: Transfer, target: Path, pr
 
 
 def _without_optional_frames(method: MethodSchema) -> MethodSchema:
-    """Return the method without the fields that also work without frames, because they have an ``older_type``."""
+    """Return the method without the fields that also work without frames, because they have an ``older_type``.
+
+    That is the type which the same field had in release 0.4.0.
+    """
     definitions = {
         name: attrs.evolve(named, fields=tuple(field for field in named.fields if field.older_type is None))
         for name, named in method.definitions.items()

@@ -1,12 +1,17 @@
 """Reads the TOML file of ``--config``, for ``rpcnet run`` and ``rpcnet agent``.
 
-A file has three kinds of content, and each has its own function::
+A file has three kinds of content::
 
-    bind = "0.0.0.0:7946"  # an option of the command: `read_file` makes it the option's default
-    [gossip]  # a *part* of NodeConfig: `configured` applies it to the profile
+    bind = "0.0.0.0:7946"  # an option of the command
+
+    [gossip]  # a *part*: a group of settings in rpcnet.NodeConfig
     max_members = 500
-    [arguments]  # arguments for the application: `arguments_in`
+
+    [arguments]  # arguments for the user's application
     model = "small"
+
+Each kind has its own function. ``read_file`` makes the options the defaults of the command line. ``configured`` applies
+the parts to the *profile*, the ``NodeConfig`` that ``--profile`` has chosen. ``arguments_in`` returns the arguments.
 
 The rules of this file:
 
@@ -14,8 +19,10 @@ The rules of this file:
 * The other settings have their names from :class:`rpcnet.NodeConfig`.
 * Names may be written in capitals, and with dashes instead of underscores. But the names and values of tags, and the
   names of the application's arguments, are kept as they are written.
-* Nothing is ignored. An error names the file, the line, the cause and the fix. ``tomllib`` does not report the lines of
-  keys, so ``_File._line`` searches the text for the *origin* of a value: the names of its tables, and its own name.
+* Nothing is ignored. An error names the file, the line, the cause and the fix.
+
+``tomllib`` does not report the lines of keys. So methods pass on the *origin* of a value, such as ``"gossip",
+"max_members"``: the names of its tables, and its own name. ``_File._line`` searches the text for these names.
 """
 
 from __future__ import annotations
@@ -58,9 +65,11 @@ _PARTS = ("gossip", "detector", "partition", "rpc", "supervision")
 _LISTS = ("middleware", "client_middleware", "propagate_metadata", "log_metadata")
 """The options that take a list of strings."""
 _OF_REQUESTS = ("access_log", "prefer_zone", "tracebacks", *_LISTS)
+"""The options that affect how calls are made and served."""
 _OF_RUN = ("workers", "kill_after", "max_calls", "max_calls_jitter", "max_memory", *_OF_REQUESTS)
 """The options that only ``rpcnet run`` has."""
 _KNOWN = (*_OPTIONS, *_OF_RUN, "seeds", "tags", "arguments", *_OF_NODES, *_PARTS)
+"""Every name that may occur at the top level of a file."""
 
 _STRATEGIES = {kind.__name__: kind for kind in (rpcnet.KeepMajority, rpcnet.StaticQuorum, rpcnet.KeepOldest)}
 """The values for ``strategy`` in the table ``[partition]``."""
@@ -76,6 +85,7 @@ def read_file(context: typer.Context, path: Path | None) -> Path | None:
         return None
     file = _File(path)
     options = {name: file.option(context, name) for name in (*_OPTIONS, *_OF_RUN) if name in file.settings}
+    # Only `rpcnet run` has an application. `rpcnet agent` must reject the settings for an application.
     runs_application = any(parameter.name == "application" for parameter in context.command.params)
     if not runs_application:
         file.refuse_any(*_OF_RUN, "arguments")
@@ -84,12 +94,15 @@ def read_file(context: typer.Context, path: Path | None) -> Path | None:
         options["seeds"] = file.seeds()
     if "tags" in file.settings:
         options["tags"] = [f"{key}={value}" for key, value in file.tags()]
-    context.default_map = {**(context.default_map or {}), **options}
+    context.default_map = {
+        **(context.default_map or {}),
+        **options,
+    }  # typer looks here for options that were not given.
     return path
 
 
 def configured(config: rpcnet.NodeConfig, path: Path | None) -> rpcnet.NodeConfig:
-    """Return a profile with the overrides from a file, if there is one.
+    """Return ``config`` with the changes that a file makes to it; unchanged if there is no file.
 
     Raises:
         ConfigError: a setting does not exist, or is out of range; the message names file, line and rule.
@@ -216,8 +229,8 @@ class _File:
     def warn_of_misplaced_settings(self) -> None:
         """Warn of settings that have ended up in ``[tags]`` or ``[arguments]``, which accept any name.
 
-        This happens when a line is appended to a file, because in TOML that line belongs to the last table. A key in
-        quotes gets no warning.
+        This happens when a user appends ``log_level = "debug"`` to a file, because in TOML that line belongs to the
+        last table. A user who really wants such a tag can write the key in quotes, which avoids the warning.
         """
         places = _places()
         # Fewer names are suspicious among the arguments. A name such as `workers` is usual for an argument, and an
@@ -290,7 +303,7 @@ class _File:
         return value
 
     def configured(self, config: rpcnet.NodeConfig) -> rpcnet.NodeConfig:
-        """Return a profile with the overrides from this file."""
+        """Return ``config`` with the changes that this file makes to its plain fields and to its parts."""
         changes = {name: self.settings[name] for name in _OF_NODES if name in self.settings}
         for part in _PARTS:
             if part in self.settings:
@@ -314,7 +327,10 @@ class _File:
             self._refuse(str(error), *origin)
 
     def _strategy(self, value: Any) -> rpcnet.QuorumStrategy | None:
-        """Return a quorum strategy, given its name, or a table that maps its name to its arguments."""
+        """Return the quorum strategy that a value names; None for ``"none"``.
+
+        The value is either a name such as ``"KeepMajority"``, or a table that maps one name to its keyword arguments.
+        """
         if isinstance(value, dict) and len(value) == 1:
             [(name, settings)] = value.items()
         else:
@@ -366,8 +382,8 @@ class _File:
 
     def _line(self, *origin: str) -> str:
         """Return a prefix such as ``"line 3: "`` for the setting at this origin; empty if its line is not found."""
+        # For ("gossip", "max_members"), find the first line with `gossip`, and from there on the first with the key.
         number = 0
-        # Search each name from the line of the previous name on, and only to the left of `=` and of comments.
         for name in origin:
             whole_word = re.compile(rf"(?<![\w-]){re.escape(name).replace('_', '[-_]')}(?![\w-])", re.IGNORECASE)
             first = max(1, number)

@@ -8,9 +8,9 @@ The rules of this file:
 * Each setting takes effect, or is overridden from a source with higher precedence, or is named in a warning or an
   error.
 * A warning never shows the value of a setting, which may be a credential.
-* A long-running command such as ``run`` or ``gateway`` has an environment of its own. So it warns of every ``RPCNET_*``
-  variable that only other commands read. Short commands such as ``ping`` do not warn, because probes and operators run
-  them in the environment of a node.
+* A long-running command such as ``run`` or ``gateway`` warns of every ``RPCNET_*`` variable that it does not read,
+  because the variables in its environment were probably meant for it. Short commands such as ``ping`` do not warn,
+  because health probes and operators run them in the environment of a node, with all of that node's variables.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ def warn_unused(setting: str, reason: str) -> None:
 
 
 def source_of(context: typer.Context, name: str) -> str | None:
-    """Return the name of the option, variable or key that has set a parameter; None if it has its default value."""
+    """Return what has set a parameter, such as "--bind", "RPCNET_BIND" or "bind in node.toml"; None for its default."""
     parameter = next((parameter for parameter in context.command.params if parameter.name == name), None)
     source = context.get_parameter_source(name)
     if parameter is None or source is None or source.name == "DEFAULT":
         return None
     if source.name == "ENVIRONMENT":
-        variables = _variables_of(parameter)
+        variables = _variables_of(parameter)  # If an option has several variables, the first that is set counts.
         return next((variable for variable in variables if os.environ.get(variable)), variables[0])
     if source.name == "DEFAULT_MAP":
         return f"{name} in {context.params['file']}"
@@ -63,6 +63,7 @@ def warn_of_other_variables(context: typer.Context, *, reads: Collection[str] = 
         used.update(_variables_of(option))
     for variable in (*VARIABLES, *ALIASES):
         # The command may have an option of the same name that does not read the variable, as `gateway --bind` does.
+        # The warning then suggests that option, and is not needed if the user has passed the option already.
         name = variable.removeprefix("RPCNET_").lower()
         if os.environ.get(variable) and variable not in used and not is_on_command_line(context, name):
             hint = f"; pass {options[name].opts[0]}" if name in options else ""
@@ -80,24 +81,28 @@ def warn_of_unused_secret(context: typer.Context) -> None:
 
 
 def variables_read(context: typer.Context, *, for_workers: bool = False) -> list[str]:
-    """Return the variables that the command reads before it imports the application.
+    """Return the environment variables that the user's application must not set, because that would be too late.
 
-    If the application sets one of them, as ``load_dotenv()`` does, that is too late and causes a warning. Variables
-    that an option overrides anyway are left out.
+    The command reads its options before it imports the application. So if the application sets ``RPCNET_BIND``, as
+    ``load_dotenv()`` may do, that has no effect. The caller watches the returned variables, and warns if one changes.
+    Variables that an option on the command line overrides anyway are left out.
 
     Args:
         context: the command.
-        for_workers: whether worker processes import the application, so that the node sees no variable that it sets.
+        for_workers: whether only worker processes import the application. The node then runs in another process, and
+            never sees a variable that the application sets.
     """
     names = []
     for option in context.command.params:
         if not is_on_command_line(context, str(option.name)):
             names += _variables_of(option)
+    # The secret is different: the node reads it after the import, and also reads the name of the cluster then, unless
+    # that was set before. So the application may set these two variables, if it runs in the process of the node.
     uses_secret = source_of(context, "cert") is None
     if uses_secret and for_workers:
         names.append(SECRET_VARIABLE)
     elif uses_secret and source_of(context, "cluster") is None:
-        names.remove("RPCNET_CLUSTER")  # This variable is read again together with the secret, after the import.
+        names.remove("RPCNET_CLUSTER")
     return names
 
 

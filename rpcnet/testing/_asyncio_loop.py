@@ -2,7 +2,8 @@
 
 A real asyncio loop reads the real clock and blocks in ``select``, so it cannot run in virtual time. ``SimulatedLoop``
 keeps its own callbacks and timers instead, and an ordinary Trio task runs them. Each simulated process that uses
-asyncio gets such a loop through ``open_loop``. A *bridge* (``AsyncioBridge``) lets the two libraries call each other.
+asyncio gets such a loop through ``open_loop``. A simulated *process* is the tree of Trio tasks that runs one node or
+one program of the user. A *bridge* (``AsyncioBridge``) lets Trio code and asyncio code call each other.
 
 The rules of this file:
 
@@ -190,6 +191,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         """Start a Trio function, and return a future for its result. Cancelling the future cancels the function."""
 
         def deliver() -> None:
+            """Pass the outcome of the Trio function to the future. This is called when the function has ended."""
             if future.done() or isinstance(task.failure, asyncio.CancelledError | trio.Cancelled):
                 future.cancel()
             elif task.failure is not None:
@@ -254,11 +256,13 @@ class SimulatedLoop(asyncio.BaseEventLoop):
                 handle = self._soon.popleft()
                 if not handle.cancelled():
                     handle._run()
+        # Forget the failed tasks whose exception was retrieved meanwhile; see `_on_task_done`.
         self._failed = [(task, failed_at) for task, failed_at in self._failed if task._log_traceback]
 
     @contextmanager
     def _as_running_loop(self) -> Iterator[None]:
         """Make the code inside the block see this loop, and not Trio, as the running event loop."""
+        # Save what is replaced below. `sniffio` is how libraries find out whether they run in Trio or in asyncio.
         outer_hooks = sys.get_asyncgen_hooks()
         outer_library = sniffio.thread_local.name
         outer_loop = sys.modules["_asyncio"]._get_running_loop()
@@ -277,6 +281,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             sys.set_asyncgen_hooks(*outer_hooks)
 
     def _close_generator(self, generator: AsyncGenerator[Any, Any]) -> None:
+        """Close an async generator that was garbage collected before its end, in a task, as asyncio does."""
         if not self.is_closed():
             self.call_soon_threadsafe(lambda: self.create_task(_close(generator)))
 
@@ -369,6 +374,7 @@ def _as_completed(fs: Iterable[Any], **options: Any) -> Any:
 
 
 async def _unwrap(error: Error) -> None:
+    """Raise an error. As a task, this makes the error appear in that task's nursery."""
     error.unwrap()
 
 
@@ -381,6 +387,12 @@ async def open_loop(process: Process, report: Report, cleanup_timeout: float) ->
     """Run a simulated loop for the duration of a block, and yield its bridge.
 
     Tasks that are still running when the block ends are cancelled, and get ``cleanup_timeout`` seconds to end.
+
+    There are three nested nurseries, so that each task outlives the tasks that need it:
+
+    * ``outer`` surrounds the caller's block, and contains the task ``serve``.
+    * ``running`` contains the task that runs the loop.
+    * ``for_asyncio`` contains the Trio functions that asyncio code has started.
     """
     block_ended = trio.Event()
 

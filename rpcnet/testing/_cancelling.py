@@ -126,6 +126,7 @@ def _watched(
     value: Any = None
     error: BaseException | None = None
     while True:
+        # Resume the coroutine, until it waits again. It then yields a *trap*: a request to Trio's scheduler.
         try:
             trap = coroutine.send(value) if error is None else coroutine.throw(error)
         except StopIteration as stop:
@@ -136,6 +137,7 @@ def _watched(
             value = yield trap
         except BaseException as thrown:  # noqa: BLE001 - thrown into the coroutine
             error = thrown
+        # The scheduler has answered the trap with an outcome. Look at it, before the coroutine gets it.
         if isinstance(value, outcome.Error) and isinstance(value.error, trio.Cancelled):
             if scope.cancel_called:  # Otherwise one of the function's own timeouts has expired.
                 cancellation.delivered += 1

@@ -108,7 +108,7 @@ class NodeClocks:
         """Convert all deadlines again after a clock has changed. The first call also switches to local times."""
         if self._deadlines is None:
             self._deadlines = ConvertedDeadlines(self._true_deadline)
-            self._read.__setstate__((self._current_time, (), None, None))
+            self._read.__setstate__((self._current_time, (), None, None))  # Redirect the `partial`; see `__init__`.
         self._deadlines.map_again()
 
     def _current_time(self) -> float:
@@ -135,7 +135,7 @@ class NodeClocks:
             return deadline
         root = next((ancestor for ancestor in ancestry(task) if ancestor in self._clocks), None)
         if root is None or root.parent_nursery is None:
-            return deadline
+            return deadline  # The task belongs to no node.
         if encloses(scope, root.parent_nursery):
             return deadline  # The scope surrounds the whole node, so it was entered outside.
         return self._clocks[root].true(deadline)

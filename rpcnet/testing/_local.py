@@ -129,6 +129,7 @@ def open_local_cluster(
 
     @asynccontextmanager
     async def opened(wrap: Callable[[rpcnet.Node], Any]) -> AsyncGenerator[LocalCluster, None]:
+        """Run the nodes and the client in Trio. ``wrap`` converts each node to the object that the test gets."""
         async with nodes.running(), rpcnet.connect_cluster(nodes.addresses, security=options.get("security")) as client:
             yield LocalCluster(nodes, client, wrap)
 
@@ -136,7 +137,8 @@ def open_local_cluster(
         return opened(lambda node: node)
     from rpcnet._asyncio import guest, managers, views  # noqa: PLC0415 - Trio programs do not import asyncio
 
-    # The nodes need Trio, so the block runs in a Trio guest run, and the test gets asyncio views of the nodes.
+    # The test runs in asyncio, but the nodes need Trio. So `BridgedBlock` enters `opened` in a Trio guest run on the
+    # test's loop, and the test gets *views*: proxies of the nodes and the client, whose methods asyncio can await.
     return managers.BridgedBlock(lambda: opened(lambda node: views.View(node, guest.bridge_here())), None, views.shown)
 
 

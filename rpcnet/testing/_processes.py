@@ -1,18 +1,26 @@
 """The part of ``SimulatedCluster`` that starts, observes and kills simulated processes.
 
-A simulated *process* is a tree of Trio tasks. It runs either a node from ``start``, or a *program* from ``spawn``: an
-async function of the user. The *scenario* is the test's own async function. A *strict* process gets virtual time and
-seeded randomness from the standard library too. Programs are always strict, and ``run(strict=True)`` makes the scenario
-and all nodes strict.
+The words of this file:
 
-A *host* is the ``SimulatedNode`` on which a process runs. The host stays the same at a restart, and gets a new process.
+* The *scenario* is the test's own async function.
+* A simulated *process* is a tree of Trio tasks. It runs either a node from ``SimulatedCluster.start``, or a *program*
+  from ``spawn``: an async function of the user, which opens its own nodes, servers or clients.
+* A *host* is the ``SimulatedNode`` on which a process runs. At a restart, the same host gets a new process.
+* A *strict* process gets virtual time and seeded randomness from the standard library too (``_virtual.py``). Programs
+  are always strict, and ``run(strict=True)`` makes the scenario and all nodes strict.
+
+The root task of a process is ``_live``, and its calls nest like this::
+
+    _live                       gives the task the clock and the environment of its host
+      _run_with_background      opens a nursery for helper tasks
+        _run_node               enters the node, and records its events; or else:
+        _run_program            calls the program, and reports how it has ended
 
 A real crash runs no ``finally``, but the only way to end a Trio task is to let it unwind. So a process dies in stages:
 
-1. ``_kill`` takes the host off the network and freezes the tasks (``_pausing.py``), so that they run no more code.
-2. ``_finish_killing`` cancels the frozen tasks. They still do not run, but the cancellation takes them out of the
-   queues of locks and channels that they share with other processes. This is a separate task, for two reasons: Trio has
-   already chosen the tasks of its current iteration, which may still take a step, and a process may kill itself.
+1. ``_kill`` takes the host off the network, and *freezes* the tasks: the scheduler skips them (``_pausing.py``).
+2. ``_finish_killing`` cancels the frozen tasks. They still do not run. But a cancelled task stops waiting, so a lock or
+   a channel that it shares with other processes is not handed to a dead task.
 3. ``_unwind`` lets the tasks run to their end, but only after the scenario is over (``_killing.py``).
 
 A failed ``assert`` in any process fails the run. In a strict process, so does every exception that its program raises,
@@ -52,11 +60,13 @@ from ._observing import CallRecorder, Calls, described, recorded_log
 from ._virtual import virtual_machine
 
 RETRY_INTERVAL = 1.0
-"""Seconds after which a process that has reached no seed starts again, during a schedule."""
+"""Seconds after which a process starts again, if it could not join while a fault schedule was injecting faults."""
 _DEAD = "dead"
 """The reason for which the tasks of a killed process are frozen."""
 _MAX_INTACT = 10
-"""This many recently killed processes keep their connections, because the scenario may still be looking at them."""
+"""How many recently killed processes keep their connections, because the scenario may still be looking at them. Older
+ones drop their connections, to save memory.
+"""
 
 
 @attrs.define(eq=False)
@@ -104,7 +114,11 @@ def _describe(event: ClusterEvent) -> str:
 
 
 class Processes(HostFaults):
-    """Runs the processes of a cluster."""
+    """Runs the processes of a cluster. ``SimulatedCluster`` derives from this class, and calls its private methods.
+
+    The base classes provide ``_network``, the ``_clocks`` of the hosts, the scheduler's ``_queue``, ``_note``, which
+    adds an entry to the trace, and ``_notify``, which wakes the tasks that wait for a change in the cluster.
+    """
 
     def __init__(self, nursery: trio.Nursery, network: MemoryNetwork, recorder: Recorder) -> None:
         super().__init__(nursery, network, recorder)
@@ -113,8 +127,11 @@ class Processes(HostFaults):
         self._trees: dict[Process, None] = {}
         """The processes whose tasks still exist, including killed processes; the oldest first."""
         self._recently_dead: list[Process] = []
+        """The killed processes that still have their connections; see ``_MAX_INTACT``."""
         self._opener = ShieldOpener()
+        """Removes the shields of cancel scopes in the processes that unwind."""
         self._calls = Calls()
+        """Numbers the calls, so that the trace can connect the entries of a caller and of a server."""
         self._n_processes = 0
         """How many processes were ever started."""
         self._n_schedules = 0
@@ -130,10 +147,12 @@ class Processes(HostFaults):
         self._environment.process = self._scenario
         self._scenario.is_strict = supervision.is_strict
         self._scenario.seed = str(supervision.seed)
+        # Every node, server and client of this run reports to these hooks when it opens.
         run_observer.set(
             RunObserver(self._on_endpoint, self._on_node, lambda: self._calling().background, self._open_loop)
         )
-        # A large argument that an earlier run has left for the garbage collector would look as if it were sent again.
+        # The codec remembers the large arguments that are still in memory. An argument that an earlier run has left for
+        # the garbage collector would look as if this run sent it a second time.
         parts_in_use.clear()
         enter = supervision.patches.enter_context
         enter(recorded_log(lambda process, text: self._note_detail(process, process.name, "log", text)))
@@ -169,18 +188,22 @@ class Processes(HostFaults):
             process.nodes.pop(node, None)
         else:
             process.nodes[node] = state == "open"
-        # The cluster has not created the nodes of a program, so it learns about them here.
+        # A program creates its nodes itself, so the cluster only learns about them here.
         if process.is_program and process.host is not None and not process.is_dead:
             if state == "open":
-                process.owes_node = False
+                process.owes_node = False  # After a restart, `converged` has been waiting for this node.
                 process.background.start_soon(self._follow, process, node)
+            # The test's handle of the host shows the first node of the program, once that node has joined.
             if (member := process.member) is not None:
                 process.host.node = member
                 process.host.address = member.address
             self._notify()
 
     async def _follow(self, process: Process, node: Node) -> None:
-        """Record the membership events of a node in the trace, until the node closes."""
+        """Record the membership events of a node in the trace, until the node closes.
+
+        This also reports that the process has started, as soon as none of the node's events can be missed.
+        """
         async with node.events() as events:
             process.start.succeed()
             with suppress(trio.EndOfChannel):
@@ -190,7 +213,10 @@ class Processes(HostFaults):
                     self._note(process.name, _describe(event), "event", event.cause)
 
     def _note_detail(self, process: Process, name: str, kind: EntryKind, what: str, cause: int = 0) -> None:
-        """Record a step of a call or a log message. Only for a strict process is it in the trace that the test sees."""
+        """Record a step of a call, or a log message. ``cause`` is the number of the call, and otherwise 0.
+
+        The entry is in the trace that ``run`` returns only if the process is strict.
+        """
         if not self._is_ending:
             self._recorder.detail(self._clocks.true_time(), name, what, kind, cause, is_shown=process.is_strict)
 
@@ -208,7 +234,7 @@ class Processes(HostFaults):
             return
         error = sole_error(error)
         run = self._supervision
-        # Outside of strict processes, the message may differ between two runs with one seed.
+        # A trace must be reproducible. If the process is not strict, the message may differ between runs with one seed.
         text = described(error) if process.is_strict else type(error).__name__
         self._note(name, f"raises {text}, in {where}", "call" if cause else "log", cause)
         unexpected = [leaf for leaf in leaves_of(error) if not isinstance(leaf, run.allowed)]
@@ -216,13 +242,18 @@ class Processes(HostFaults):
         if fails_run and run.failure is None:  # Only the first failure is raised.
             error.add_note(f"Raised on {name}, in {where}. If the test expects this, name its class in allow_errors=.")
             run.failure = error
-            run.patches.enter_context(keeping_frames(error))
+            run.patches.enter_context(keeping_frames(error))  # A debugger needs the variables of these frames.
             run.scope.cancel(reason=f"{name} has failed")
 
     # --- living
 
     async def _bring_up(self, host: SimulatedNode) -> None:
-        """Start a process, and wait until its node has joined or its program has begun."""
+        """Start a process, and wait until its node has joined or its program has begun.
+
+        Raises:
+            trio.BrokenResourceError: the process has ended before that. If its node has raised an error, that error is
+                raised instead.
+        """
         self._n_processes += 1
         process = Process(
             host.name,
@@ -230,7 +261,7 @@ class Processes(HostFaults):
             background=self._nursery,
             host=host,
             scope=host.scope,
-            owes_node=isinstance(host.node, Node),
+            owes_node=isinstance(host.node, Node),  # A program that had a node before its restart will open one again.
             is_strict=self._supervision.is_strict or host.program is not None,
             seed=f"{self._supervision.seed} {self._n_processes}",
         )
@@ -250,9 +281,10 @@ class Processes(HostFaults):
             raise trio.BrokenResourceError(f"{host.name} ended before it had started")
 
     async def _live(self, host: SimulatedNode, process: Process) -> None:
-        """Be the root task of a process, from its start until it has unwound."""
+        """Run a process, from its start until it has unwound. This is the root task of the process."""
         root = trio.lowlevel.current_task()
         try:
+            # The process may have been killed, or the scenario may have ended, before this task first got to run.
             if not (process.is_dead or self._is_ending):
                 host.task = process.task = root
                 self._clocks.put(root, host.clock)
@@ -261,11 +293,11 @@ class Processes(HostFaults):
                     await self._run_with_background(host, process)
         except Exception as error:
             if process.is_dead or (self._is_ending and process.is_program):
-                pass  # No program is written for an unwinding in which every await fails.
+                pass  # Every await fails while a process unwinds. No program is written for that, so errors are normal.
             elif process.start.has_succeeded:
-                raise
+                raise  # A running node has crashed, which fails the run.
             else:
-                process.start.error = error  # `_bring_up` raises it.
+                process.start.error = error  # The node could not start, and `_bring_up` raises this error.
         finally:
             del self._trees[process]
             process.is_unwound.set()
@@ -274,7 +306,7 @@ class Processes(HostFaults):
                 self._mark_ended(host, process)
 
     async def _run_with_background(self, host: SimulatedNode, process: Process) -> None:
-        """Run the node or the program beside the nursery ``process.background``, whose tasks end with it."""
+        """Run the node or the program inside the nursery ``process.background``, and then cancel its other tasks."""
         failure = None
         async with trio.open_nursery() as process.background:
             try:
@@ -303,7 +335,11 @@ class Processes(HostFaults):
                     host.tasks = None
 
     async def _run_program(self, host: SimulatedNode, process: Process, program: Callable[[], Awaitable[Any]]) -> None:
-        """Run a program from ``spawn``, and report how it has ended."""
+        """Run a program from ``spawn``, and report how it has ended.
+
+        A fault schedule may cut a program off from its seeds, so that it raises ``JoinError``. That is not a failure of
+        the program, so it is started again, as a process manager would do.
+        """
         self._mark_running(host, process.background)
         process.start.succeed()
         was_playing = self._n_schedules > 0
@@ -316,7 +352,6 @@ class Processes(HostFaults):
                     raise  # The program was interrupted from outside, and has not failed.
                 may_have_met_faults = was_playing or self._n_schedules > 0
                 if may_have_met_faults and all(isinstance(leaf, JoinError) for leaf in leaves):
-                    # A fault schedule may have cut off the seeds. Start the program again, as a supervisor would.
                     self._note(host.name, "reaches no seed and tries again")
                     self._call_exit_callbacks(process)
                     await trio.sleep(RETRY_INTERVAL)
@@ -341,6 +376,7 @@ class Processes(HostFaults):
             await bridge.run_program(program)
 
     def _mark_running(self, host: SimulatedNode, tasks: trio.Nursery) -> None:
+        """Mark a host as running, and apply its lag, if any. ``tasks`` is the nursery for ``run_on``."""
         host.tasks = tasks
         host.is_running = True
         self._begin_lag(host)
@@ -348,15 +384,23 @@ class Processes(HostFaults):
     # --- dying
 
     async def _kill(self, host: SimulatedNode, unplug: Callable[[str], None]) -> None:
-        """End the process of a host abruptly. ``unplug``, the network's ``crash`` or ``kill``, closes its ports."""
+        """End the process of a host abruptly, and wait until the host is marked as down.
+
+        Args:
+            host: the host.
+            unplug: closes the ports at an IP address. With the network's ``crash``, the host then stays silent. With
+                its ``kill``, the host reports the ports as closed.
+        """
         process: Process = host.environment.process
         unplug(host.host)
         if not (host.ended.is_set() or process.is_dead):
             process.is_dead = True
             if process.task is not None:
                 self._queue.freeze(process.task, _DEAD)
+            # The rest needs a task of its own, for two reasons. Trio has already chosen the tasks of its current
+            # iteration, so they may still take one step. And the caller may itself be one of the frozen tasks.
             self._nursery.start_soon(self._finish_killing, host, process, unplug)
-        had_jobs = bool(process.jobs)
+        had_jobs = bool(process.jobs)  # A job is a function that the test runs inside the process, with `run_on`.
         await host.ended.wait()
         if had_jobs:
             await trio.lowlevel.cancel_shielded_checkpoint()  # Let `run_on` raise in its callers before this returns.
@@ -384,11 +428,12 @@ class Processes(HostFaults):
         self._notify()
 
     def _call_exit_callbacks(self, process: Process) -> None:
+        """Call the functions that a process has registered with ``on_exit``, the latest first."""
         while process.exit_callbacks:
             try:
                 process.exit_callbacks.pop()()
             except Exception as error:  # noqa: BLE001 - reported below
-                # This fails the run even if the process is not strict.
+                # Report it for a strict copy of the process, so that it always fails the run.
                 self._report(attrs.evolve(process, is_strict=True), process.name, error, "a callback of on_exit")
 
     async def _end_processes(self) -> None:
@@ -409,13 +454,14 @@ class Processes(HostFaults):
             self._unwind(process)
 
     def _unwind(self, process: Process) -> None:
-        """Let the tasks of a process run to their end, while every await raises ``Cancelled``."""
+        """Let the tasks of a process run to their end. Every await raises ``Cancelled``, even in a shielded scope."""
         host = process.host
         root = process.task
         if host is None or root is None:
-            return
-        spared = []
+            return  # The process has never run.
+        spared = []  # The tasks that keep the shields of their cancel scopes.
         if not process.is_dead:
+            # The process was still running when the scenario ended. It must not say goodbye to its peers.
             self._network.crash(host.host)
             self._end_lag(host)
             if not process.is_program:

@@ -11,8 +11,8 @@ The rules of this file:
   that says where it was waiting. ``_watchdog.py`` ends a scenario that keeps time from advancing, or that does not
   return to Trio.
 * Errors are raised without an exception group, with a note on how to reproduce the run and where its trace is.
-* To compare two runs, or to save the trace of a failure, datagrams are recorded too. They only appear in the trace that
-  the test sees if the test asks for them.
+* Datagrams are recorded if two runs are compared, or if the trace of a failure is saved. But the trace that ``run``
+  returns contains them only with ``trace_messages=True``.
 """
 
 from __future__ import annotations
@@ -90,6 +90,7 @@ class Reproduction:
         if self.directory is not None:
             for number, recorder in enumerate(recorders, 1):
                 error.add_note(self._save(self.directory, recorder, f"-run{number}" if len(recorders) > 1 else ""))
+        # Show the faults of each schedule as code that the user can paste, without an argument that has its default.
         faults = [f"Fault: {fault}".replace(", order=()", "") for fault in recorders[0].schedules]
         if lines := [*faults, *summary(recorders[0].without_messages, described(sole_error(error)))]:
             error.add_note("\n".join(["What happened:", *lines]))
@@ -160,10 +161,12 @@ def run(
     reproduction = Reproduction.of(scenario, seed, trace_dir)
     runs_twice = is_check_wanted() if check_determinism is None else check_determinism
     options = _Options(starts_at, limit, max_turns, stuck_after, strict, allow_errors)
-    keeps = runs_twice or reproduction.saves
-    once = partial(_record, scenario, seed, options, max_trace_entries, keeps=keeps, shows=trace_messages)
-    first = once()
-    second = once() if runs_twice else first
+    needs_datagrams = runs_twice or reproduction.saves
+    record_run = partial(
+        _record, scenario, seed, options, max_trace_entries, keeps=needs_datagrams, shows=trace_messages
+    )
+    first = record_run()
+    second = record_run() if runs_twice else first
     error = _explained(first, second, reproduction)
     if error is not None:
         try:
@@ -178,7 +181,7 @@ def _record(
 ) -> FinishedRun:
     """Run a scenario once, with a new recorder.
 
-    ``keeps`` says whether datagrams are recorded, and ``shows`` whether they are also in the trace that the test sees.
+    ``keeps`` says whether datagrams are recorded, and ``shows`` whether they are in the trace that ``run`` returns.
     """
     recorder = Recorder(seed, max_entries=max_entries, keeps_messages=keeps)
     if shows:
@@ -213,6 +216,7 @@ class _Options:
     stuck_after: float | None
     is_strict: bool
     allowed: Any
+    """The argument ``allow_errors``."""
 
     def __attrs_post_init__(self) -> None:
         are_classes = isinstance(self.allowed, tuple) and all(

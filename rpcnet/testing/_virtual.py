@@ -1,19 +1,21 @@
 """Replaces functions of the standard library, so that unchanged programs become reproducible in a simulation.
 
 rpcnet itself gets time and randomness from its simulated environment. But the user's code and its libraries call
-``time.time()``, ``os.urandom()`` or ``socket.gethostname()``. ``virtual_machine`` makes these functions answer for the
-simulated host. It also lets programs receive a simulated SIGTERM, and gives ``Security.default`` the cluster's secret.
+``time.time()``, ``os.urandom()`` or ``socket.gethostname()``, whose real results differ in each run. Inside the block
+of ``virtual_machine``, these functions answer for the *simulated process* that calls them: the tasks of one node, of
+one program, or of the test itself. A *program* is an async function that the test has started with
+``SimulatedCluster.spawn``.
 
-Only *strict* processes get the replacements. These are the *programs* from ``SimulatedCluster.spawn``, and with
-``run(strict=True)`` also the test itself and its nodes. Signals and the host name are replaced for programs alone.
+Not every process gets every replacement:
 
-The rules of this file:
+* A *strict* process gets virtual clocks, seeded randomness, and the cluster's secret from ``Security.default``.
+  Programs are always strict. ``run(strict=True)`` makes the test and its nodes strict too.
+* A program also gets a simulated host name, and can receive a simulated SIGTERM.
+* Any other caller, such as another thread of pytest, gets the real function.
 
-* A replaced function looks up which simulated process is calling. For any other caller, it calls the real function. The
-  exception is the global generator of the module ``random``, which is seeded once and shared by all callers.
-* The package time-machine replaces the wall clock inside the interpreter, which also affects ``datetime.now()`` and an
-  earlier ``from time import time``. Without that package, only the attributes of the module ``time`` are replaced.
-* Everything is restored when the run ends, however it ends.
+The global generator of the module ``random`` is an exception: it is seeded once, and all callers share it.
+
+Everything is restored when the run ends, however it ends.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ _NANOSECONDS = 10**9
 
 
 def simulated_security(*, cluster: str | None = None) -> Security:
-    """Return what ``Security.default`` means in a simulation."""
+    """Return what ``Security.default`` means in a simulation: a fixed secret, and by default a fixed cluster name."""
     return Security.shared_secret(_SECRET, cluster="simulation" if cluster is None or cluster == "rpcnet" else cluster)
 
 
@@ -58,10 +60,11 @@ def _program() -> Process | None:
 @contextmanager
 def virtual_machine(seed: int) -> Iterator[None]:
     """Replace the clocks, the randomness, the signals, the host name and the default security inside the block."""
-    # Each fake gets the calling process, followed by the arguments of the real function.
+    # `replaced(owner, name, find, fake)` replaces the function `owner.name`. At each call, `find` looks for the calling
+    # process. If it finds one, `fake` gets that process and the caller's arguments. Otherwise the real function runs.
     fakes: list[tuple[object, str, Callable[..., Any]]] = [
         (os, "urandom", Process.random_bytes),
-        (random, "_urandom", Process.random_bytes),
+        (random, "_urandom", Process.random_bytes),  # `SystemRandom` and `secrets` use this alias of `os.urandom`.
         (Security, "default", lambda _, **options: simulated_security(**options)),
     ]
     for name in ("monotonic", "perf_counter"):
@@ -102,13 +105,18 @@ def _time_ns(process: Process) -> int:
 
 @contextmanager
 def _wall_clock() -> Iterator[None]:
-    """Give strict processes the wall clock of their host inside the block."""
+    """Give strict processes the wall clock of their host inside the block.
+
+    The optional package time-machine replaces the clock inside the interpreter, which also affects ``datetime.now()``
+    and an earlier ``from time import time``. Without that package, only ``time.time`` and ``time.time_ns`` change.
+    """
     try:
         import time_machine  # noqa: PLC0415 - an extra
     except ImportError:
         pass
     else:
-        # time-machine travels to the present, so that callers outside of strict processes still see the real time.
+        # While time-machine is active, the interpreter gets every wall time from `traveller.time_ns`, which is replaced
+        # below. The traveller starts at the present, so that callers outside of strict processes see the real time.
         now = time.time_ns()
         with time_machine.travel(now / _NANOSECONDS) as traveller:
             real_time_ns = traveller.time_ns
@@ -134,6 +142,7 @@ def _signal_receiver(process: Process, *signals: int) -> Iterator[trio.MemoryRec
     if not signals:
         raise TypeError("No signals were provided")
     send, receive = trio.open_memory_channel[int](1)
+    # A receiver for other signals goes into a list that nothing reads, so it waits forever.
     receivers = process.signal_receivers if signal.SIGTERM in signals else []
     receivers.append(send)
     try:

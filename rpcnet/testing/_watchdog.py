@@ -99,6 +99,7 @@ class Watchdog(trio.abc.Instrument):
         self._instant = 0.0
         """The virtual time at which the clock was last seen to advance."""
         self._turns_before_instant = 0
+        """The value of ``_turns`` at that time."""
         self._step_counter: _StepCounter | None = None
         self._are_shields_open = False
         self._is_abandoned = False
@@ -140,6 +141,7 @@ class Watchdog(trio.abc.Instrument):
         """Escalate while time stands still: count steps, cancel the scenario, open its shields, abandon the run."""
         if self._step_counter is None:
             self._step_counter = _StepCounter()
+        # This is called in every turn above the limit, so each stage is reached exactly once.
         excess = turns_at_instant - self._max_turns
         if excess == _SAMPLED_TURNS:
             turns = f"{turns_at_instant} turns of the scheduler at {self._instant:g} virtual seconds"
@@ -216,7 +218,7 @@ class Watchdog(trio.abc.Instrument):
             self._thread.join()
 
     def _watch(self, seconds: float) -> None:
-        """Be the watching thread: interrupt the scenario whenever the scheduler makes no turn for this many seconds."""
+        """Interrupt the scenario whenever the scheduler makes no turn for this many seconds. This runs in a thread."""
         turns_seen = -1
         checks_without_turn = 0
         while not self._done.wait(seconds / _CHECKS):

@@ -1,26 +1,24 @@
 """The core of the membership simulator: a discrete-event simulation of many nodes, without tasks and sockets.
 
-A ``World`` has a ``Host`` for each node, with the node's real state machines (``machines.py``), and one heap of future
-events. ``run_to`` takes the earliest event, sets the clock to its time, and gives it to a state machine. ``perform``
-carries out the effects that the state machine returns, which adds new events to the heap. Nodes are identified by
-number, from 0.
+``rpcnet sim`` and the tests of the membership protocol run on it. A ``World`` has a ``Host`` for each node, with the
+node's real state machines (``machines.py``), and one heap of future events. Nodes are identified by number, from 0.
+The main loop has two steps:
+
+1. ``run_to`` takes the earliest event from the heap, sets the clock to its time, and gives it to a state machine.
+2. The state machine returns *effects*, such as a datagram to send. ``perform`` carries them out, which adds new events
+   to the heap. It also checks and records what the node reports, such as "n3 has failed".
+
+In such a report, the reporting node is the *observer*, and the node that the report is about is the *subject*. A node's
+*boot id* counts its starts, and its *incarnation* grows whenever the node refutes a suspicion.
 
 The rules of this file:
 
 * The same seed gives the same run. A running hash of all events, ``trace_hash``, lets tests verify that.
-* The heap has an entry for each datagram in flight, and for each host's next timer. Entries are never removed. If a
-  timer moves to an earlier time, it gets a new entry, and the old entry is ignored. If it moves to a later time, the
-  old entry fires too early, finds nothing due, and arms the timer again.
+* Entries are never removed from the heap; ``World._arm`` explains how a timer moves nevertheless.
 * A paused host keeps as many incoming datagrams as a socket's buffer holds. It resumes in the worst order: its overdue
   timers run before it reads the answers that would have satisfied them.
 
-Nodes also use QUIC streams: to join, for anti-entropy, and to fetch metadata. ``Streams`` simulates each such
-*exchange* as a series of requests and replies:
-
-* As in a real node, the number of open streams is limited, there is at most one of each kind per peer, and a stream is
-  abandoned after a timeout. What the exchange has changed up to then remains.
-* A node that starts asks all its seeds concurrently for their members, without revealing itself. It adopts the first
-  complete answer, and then announces itself to that seed. Seeds that do not answer are asked again, with backoff.
+``Streams``, at the end of this file, simulates what nodes send over QUIC streams instead of in datagrams.
 """
 
 from __future__ import annotations
@@ -64,8 +62,9 @@ _BACKLOG = 256
 _OVER_STREAMS = frozenset({OpenSync, FetchMetadata, AskOverStream})
 """The effects that open a stream."""
 _HINDSIGHT = 30.0
-"""For this many seconds after a long pause or a partition, a declaration of death does not count as false."""
+"""For this many seconds after a long pause or a partition, declaring a live node dead does not count as a mistake."""
 _MAX_STREAMS = 8
+"""How many streams one node may have open at a time."""
 _TIMEOUT = 10.0
 """The seconds after which an exchange is abandoned."""
 _FIRST_PAUSE = 0.1
@@ -92,7 +91,7 @@ class Note:
 
 @attrs.define(eq=False, slots=True)
 class Host:
-    """One process on one host; a restart creates another object with the same number."""
+    """One life of a node, from a start to its end. A restart creates another object with the same number."""
 
     number: int
     address: str
@@ -104,19 +103,19 @@ class Host:
     """Checks that the node probes every other node often enough."""
     started_at: float
     armed: float = math.inf
-    """The time of the host's valid timer entry in the heap; infinity if there is none."""
+    """The time of the host's valid timer entry in the heap; infinity if there is none. See ``World._arm``."""
     is_up: bool = True
     refuses: bool = False
-    """Whether the host reports the port of the dead process as closed."""
+    """Whether the process was killed but its machine still runs, and answers datagrams with "port unreachable"."""
     is_paused: bool = False
     stalled_at: float = 0.0
     """The time at which the latest pause began."""
     ill_until: float = -math.inf
-    """The time until which declaring this node dead is not a mistake."""
+    """The time until which a long pause of this node excuses a wrong declaration of death, by the node or about it."""
     backlog: list[Callable[[], None]] = attrs.field(factory=list)
     """What has arrived during the pause, as actions to run when the node resumes."""
     streams: dict[Hashable, None] = attrs.field(factory=dict)
-    """The keys of the exchanges that the node has open, each a kind and a peer."""
+    """The open streams of the node, as an ordered set of (kind, peer), such as ``("sync", address)``."""
     is_joined: bool = False
     """Whether a seed has answered the node."""
 
@@ -174,7 +173,7 @@ class World:
         self._starts = [0] * n_nodes
         """How often each node has started, which is its boot id."""
         self._known: dict[str, Position] = {}
-        """In a world that starts converged, the initial position of each node, for ``Order``."""
+        """If the world starts converged, the first (boot id, incarnation, metadata version) of each node, by its id."""
         self._heap: list[tuple[float, int, Host | None, object, object]] = []
         """The future events. They are plain tuples for speed, and have three forms:
 
@@ -185,8 +184,9 @@ class World:
         self._count = 0
         """The latest sequence number. Events with the same time happen in the order in which they were added."""
         self._trace = 0
+        """The running hash of all events."""
         self._cut_until = -math.inf
-        """The time until which a partition explains every declaration of death."""
+        """The time until which a partition excuses every wrong declaration of death."""
         self._processor: Processor[Host] | None = None
         """Delays the work of all nodes; None unless the world is overloaded."""
         self._streams = Streams(self)
@@ -238,7 +238,7 @@ class World:
         records = [self._record(number) for number in range(self.n_nodes)]
         nodes = [record.info() for record in records]
         self._known = {record.id: (record.boot_id, record.incarnation, record.meta_version) for record in records}
-        hashes = BucketHashes.of(records)
+        hashes = BucketHashes.of(records)  # The summary for anti-entropy is the same for all nodes, so compute it once.
         for number in range(self.n_nodes):
             seeds = list(map(self.address, self.seeds_of(number)))
             self._add(number, records[number], seeds, records, nodes, hashes=hashes)
@@ -266,7 +266,16 @@ class World:
         *,
         hashes: BucketHashes | None = None,
     ) -> Host:
-        """Create the host and the state machines of a node. The arguments are those of ``Machines``."""
+        """Create the host and the state machines of a node.
+
+        Args:
+            number: the number of the node.
+            local: the node's own record.
+            seeds: the addresses through which the node can join.
+            known: the records that the node has from the start; empty if it has to join.
+            nodes: the same records, as ``NodeInfo``.
+            hashes: the summary of these records for anti-entropy, if it was computed already.
+        """
         machines = Machines(
             local=local,
             config=self.config,
@@ -289,7 +298,7 @@ class World:
         watch(machines.swim, self._owner)
         self.hosts[number] = self._by_address[local.address] = host
         if self._processor is not None:
-            machines.measure_ticks(self.now)
+            machines.measure_ticks(self.now)  # An overloaded node measures how late its timers are.
         self._arm(host)
         return host
 
@@ -308,18 +317,18 @@ class World:
         self.network.forget_connections(host.number)
 
     def kill(self, number: int) -> None:
-        """End a process; its host refuses datagrams for it."""
+        """End the process of a node but not its machine, which then reports the port as closed to every sender."""
         self.crash(number)
         self.hosts[number].refuses = True
 
     def pause(self, number: int, seconds: float, *, handler: str | None = None) -> None:
-        """Pause a process; ``handler`` is the RPC handler that blocks its event loop, if any."""
+        """Pause a process. ``handler`` is the name of the RPC handler that the node blames for its stall, if any."""
         host = self.hosts[number]
         if host.is_paused or not host.is_up:
             return
         host.is_paused = True
         host.stalled_at = self.now
-        if seconds > self.config.detector.pause_tolerance:
+        if seconds > self.config.detector.pause_tolerance:  # The detector only promises to tolerate shorter pauses.
             host.ill_until = self.now + seconds + _HINDSIGHT
         self.at(self.now + seconds, lambda: self._resume(host, handler))
 
@@ -352,9 +361,9 @@ class World:
         self._processor = None
         if processor is not None:
             for host in self.live():
-                host.gaps.excuse(self.now)
+                host.gaps.excuse(self.now)  # Probes that the overload has delayed do not break an invariant.
                 self.run_timers(host)
-            for host, action in processor.end():
+            for host, action in processor.end():  # This is the work that was still waiting for the processor.
                 self.when_running(host, action)
 
     def partition(self, *groups: Iterable[int]) -> None:
@@ -363,7 +372,7 @@ class World:
         self._cut_until = math.inf
 
     def unite(self) -> None:
-        """End a partition, but keep blocks."""
+        """End a partition. Links that :meth:`block` has blocked stay blocked."""
         self.network.unite()
         self._cut_until = min(self._cut_until, self.now + _HINDSIGHT)
 
@@ -445,7 +454,15 @@ class World:
         return self.now - start
 
     def _arm(self, host: Host) -> None:
-        """Add a timer entry for a host, unless its present entry fires early enough."""
+        """Make sure that the heap wakes a host no later than its next timer is due.
+
+        Removing an entry from a heap is slow. So when the next timer of a host changes, its old entry stays:
+
+        * If the timer moves from 5 s to 3 s, it gets a second entry. ``host.armed`` is then 3, so ``_fire`` ignores the
+          entry for 5 s.
+        * If the timer moves from 5 s to 7 s, nothing changes now. The entry fires at 5 s, the state machines find
+          nothing due, and ``perform`` calls this method again.
+        """
         due = host.machines.next_timer()
         if due < host.armed:
             due = max(due, self.now)
@@ -454,12 +471,12 @@ class World:
             heapq.heappush(self._heap, (due, self._count, host, None, due))
 
     def _fire(self, host: Host, due: object) -> None:
-        """Handle a timer entry. It is stale if an earlier entry has replaced it."""
+        """Handle a timer entry, unless ``_arm`` has replaced it. A paused host runs its timers when it resumes."""
         if host.armed != due or host.is_paused or not host.is_up:
             return
         host.armed = math.inf
         if self._processor is not None:
-            self._processor.wake(host)
+            self._processor.wake(host)  # This calls `run_timers` when the node gets the processor.
         else:
             self.run_timers(host)
 
@@ -504,7 +521,7 @@ class World:
         """Handle a datagram that reaches its host, which may have ended, restarted or paused since it was sent."""
         if not host.is_up:
             current = self.hosts[host.number]
-            if current is not host:
+            if current is not host:  # The node has restarted, and its new process has the same address.
                 self._arrive(current, payload, sender)
             elif host.refuses:
                 self._refuse(host, sender)
@@ -528,10 +545,10 @@ class World:
             return
 
         def hear() -> None:
-            self.mark(sender.number, 0)
+            self.mark(sender.number, 0)  # A refusal has no payload, so 0 stands for its checksum.
             self.perform(sender, sender.machines.refused(host.address, self.now))
 
-        for delay in self.network.arrivals()[:1]:
+        for delay in self.network.arrivals()[:1]:  # A refusal may be lost, but it is never duplicated.
             self.at(self.now + delay, lambda: self.when_running(sender, hear))
 
     def deliver(self, source: Host, destination: Host, delay: float, action: Callable[[], None]) -> None:
@@ -545,7 +562,7 @@ class World:
         return self._by_address.get(address)
 
     def mark(self, *what: int) -> None:
-        """Add an event to the hash of the run."""
+        """Add an event to ``trace_hash``. The event is described by numbers, such as a node and a checksum."""
         self._trace = hash((self._trace, self.now, *what))
 
     # --- final checks
@@ -567,7 +584,11 @@ class World:
     # --- running a host
 
     def perform(self, host: Host, outcomes: Iterable[Outcome]) -> None:
-        """Perform the effects of a node and route its events, including all outcomes that follow immediately."""
+        """Carry out what the state machines of a node have returned, and then arm the node's timer.
+
+        An *outcome* is an effect or an event. An event goes to the node's other state machines, which may return
+        further outcomes, and these are handled in the same call.
+        """
         todo = list(outcomes)
         now = self.now
         machines = host.machines
@@ -577,15 +598,15 @@ class World:
                 self._send(host, outcome.address, outcome.payload)  # type: ignore[union-attr]
             elif kind in _OVER_STREAMS:
                 self._streams.open(host, outcome)  # type: ignore[arg-type]
-            elif kind is Deliver:
+            elif kind is Deliver:  # A datagram has carried payloads for another state machine.
                 todo += machines.deliver(outcome.strings, outcome.source, now)  # type: ignore[union-attr]
             else:
                 event: ClusterEvent = outcome.event if kind is Emit else outcome  # type: ignore[union-attr,assignment]
-                # A signal stays between the state machines. Other events are those that an application would see.
+                # A signal is an internal event of the state machines. An application would see all other events.
                 if isinstance(event, Signal):
                     if kind is ProbeDue:
                         host.gaps.check(self._numbers[event.node_id], now)  # type: ignore[attr-defined]
-                    elif kind is PeerHeard:  # This counts like an answer to a probe.
+                    elif kind is PeerHeard:  # A sign of life from a peer makes its next probe less urgent.
                         host.gaps.met(self._numbers[event.node_id], now)  # type: ignore[attr-defined]
                 else:
                     self._note(host, event)
@@ -600,7 +621,7 @@ class World:
             self.notes.append(Note(self.now, host.number, event))
             return
         node = event.node
-        if node.id == host.id:
+        if node.id == host.id:  # What a node reports about itself is not measured.
             return
         host.order.check(event)
         observer = host.number
@@ -608,7 +629,7 @@ class World:
         state = state_log.UNKNOWN if isinstance(event, NodeReaped) else state_log.CODES[node.state]
         self.log.add(self.now, observer, subject, state, node.boot_id)
         if state == state_log.ALIVE and not isinstance(event, NodeUpdated):
-            host.gaps.met(subject, self.now)
+            host.gaps.met(subject, self.now)  # The subject has joined or is back, so its wait for a probe begins now.
         match event:
             case NodeUpdated():
                 self.updates.append((self.now, observer, subject, node.meta_version))
@@ -623,7 +644,7 @@ class World:
             return False  # That life of the subject has really ended.
         has_left = subject.local.state is NodeState.LEFT
         if not subject.is_up and not has_left:
-            return False  # The subject has really failed.
+            return False  # The subject has really failed. A node that has said goodbye must not count as failed.
         # A recent long pause of either node, or a recent partition, excuses the mistake.
         return max(subject.ill_until, observer.ill_until, self._cut_until) < self.now
 
@@ -637,6 +658,7 @@ class _StreamExchange:
     key: Hashable
     """The entry in ``host.streams``."""
     take: Take
+    """Called with each reply, and returns the next request."""
     fail: Callable[[], None]
     """Called if the exchange times out or is refused."""
     ends_at: float
@@ -649,7 +671,14 @@ def _nothing() -> None:
 
 
 class Streams:
-    """All streams of a world."""
+    """Simulates the QUIC streams of a world, which nodes use to join, to fetch metadata, and for anti-entropy.
+
+    In *anti-entropy*, or a *sync*, two nodes compare their member records and repair the differences. Each use of a
+    stream is an *exchange*: a series of requests and replies. As in a real node:
+
+    * The number of open streams is limited, and there is at most one stream of each kind per peer.
+    * An exchange is abandoned after a timeout. What it has changed up to then remains.
+    """
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -680,6 +709,7 @@ class Streams:
                 if not is_open:
                     fetched(None)
             case AskOverStream(node_id=node_id, address=address):
+                # The node only wants a sign of life. So the request is empty, and any reply will do.
                 request = AskerExchange.show(swim, ()).start(world.now)
 
                 def heard(_reply: bytes, now: float) -> None:
@@ -695,7 +725,7 @@ class Streams:
 
         def take(reply: bytes, now: float) -> bytes | None:
             nonlocal is_recognized
-            if not is_recognized:
+            if not is_recognized:  # The first reply shows whether the peer belongs to this cluster.
                 is_recognized = swim.recognizes(address, reply)
                 if not is_recognized:
                     return None
@@ -708,7 +738,11 @@ class Streams:
     # --- joining
 
     def join(self, host: Host, addresses: Iterable[str]) -> None:
-        """Make a node join through the first of its seeds that answers."""
+        """Make a node join through the first of its seeds that answers.
+
+        The node asks all its seeds concurrently for their members, without revealing itself. It adopts the first
+        complete answer, and then announces itself to that seed. Seeds that do not answer are asked again, with backoff.
+        """
         for address in addresses:
             self._listen(host, address, _FIRST_PAUSE)
 
@@ -751,7 +785,11 @@ class Streams:
         take: Take,
         fail: Callable[[], None] = _nothing,
     ) -> bool:
-        """Open a stream and send its first request. Return False if no stream can be opened; ``fail`` is not called."""
+        """Open a stream from ``host`` to ``address``, and send its first request. See ``_StreamExchange`` for the rest.
+
+        Returns:
+            False if no node has ever had the address, or the host may not open the stream. ``fail`` is not called then.
+        """
         world = self._world
         peer = world.host_at(address)
         if peer is None or key in host.streams or len(host.streams) >= _MAX_STREAMS:
@@ -763,18 +801,18 @@ class Streams:
         return True
 
     def _ask(self, exchange: _StreamExchange, request: bytes, opening: float) -> None:
-        """Send one request, which is delayed by ``opening`` seconds, and continue the exchange with its reply."""
+        """Send one request, and continue the exchange with its reply. ``opening`` is the seconds for a handshake."""
         world = self._world
         host = exchange.host
         peer = exchange.peer
 
-        def answer() -> None:
+        def answer() -> None:  # This runs at the peer, when the request arrives.
             world.mark(peer.number, crc32(request))
             reply, effects = peer.machines.swim.answer_exchange(request, world.now)
             world.perform(peer, effects)
             world.deliver(peer, host, world.network.transfer(len(reply)), lambda: hear(reply))
 
-        def hear(reply: bytes) -> None:
+        def hear(reply: bytes) -> None:  # This runs at the host, when the reply arrives.
             if exchange.is_over:
                 return
             world.mark(host.number, crc32(reply))

@@ -11,8 +11,8 @@ The rules of this file:
   built-in lock types are replaced, through the C API because Python has no other way. Semaphores, conditions and queues
   are built on these locks, so they are covered too.
 * If no other simulated thread can hold the lock, the thread really waits.
-* An explicit ``acquire()`` may also be waiting for a real thread, as in ``Future.result``. So each of its tries waits
-  for a moment of real time. ``with lock:`` does not.
+* An explicit ``acquire()`` may be waiting for a real thread instead, as in ``Future.result``. That thread needs real
+  time, so each try also blocks for a moment of real time. The tries of ``with lock:`` do not block.
 """
 
 from __future__ import annotations
@@ -52,7 +52,10 @@ def locks_take_turns(give_way: Callable[[float], bool]) -> Iterator[None]:
 
 
 def _polling(real: Callable[..., bool], give_way: Callable[[float], bool], real_share: float) -> Callable[..., bool]:
-    """Return a replacement for the method ``real``, the original ``acquire``, that polls instead of blocking."""
+    """Return a replacement for ``real``, the original ``acquire``, that polls instead of blocking.
+
+    Each try blocks in real time for the fraction ``real_share`` of the virtual pause that follows it.
+    """
 
     def acquire(lock: object, blocking: bool = True, timeout: float = -1) -> bool:  # noqa: FBT001, FBT002 - as Python's
         if not blocking:
@@ -63,6 +66,7 @@ def _polling(real: Callable[..., bool], give_way: Callable[[float], bool], real_
             if seconds_left <= 0:
                 return False
             if not give_way(min(pause, seconds_left)):
+                # No simulated thread can release the lock, so really wait for the rest of the timeout.
                 return real(lock, blocking, -1 if timeout < 0 else seconds_left)
             seconds_left = max(seconds_left - pause, 0.0)
             pause = min(2 * pause, _LONGEST_PAUSE)

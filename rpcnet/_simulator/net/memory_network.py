@@ -304,6 +304,7 @@ class MemoryNetwork:
             self._transmit(flight, self._seconds(link))
 
     def _release_held(self, link: LinkState[_Flight]) -> None:
+        """Transmit the datagrams that a link has held back. They all get the same latency, so they keep their order."""
         waiting = link.waiting
         link.waiting = deque()
         seconds = self._seconds(link)
@@ -349,6 +350,7 @@ class MemoryNetwork:
     # --- arriving
 
     def _deliver_due(self, now: float) -> None:
+        """Deliver every datagram and refusal whose time of arrival has come."""
         flying = self._flying
         while flying and flying[0][0] <= now:
             flight = heapq.heappop(flying)[2]

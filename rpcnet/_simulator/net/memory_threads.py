@@ -10,21 +10,25 @@ thread is a real thread that only runs while the event loop waits for it. Each s
     gives a turn, and blocks                     runs until the function returns
     returns the result to the calling task
 
-``_Turns`` implements both sides. It is also the function's *portal*, through which the function calls into Trio.
+The file has three parts:
+
+* ``_Turns`` implements both sides of this picture, for one function. It is also the function's *portal*: the object
+  through which the function calls into Trio.
+* ``SimulatedThreads`` knows all such functions of a run. It replaces ``time.sleep``, ``trio.from_thread`` and the
+  methods of locks, so that they end a turn instead of blocking the whole simulation.
+* The entry points are ``run_in_turns`` and ``run_plain`` for rpcnet's own code, and ``no_threads`` for functions that
+  the user passes to ``trio.to_thread``.
 
 The rules of this file:
 
 * Because the event loop stands still during a turn, the thread may use the Trio run, for example to read
   ``trio.current_time()``.
-* A turn ends at ``time.sleep``, at a lock that is taken (``memory_locks.py``), and whenever the thread needs Trio, as
-  for a call or a value of a stream. A seeded delay comes before the first turn, and after each use of Trio.
-* A thread cannot be interrupted, and neither can its delays. A cancelled caller waits until the function returns, and
-  ``trio.from_thread.check_cancelled()`` raises in the function.
-* A thread belongs to the calling task. So its delays are measured by the clock of that task's node, and it pauses and
-  dies with the node. If the caller abandons the function, it still runs, and the nursery of the task waits for it.
-* A function that is passed to ``trio.to_thread`` gets such a thread only in a program from ``spawn``, or with
-  ``strict=True``. Otherwise it runs inline after its delay, because tests written for earlier releases expect that.
-  ``trio.from_thread.run`` raises RuntimeError in such a function.
+* A turn ends when the thread calls ``time.sleep``, waits for a lock (``memory_locks.py``), or needs Trio, for example
+  to make a call. The seeded delay comes before the first turn, and after each use of Trio.
+* Like a real thread, a simulated thread cannot be interrupted. A cancelled caller waits until the function returns. The
+  function can notice the cancellation with ``trio.from_thread.check_cancelled()``.
+* A thread belongs to the task that waits for it. So the clock of that task's node measures its delays, and the thread
+  pauses and dies with the node.
 """
 
 from __future__ import annotations
@@ -65,6 +69,7 @@ class SimulatedThreads:
         """The functions that have had a turn but have not returned, and so may hold locks."""
         self._loop_thread = threading.get_ident()
         self._patches = ExitStack()
+        """Undoes the replacement of the methods of locks, at the end of the run."""
         self._watches_locks = False
         """Whether the methods of locks have been replaced."""
         self._is_starting = False
@@ -83,7 +88,10 @@ class SimulatedThreads:
 
     @contextmanager
     def starting(self) -> Iterator[None]:
-        """Let the event loop really wait inside the block, because a new thread reports its start through a lock."""
+        """Mark the block in which the event loop starts a thread.
+
+        ``Thread.start`` waits on a lock until the new thread runs. That wait must be real, and not wake other threads.
+        """
         self._is_starting = True
         try:
             yield
@@ -91,7 +99,10 @@ class SimulatedThreads:
             self._is_starting = False
 
     def suspend(self, turns: _Turns) -> None:
-        """Note that a function waits for its next turn. Only from then on can a lock be held between turns."""
+        """Note that a function waits for its next turn, and may hold a lock meanwhile.
+
+        Until this first happens, no lock can be held between turns. So the methods of locks are only replaced now.
+        """
         self.unfinished[turns] = None
         if not self._watches_locks:
             self._watches_locks = True
@@ -100,7 +111,8 @@ class SimulatedThreads:
     def _give_way(self, seconds: float) -> bool:
         """Let the simulated threads run, because the caller waits for a lock that one of them may hold.
 
-        Return False if none of them can hold the lock, so that the caller should really wait.
+        The caller is whichever code has failed to get the lock. ``memory_locks.py`` then tries the lock again if this
+        returns True. False means that giving way cannot help, so that the caller should really wait.
         """
         if (turn := current_turn()) is not None:
             # The caller is a simulated thread. Sleeping only helps if another thread or the loop may release the lock.
@@ -109,7 +121,7 @@ class SimulatedThreads:
             turn.sleep(seconds)
             return True
         if self._is_starting or threading.get_ident() != self._loop_thread:
-            return False
+            return False  # The event loop is starting a thread, or the caller is a thread outside of the simulation.
         # The caller is the event loop. While it blocks, virtual time stands still, so a sleeping holder of the lock
         # would never wake up by itself. Wake all sleeping threads early.
         were_woken = [turns.wake() for turns in list(self.unfinished)]
@@ -130,10 +142,13 @@ def let_thread_wait() -> None:
 
 
 def _run_from_thread(turn: Portal, function: Callable[..., Awaitable[T]], *args: Any, **_token: object) -> T:
+    """Replace ``trio.from_thread.run`` in a simulated thread. Its argument ``trio_token`` is ignored."""
     return turn.run(function, *args)
 
 
 def _run_sync_from_thread(turn: Portal, function: Callable[..., T], *args: Any, **_token: object) -> T:
+    """Replace ``trio.from_thread.run_sync`` in a simulated thread."""
+
     async def call() -> T:
         return function(*args)
 
@@ -145,12 +160,18 @@ def _run_sync_from_thread(turn: Portal, function: Callable[..., T], *args: Any, 
 
 @contextmanager
 def no_threads(seconds: Callable[[], float | None], takes_turns: Callable[[], bool] = bool) -> Iterator[None]:
-    """Inside the block, replace the way in which ``trio.to_thread`` starts its threads.
+    """Inside the block, keep ``trio.to_thread`` from starting free-running threads for the tasks of a simulation.
+
+    After a delay, the function runs in one of two ways:
+
+    * It gets a simulated thread in a program from ``SimulatedCluster.spawn``, and with ``run(strict=True)``.
+    * Otherwise it runs *inline*, directly on the event loop, because tests written for earlier releases expect that.
+      ``trio.from_thread.run`` raises RuntimeError in such a function.
 
     Args:
         seconds: returns the delay in virtual time if the current task is in a simulation. Otherwise it returns None,
             and an ordinary thread is started.
-        takes_turns: returns whether the function gets a thread that takes turns, instead of running inline.
+        takes_turns: returns whether the function gets a simulated thread. The default always returns False.
     """
 
     def start(function: Callable[[], T], deliver: Callable[[Outcome[T]], object], name: str | None = None) -> None:
@@ -159,6 +180,7 @@ def no_threads(seconds: Callable[[], float | None], takes_turns: Callable[[], bo
         if delay is None or nursery is None:
             trio.lowlevel.start_thread_soon(function, deliver, name)
         else:
+            # The function must still run if its caller abandons it. So it gets a task in the nursery of the caller.
             run = _run_in_simulated_thread if takes_turns() else _run_inline
             nursery.start_soon(run, delay, function, deliver, name=name)
 
@@ -178,7 +200,7 @@ async def _run_inline(seconds: float, function: Callable[[], T], deliver: Callab
     try:
         with trio.CancelScope(shield=True):
             await trio.sleep(seconds)
-    except trio.Cancelled as killed:  # The shield was removed, because the process is dead and the run is ending.
+    except trio.Cancelled as killed:  # At the end of a run, `testing/_killing.py` removes the shields of all processes.
         deliver(Error(killed))
         raise
     result = capture(function)
@@ -225,17 +247,25 @@ async def run_in_turns(
 
 
 class _NoToken:
-    """Rejects Trio's own ``from_thread.run``, which would wait for an event loop that stands still."""
+    """Stands in for the Trio token of a simulated thread, and raises when it is used.
+
+    After ``from trio.from_thread import run``, a module has Trio's original function and not the replacement. That
+    function would use the token to wait for the event loop, which stands still during a turn.
+    """
 
     def run_sync_soon(self, *_: object) -> NoReturn:
         raise RuntimeError("in a simulation, call trio.from_thread.run by this full name, instead of importing it")
 
 
 class _Turns:
-    """One function in a simulated thread. It implements the protocol ``Turn``, and is the function's portal.
+    """One function in a simulated thread. It implements the protocol ``Turn`` of ``_util/threads.py``.
 
     The two sides talk through two queues. The thread ends its turn by putting a *request* into one queue, and the event
-    loop begins the next turn by putting the *answer* into the other.
+    loop begins the next turn by putting the *answer* into the other. The type of a request says what it means:
+
+    * An async function: the event loop should run it, and answer with its outcome.
+    * A float: the thread sleeps for this many seconds.
+    * An ``Outcome``: the function has ended with this result or error, and the thread needs no more turns.
 
     Args:
         function: the function.
@@ -248,15 +278,13 @@ class _Turns:
         self.waits_for_loop = False
         """Whether the thread has given work to an asyncio loop; see :func:`let_thread_wait`."""
         self._unstarted = [function]
-        """Holds the function until the thread takes it."""
+        """Holds the function until the thread takes it out. So the list is empty once the thread has started."""
         self._sets_state = sets_state
         self._threads = threads_of_run.get()
         self._requests: SimpleQueue[Any] = SimpleQueue()
         self._answers: SimpleQueue[Outcome[Any]] = SimpleQueue()
         self._request: Any = None
-        """What ended the last turn: an async function to run, seconds to sleep, or the function's final ``Outcome``.
-        None before the first turn.
-        """
+        """The request that has ended the last turn; None before the first turn."""
         self._state: dict[str, Any] = {}
         """The thread-local state of Trio for the next turn."""
         self._sleep: trio.CancelScope | None = None
@@ -272,16 +300,19 @@ class _Turns:
                 is_sleep = isinstance(self._request, float)
                 answer = await acapture(self._request) if callable(self._request) else Value(None)
 
-                # Let virtual time pass: the requested sleep, or else the seeded delay.
+                # Let virtual time pass: the requested sleep, or else the seeded delay. The wait is shielded, because a
+                # thread cannot be interrupted. So it only ends early in two cases: `wake` cancels this scope itself, or
+                # the run is over, and `testing/_killing.py` has removed the shield.
                 try:
                     with trio.CancelScope(shield=True) as scope:
                         self._sleep = scope if is_sleep else None
                         await trio.sleep(self._request if is_sleep else seconds())
-                except trio.Cancelled as killed:  # The process is dead, and the run is ending.
-                    answer = Error(killed)
+                except trio.Cancelled as killed:
+                    answer = Error(killed)  # This is raised in the thread, so that its function unwinds.
                 self._sleep = None
 
-                if not scope.cancel_called:  # Otherwise `wake` has already given the thread its turn.
+                # Give the thread its next turn, unless `wake` has already done so.
+                if not scope.cancel_called:
                     self._state = thread_state(await _cancellation_check(), _NoToken())
                     self._give_turn(answer)
             return self._request.unwrap()
@@ -300,6 +331,7 @@ class _Turns:
     def _give_turn(self, answer: Outcome[Any]) -> None:
         """Let the thread run, and block until it makes its next request. The first turn starts the thread."""
         if self._unstarted:
+            # `lend_run` lets the thread use this Trio run. When `_begin` ends, its outcome becomes the last request.
             with nullcontext() if self._threads is None else self._threads.starting():
                 trio.lowlevel.start_thread_soon(partial(lend_run(), self._begin), self._requests.put)
         self._answers.put(answer)
@@ -314,7 +346,7 @@ class _Turns:
     # --- in the thread
 
     def _begin(self) -> object:
-        """Be the main function of the thread. Trio puts its outcome into the queue of requests."""
+        """Wait for the first turn, and call the function. This is the main function of the thread."""
         function = self._unstarted.pop()
         set_turn(self)
         try:
@@ -325,15 +357,18 @@ class _Turns:
             set_thread_state({})
 
     def run(self, function: Callable[..., Awaitable[T]], *args: Any) -> T:
+        """End the turn, let the event loop run an async function, and return its result in the next turn."""
         self._requests.put(partial(function, *args))
         result: T = self._wait()
         return result
 
     def run_soon(self, function: Callable[[], object]) -> None:
+        """Call a plain function in the event loop. Unlike a real thread, a simulated thread waits for the call."""
         _run_sync_from_thread(self, function)
 
     def sleep(self, seconds: float) -> None:
-        if not seconds >= 0:
+        """End the turn, and return in the next turn, after this many virtual seconds."""
+        if not seconds >= 0:  # This also rejects NaN.
             raise ValueError("sleep length must be non-negative")
         self._requests.put(float(seconds))
         self._wait()
@@ -351,7 +386,8 @@ class _Turns:
 async def _cancellation_check() -> Callable[[], None]:
     """Return a function that raises ``Cancelled`` if the current task is cancelled now.
 
-    Catching the exception here loses nothing, because the task's next checkpoint raises it again.
+    The thread gets that function as its ``trio.from_thread.check_cancelled``, for one turn. Catching the exception here
+    loses nothing, because the task's next checkpoint raises it again.
     """
     pending = None
     try:

@@ -1,11 +1,14 @@
 """Reconstructs periods from the entries of a trace, which are only moments. ``timeline_drawing.py`` draws them as bars.
 
 The periods are the attempts of calls, the runs of handlers, and partitions. They are recognized by the first word of an
-entry's text, which ``rpcnet.testing`` writes. All entries of one call have the same number in ``cause``:
+entry's text, which ``rpcnet.testing`` writes. All entries of one call have the same number in ``cause``.
 
-* An *attempt*, at the caller, begins with "calls", and ends with "gets" or "fails".
-* A *handler*, at the server, begins with "serves" or "runs", and ends with "returns", "answers" or "cancels".
+* An *attempt* is one try of a call, at the caller. It begins with "calls", and ends with "gets" (a result) or "fails".
+* A *handler* runs at the server. It begins with "serves", or with "runs" for a periodic method, which has no caller. It
+  ends with "returns" (a result), "answers" (with an error) or "cancels".
 * A partition begins with the fault "partition", and ends with "repair".
+
+Attempts and handlers are both called *spans*.
 """
 
 from __future__ import annotations
@@ -58,6 +61,7 @@ def call_spans(entries: Iterable[TraceEntry]) -> list[CallSpan]:
     spans: list[CallSpan] = []
     # The spans that have not ended: by node, and then by the number of the call and whether they are attempts.
     open_spans: dict[str, dict[tuple[int, bool], list[CallSpan]]] = {}
+    # By the number of a call: the entry that began its latest attempt, and the span of its first handler.
     latest_attempts: dict[int, TraceEntry] = {}
     first_handlers: dict[int, CallSpan] = {}
     for entry in entries:
@@ -65,9 +69,11 @@ def call_spans(entries: Iterable[TraceEntry]) -> list[CallSpan]:
         is_of_attempt = entry.word in ("calls", "gets", "fails")
         key = (entry.cause, is_of_attempt)
         if entry.kind == "fault" and entry.what in ("crashes", "is killed"):
+            # The node has died, which ends all its spans.
             for span in chain.from_iterable(open_spans.pop(entry.node).values()):
                 span.entries.append(entry)
         elif entry.kind == "call" and entry.word in ("calls", "serves", "runs"):
+            # A span begins.
             span = CallSpan([entry])
             spans.append(span)
             open_here.setdefault(key, []).append(span)
@@ -79,6 +85,7 @@ def call_spans(entries: Iterable[TraceEntry]) -> list[CallSpan]:
             else:
                 latest_attempts[entry.cause] = entry
         elif entry.kind == "call" and entry.word in _OUTCOMES and open_here.get(key):
+            # A span ends. If the call has several open spans here, the entry does not say which, so take the oldest.
             oldest = open_here[key].pop(0)
             oldest.entries.append(entry)
     return spans
@@ -86,12 +93,13 @@ def call_spans(entries: Iterable[TraceEntry]) -> list[CallSpan]:
 
 def cuts(faults: Iterable[TraceEntry], nodes: list[str]) -> Iterator[tuple[float, float, str, list[str]]]:
     """Yield each period in which a node cannot reach some other nodes, as (start, end, node, the other nodes)."""
-    blocked: set[tuple[str, str]] = set()
+    blocked: set[tuple[str, str]] = set()  # The links that are cut now, as (source, destination).
     since = 0.0  # The time of the latest change of `blocked`.
     final_repair = TraceEntry(math.inf, "network", "repair")  # This ends the partitions that were never repaired.
     for fault in (*faults, final_repair):
         if fault.node != "network" or fault.word not in ("partition", "repair"):
             continue
+        # Yield the period that ends with this fault, and then apply the fault.
         if fault.at > since:
             for node in nodes:
                 unreachable = [other for other in nodes if other != node and (node, other) in blocked]
@@ -112,7 +120,7 @@ def _links(text: str, nodes: list[str]) -> set[tuple[str, str]]:
     """
     parts = _SIDES.split(text)
     if len(parts) == 1:
-        parts += ["|", ""]
+        parts += ["|", ""]  # With only one side, the other side is empty, which means all nodes.
     left, sign, right = parts[:3]
     sources = _names_in(left, nodes)
     destinations = _names_in(right, nodes)

@@ -86,7 +86,7 @@ def _candidates(entries: Sequence[TraceEntry], message: str) -> Iterator[tuple[i
     unusual = [index for index, rank in strangeness.items() if rank > 0]
     yield 8, grouped(sorted(unusual, key=lambda index: -strangeness[index]))
 
-    # Membership events. Many nodes report the same event, and only the first report is kept.
+    # Membership events. Many nodes report the same event. In reversed order, the first report overwrites the others.
     first_reports = {entries[index].what: index for index in reversed(by_kind["event"])}
     yield 3, grouped(index for index in sorted(first_reports.values()) if entries[index].word in _TELLING_EVENTS)
 
@@ -107,11 +107,11 @@ def _identifiers(message: str) -> list[str]:
 
 
 def _races(entries: Sequence[TraceEntry], calls: Iterable[list[int]], message: str) -> list[list[int]]:
-    """Find requests that were overtaken by a later call with the same identifier among its arguments.
+    """Find *races*: requests that were overtaken by a later call with the same identifier among its arguments.
 
     For example, ``put('k1', 1)`` is delayed, and is served after the later ``put('k1', 2)``. Each returned group has
-    the steps of the late request and of up to two calls that overtook it. The groups whose late request has the most
-    identifiers of the message come first.
+    the *steps*, the indices of the entries, of the late request and of up to two calls that overtook it. The groups
+    whose late request has the most identifiers of the message come first.
     """
     identifiers = set(_identifiers(message))
 
@@ -126,6 +126,7 @@ def _races(entries: Sequence[TraceEntry], calls: Iterable[list[int]], message: s
     # that was served so far, by identifier and then by method.
     newest: dict[str, dict[str, list[int]]] = {identifier: {} for identifier in identifiers}
     races = []
+    # Indices follow the order of time, so `steps[0]`, the entry "calls", says when a call was sent.
     for index, steps in sorted(handler_starts):
         method, _, arguments = entries[index].what.partition("(")
         words = _WORD.findall(arguments)
@@ -136,7 +137,7 @@ def _races(entries: Sequence[TraceEntry], calls: Iterable[list[int]], message: s
             sent_later = [other_steps for other_steps in newest[key].values() if other_steps[0] > steps[0]]
             if sent_later:
                 n_shared = len(identifiers.intersection(words))
-                races.append((-n_shared, [*steps, *chain(*sent_later[:2])]))
+                races.append((-n_shared, [*steps, *chain(*sent_later[:2])]))  # The minus sorts the best race first.
             newest[key][method] = max(steps, newest[key].get(method, steps))
     return [group for _, group in sorted(races)]
 
@@ -159,7 +160,7 @@ def _strangeness(call: Sequence[TraceEntry]) -> int:
     if handlers_started > 1:
         return 4  # The call was served twice.
     if handlers_started > handlers_finished:
-        return 3
+        return 3  # A handler was cancelled, or has never finished.
     if has_failed and words["returns"]:
         return 2  # The caller saw a failure, but a handler has succeeded.
     if has_failed:

@@ -2,6 +2,7 @@
 
 The check asks the strategy for thousands of decisions, and tests the rules of :class:`LoadBalancingStrategy` and
 :class:`WorkerView`. The input of one decision is a ``_Situation``: the workers to choose from, their loads and so on.
+A failed check raises an AssertionError that names the call, the observation and the rule; see ``common.py``.
 
 The rules of this file:
 

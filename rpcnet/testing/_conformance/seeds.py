@@ -1,7 +1,8 @@
 """``check_seed_source``, with which users test a :class:`rpcnet.SeedSource` of their own.
 
 A seed source tells a node the addresses through which it can join its cluster. The check uses the source as a node
-does: it asks repeatedly, and cancels. A failed check raises an AssertionError; see ``common.py`` for its message.
+does: it asks repeatedly, and cancels. ``require(condition, where, what, rule)`` raises an AssertionError if the
+condition is false. Its message names the call that was checked, what was observed, and the rule that is broken.
 
 A source may fail, but only with an ordinary ``Exception``, which a node survives. The user says with ``fails`` whether
 the source is configured to fail or to answer, and the source must then do that every time.
@@ -55,7 +56,7 @@ async def check_seed_source(source: SeedSource, *, fails: bool = False, within: 
     blocked_seconds = [await _ask(source, fails, within) for _ in range(_TIMES)]
     what = f"held the event loop for {min(blocked_seconds):.1f} s each time, in which the node does nothing else"
     require(min(blocked_seconds) <= _MAX_HELD, _WHERE, what, "it waits in Trio, or in a thread of trio.to_thread")
-    for at_once in (True, False):
+    for at_once in (True, False):  # Cancel one call before it begins, and one while it waits.
         cancellation = await call_and_cancel(source.addresses, within=within, at_once=at_once)
         _check_cancelled(cancellation, within, fails=fails)
     await _ask(source, fails, within)  # The source must still work after it was cancelled.

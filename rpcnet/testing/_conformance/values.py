@@ -196,6 +196,7 @@ class Maker:
             case Form.TUPLE:
                 return st.tuples(*(self.of(argument, depth) for argument in arguments))
             case Form.UNION:
+                # At depth 0, use only the members with the least nesting, so that a recursive type ends.
                 heights = {member: _height(member, {}) for member in union_members(described.type)}
                 lowest = min(heights.values())
                 members = [member for member, height in heights.items() if depth > 0 or height == lowest]
@@ -225,7 +226,8 @@ class Maker:
             shapes = st.tuples(*(any_size if size is None else st.just(size) for size in wanted.shape))
 
         def build(element: str, shape: Sequence[int], seed: int) -> Any:
-            if element not in ELEMENTS:
+            """Return an array of one element type and shape, with content that depends on a seed."""
+            if element not in ELEMENTS:  # These arrays are not filled with random bits, but converted from strings.
                 texts = Random(seed).choices(["", "a", "two words"], k=math.prod(shape))
                 return sys.modules["numpy"].array(texts, element).reshape(shape)
             element_bytes = int(ELEMENTS[element.partition("[")[0]][1])
