@@ -79,8 +79,8 @@ def can_resume(method: MethodSchema) -> bool:
 class Resumption:
     """A call that resumes the transfer of a file."""
 
-    asked: DescribedMethod
-    """The method to call."""
+    transfer_method: DescribedMethod
+    """The method that uploads or downloads the file."""
     args: list[Any]
     """The arguments from the command line, in the order of the method's parameters."""
     find: Callable[[str], Awaitable[DescribedMethod]]
@@ -97,22 +97,24 @@ class Resumption:
         """
         if files.target is not None:
             return await self._prepare_download(files, files.target)
-        start = await self._ask("partial_size", "int")
-        method = self.asked.method
+
+        # This is an upload, so only the service knows how much it has saved.
+        start = await self._call_helper("partial_size", "int")
+        method = self.transfer_method.method
         if start is None:
             raise InvalidInput(
                 f"{method.full_name}: --continue needs a method {method.service}.partial_size, which returns how many "
                 "bytes of the file have been saved"
             )
-        sha256 = await self._own_hash(files.source)
-        if start and sha256 is None and not self._given().get(_HASH):
+        sha256 = await self._hash_of_source(files.source)
+        if start and sha256 is None and not self._user_arguments().get(_HASH):
             _warn(f"cannot check the {start} bytes that were saved: {method.full_name} has no parameter {_HASH}")
         return self._arguments(start, sha256), attrs.evolve(files, start=start)
 
     async def _prepare_download(self, files: Transfer, target: Path) -> tuple[list[Any], Transfer] | None:
         """Do the work of :meth:`prepare` for ``--output``."""
         start = rpcnet.partial_size(target)
-        sha256 = await self._ask(_HASH, "str")
+        sha256 = await self._call_helper(_HASH, "str")
         exists = await trio.Path(target).exists()
 
         # With a hash, the whole file is verified at the end.
@@ -122,7 +124,7 @@ class Resumption:
             return self._arguments(start), attrs.evolve(files, start=start, sha256=sha256)
 
         # Without a hash and without a part, start from the beginning.
-        reason = f"there is no method {self.asked.method.service}.{_HASH}"
+        reason = f"there is no method {self.transfer_method.method.service}.{_HASH}"
         if not start:
             if exists:
                 _warn(f"cannot check whether {target} is complete, so it is downloaded again: {reason}")
@@ -137,41 +139,42 @@ class Resumption:
             _warn(f"cannot check the first {unchecked} of the {start} bytes that were saved: {reason}")
         return self._arguments(unchecked), attrs.evolve(files, start=start, overlap=overlap)
 
-    def _given(self) -> dict[str, Any]:
+    def _user_arguments(self) -> dict[str, Any]:
         """Return the arguments from the command line, by name."""
         return {
-            parameter.name: value for parameter, value in zip(self.asked.method.parameters, self.args, strict=False)
+            parameter.name: value
+            for parameter, value in zip(self.transfer_method.method.parameters, self.args, strict=False)
         }
 
     def _arguments(self, start: int, sha256: str | None = None) -> list[Any]:
         """Return the arguments of the call, with the position to start from and, if given, the hash."""
-        method = self.asked.method
+        method = self.transfer_method.method
         changed: dict[str, Any] = {position_of(method): start}
         if sha256 is not None:
             changed[_HASH] = sha256
-        return in_order(self._given() | changed, method.parameters)
+        return in_order(self._user_arguments() | changed, method.parameters)
 
-    async def _own_hash(self, source: Path | None) -> str | None:
+    async def _hash_of_source(self, source: Path | None) -> str | None:
         """Return the hash of the file to send, if the method takes it and the user has not given it."""
         string_parameters = [
-            parameter.name for parameter in self.asked.method.parameters if "str" in show(parameter.type)
+            parameter.name for parameter in self.transfer_method.method.parameters if "str" in show(parameter.type)
         ]
-        if source is None or _HASH not in string_parameters or self._given().get(_HASH):
+        if source is None or _HASH not in string_parameters or self._user_arguments().get(_HASH):
             return None
         return await _hash_of(source)
 
-    async def _ask(self, name: str, result_type: str) -> Any:
+    async def _call_helper(self, name: str, result_type: str) -> Any:
         """Call a helper method of the service, and return its result.
 
         Return None if there is no such method, or if it does not fit: it has streams, returns another type, or requires
         an argument that the call does not have.
         """
         try:
-            helper = await self.find(f"{self.asked.method.service}.{name}")
+            helper = await self.find(f"{self.transfer_method.method.service}.{name}")
         except rpcnet.Unimplemented:
             return None
         method = helper.method
-        given = self._given()
+        given = self._user_arguments()
         if Shape(method.shape) is not Shape.UNARY or show(method.result) != result_type:
             return None
         known = {parameter.name: given[parameter.name] for parameter in method.parameters if parameter.name in given}

@@ -32,7 +32,7 @@ import json
 import re
 import tomllib
 import unicodedata
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from decimal import Decimal
 from difflib import get_close_matches
 from functools import cache
@@ -194,7 +194,7 @@ class _File:
             raise rpcnet.ConfigError(f"{path}: is not valid TOML: {error}{hint}") from None
         except ValueError as error:
             raise rpcnet.ConfigError(f"{path}: {error}") from None
-        self.settings = self._known(written, _KNOWN)
+        self.settings = self._checked_names(written, _KNOWN)
 
     def option(self, context: typer.Context, name: str) -> Any:
         """Check the value of an option, and return it as text, as if it came from the command line."""
@@ -233,19 +233,23 @@ class _File:
         last table. A user who really wants such a tag can write the key in quotes, which avoids the warning.
         """
         places = _places()
-        # Fewer names are suspicious among the arguments. A name such as `workers` is usual for an argument, and an
-        # application rejects unknown arguments anyway, unless it takes **kwargs.
-        for table, names in (("tags", places), ("arguments", (*_OF_REQUESTS, "admins"))):
+        # Among the tags, the name of any setting is suspicious. Among the arguments, only a few names are: a name such
+        # as `workers` is usual there, and an application rejects unknown arguments anyway, unless it takes **kwargs.
+        suspicious_names = {"tags": tuple(places), "arguments": (*_OF_REQUESTS, "admins")}
+        for table, names in suspicious_names.items():
             for key in self._bare_keys_below(table):
-                if (name := _normalized(key)) in names:
+                name = _normalized(key)
+                if name in names:
                     reason = f'it is one of the [{table}]; move it {places[name]}, or write "{key}" to keep it there'
                     warn_unused(f"{self._path}: {self._line(table, key)}the setting {key}", reason)
 
     def _bare_keys_below(self, table: str) -> list[str]:
         """Return the keys without quotes in a table and its subtables. This reads the text, which shows the quotes."""
-        # A section reaches from the header of the table to the next header, or to the end of the file.
-        sections = re.findall(rf"""(?ims)^[ \t]*\[[ \t"']*{table}\b.*?$(.*?)(?=^[ \t]*\[|\Z)""", self._text)
-        return re.findall(r"(?m)^[ \t]*([\w-]+)[ \t]*[=.]", "".join(sections))
+        header = rf"""^[ \t]*\[[ \t"']*{table}\b.*?$"""  # A line such as `[tags]` or `[tags.topology]`.
+        next_header_or_end = r"(?=^[ \t]*\[|\Z)"
+        sections = re.findall(rf"(?ims){header}(.*?){next_header_or_end}", self._text)
+        bare_key = r"(?m)^[ \t]*([\w-]+)[ \t]*[=.]"  # The first word of a line, before `=` or a dot.
+        return re.findall(bare_key, "".join(sections))
 
     def arguments(self) -> dict[str, str]:
         """Return the application's arguments, each value as JSON text."""
@@ -253,7 +257,7 @@ class _File:
             return {}
         self._table("arguments")  # This checks that it is a table.
         # Parse the file again with exact numbers, because the application may want a Decimal.
-        table = self._known(tomllib.loads(self._text, parse_float=Decimal), _KNOWN)["arguments"]
+        table = self._checked_names(tomllib.loads(self._text, parse_float=Decimal), _KNOWN)["arguments"]
         return {
             name: str(value) if isinstance(value, Decimal) else json.dumps(value, default=_as_json)
             for name, value in table.items()
@@ -271,8 +275,8 @@ class _File:
     def tags(self) -> Iterator[tuple[str, str]]:
         """Yield the tags, with their values as they are written: ``version = 1.10`` must not become "1.1"."""
         self._table("tags")  # This checks that it is a table.
-        written = tomllib.loads(self._text, parse_float=str)
-        yield from self._flat(self._known(written, _KNOWN)["tags"])
+        written = tomllib.loads(self._text, parse_float=str)  # Parse the file again, and keep floats as text.
+        yield from self._flat(self._checked_names(written, _KNOWN)["tags"])
 
     def _flat(self, table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
         """Yield the tags in a table and its subtables, with dotted names."""
@@ -290,7 +294,8 @@ class _File:
             return str(value)
         # Parsing loses spellings such as 0x1F or 1_000. So find a line with this key whose text has the same value.
         key = origin[-1]
-        for written in re.findall(rf"{re.escape(key)}[\"']?[ \t]*=[ \t]*([^#\n]+)", self._text, re.IGNORECASE):
+        assignment = rf"{re.escape(key)}[\"']?[ \t]*=[ \t]*([^#\n]+)"  # The group is the text from `=` to a comment.
+        for written in re.findall(assignment, self._text, re.IGNORECASE):
             with contextlib.suppress(tomllib.TOMLDecodeError):
                 if tomllib.loads(f"value = {written}")["value"] == value:
                     return str(written).strip()
@@ -307,14 +312,19 @@ class _File:
         changes = {name: self.settings[name] for name in _OF_NODES if name in self.settings}
         for part in _PARTS:
             if part in self.settings:
-                old = getattr(config, part)
-                table = self._known(self._table(part), [field.name for field in attrs.fields(type(old))], part)
-                for name in table.keys() & self.settings.keys():  # For example, `access_log` may be in both places.
-                    self._refuse(f"{name} is set twice", part, name)
-                if "strategy" in table:
-                    table["strategy"] = self._strategy(table["strategy"])
-                changes[part] = self._changed(old, table, part)
+                changes[part] = self._configured_part(part, getattr(config, part))
         return self._changed(config, changes)
+
+    def _configured_part(self, part: str, old: C) -> C:
+        """Return one part of a config, such as its ``GossipConfig``, with the changes from the table of that name."""
+        field_names = [field.name for field in attrs.fields(type(old))]
+        table = self._checked_names(self._table(part), field_names, part)
+        # A few settings, such as `access_log`, may be written either in their part or at the top level, but not both.
+        for name in table.keys() & self.settings.keys():
+            self._refuse(f"{name} is set twice", part, name)
+        if "strategy" in table:
+            table["strategy"] = self._strategy(table["strategy"])
+        return self._changed(old, table, part)
 
     def _changed(self, old: C, changes: Mapping[str, Any], *origin: str) -> C:
         """Return a config, or a part of one, with changes. An error gets the line of the setting that it names."""
@@ -353,7 +363,7 @@ class _File:
             self._refuse(f"{name} must be a table: write [{name}] and its settings below", name)
         return table
 
-    def _known(self, table: Mapping[str, Any], known: list[str] | tuple[str, ...], part: str = "") -> dict[str, Any]:
+    def _checked_names(self, table: Mapping[str, Any], known: Sequence[str], part: str = "") -> dict[str, Any]:
         """Return a table with normalized names; raise an error for a name that is not ``known``, or is repeated.
 
         ``part`` is the name of the table; empty for the top level of the file.
@@ -385,8 +395,15 @@ class _File:
         # For ("gossip", "max_members"), find the first line with `gossip`, and from there on the first with the key.
         number = 0
         for name in origin:
-            whole_word = re.compile(rf"(?<![\w-]){re.escape(name).replace('_', '[-_]')}(?![\w-])", re.IGNORECASE)
-            first = max(1, number)
-            numbered_lines = enumerate(self._lines[first - 1 :], first)
-            number = next((at for at, line in numbered_lines if whole_word.search(re.split("[=#]", line)[0])), 0)
+            number = self._find_line(name, start=max(1, number))
         return f"line {number}: " if number else ""
+
+    def _find_line(self, name: str, *, start: int) -> int:
+        """Return the number of the first line from ``start`` on that has a name as a key or table; 0 if none does."""
+        any_spelling = re.escape(name).replace("_", "[-_]")
+        whole_word = re.compile(rf"(?<![\w-]){any_spelling}(?![\w-])", re.IGNORECASE)
+        for number, line in enumerate(self._lines[start - 1 :], start):
+            without_value_and_comment = re.split("[=#]", line)[0]
+            if whole_word.search(without_value_and_comment):
+                return number
+        return 0

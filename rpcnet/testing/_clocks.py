@@ -90,7 +90,8 @@ class NodeClocks:
     def put(self, root: Task, clock: NodeClock) -> None:
         """Give a task and all its descendants a clock of their own."""
         self._clocks[root] = clock
-        if clock.rate != 1.0 or clock.local_base != clock.true_base:
+        differs_from_true_time = clock.rate != 1.0 or clock.local_base != clock.true_base
+        if differs_from_true_time:
             self._update_deadlines()
 
     def remove(self, root: Task) -> None:

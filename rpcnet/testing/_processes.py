@@ -342,20 +342,19 @@ class Processes(HostFaults):
         """
         self._mark_running(host, process.background)
         process.start.succeed()
-        was_playing = self._n_schedules > 0
         while True:
+            began_during_schedule = self._n_schedules > 0
             try:
                 await (self._run_in_asyncio(program) if host.is_asyncio else program())
             except BaseException as error:
                 leaves = [leaf for leaf in leaves_of(error) if not isinstance(leaf, trio.Cancelled)]
                 if not leaves or any(isinstance(leaf, KeyboardInterrupt | GeneratorExit) for leaf in leaves):
-                    raise  # The program was interrupted from outside, and has not failed.
-                may_have_met_faults = was_playing or self._n_schedules > 0
+                    raise  # The program was cancelled or interrupted from outside, and has not failed.
+                may_have_met_faults = began_during_schedule or self._n_schedules > 0
                 if may_have_met_faults and all(isinstance(leaf, JoinError) for leaf in leaves):
                     self._note(host.name, "reaches no seed and tries again")
                     self._call_exit_callbacks(process)
                     await trio.sleep(RETRY_INTERVAL)
-                    was_playing = self._n_schedules > 0
                     continue
                 is_clean_exit = all(isinstance(leaf, SystemExit) and not leaf.code for leaf in leaves)
                 if not is_clean_exit:
@@ -438,7 +437,9 @@ class Processes(HostFaults):
 
     async def _end_processes(self) -> None:
         """Unwind all processes, one after the other."""
-        for loop in [loop for process in self._trees for loop in process.loops]:
+        # Report the asyncio tasks that have failed unnoticed, because nothing is reported once `_is_ending` is set.
+        asyncio_loops = [loop for process in self._trees for loop in process.loops]
+        for loop in asyncio_loops:
             loop.report_failed_tasks()
         self._is_ending = True
         while self._trees:
@@ -465,16 +466,30 @@ class Processes(HostFaults):
             self._network.crash(host.host)
             self._end_lag(host)
             if not process.is_program:
-                # The node's block and the tasks of its services keep their shields. They only wait for other tasks,
-                # which are cancelled, and they report errors.
-                node_nurseries = [
-                    nursery for nursery in root.child_nurseries if nursery not in (process.background, host.tasks)
-                ]
-                spared = [root, *(task for nursery in node_nurseries for task in nursery.child_tasks)]
+                spared = _supervising_tasks(root, (process.background, host.tasks))
         process.cancel()
         host.killing = self._opener
         self._opener.add(root, spared)
-        self._queue.thaw(root, None)
+        self._queue.thaw(root, None)  # Let the tasks run, whether they were killed, paused or lagging.
+
+
+def _supervising_tasks(
+    root: trio.lowlevel.Task, other_nurseries: tuple[trio.Nursery | None, ...]
+) -> list[trio.lowlevel.Task]:
+    """Return the task that has entered a node, and the tasks that the node has started directly.
+
+    These tasks can keep their shields while the process unwinds. They only wait for other tasks, which are cancelled,
+    and they report the errors of those tasks.
+
+    Args:
+        root: the task that has entered the node.
+        other_nurseries: the nurseries of that task that belong to the simulation, and not to the node.
+    """
+    tasks = [root]
+    for nursery in root.child_nurseries:
+        if nursery not in other_nurseries:
+            tasks += nursery.child_tasks
+    return tasks
 
 
 def _limiter_of_current_process() -> trio.CapacityLimiter | None:

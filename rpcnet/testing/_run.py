@@ -307,7 +307,7 @@ async def _main(
                 raise
             nursery.cancel_scope.cancel(reason="the scenario is over")
     except ExceptionGroup as group:
-        return _most_telling(group, error)
+        return _main_error(group, error)
     return error
 
 
@@ -329,7 +329,7 @@ async def _error_of(
     if not scope.cancelled_caught:
         return None
     late = f"the scenario is not done after {limit} virtual seconds (seed {seed})"
-    return TimeoutError(f"{late}; it stood here:{watchdog.stood}")
+    return TimeoutError(f"{late}; it stood here:{watchdog.position_at_limit}")
 
 
 def _called(scenario: ScenarioFunction, cluster: SimulatedCluster) -> Awaitable[object]:
@@ -340,7 +340,7 @@ def _called(scenario: ScenarioFunction, cluster: SimulatedCluster) -> Awaitable[
     return returned
 
 
-def _most_telling(group: ExceptionGroup[Exception], scenario_error: BaseException | None) -> BaseException:
+def _main_error(group: ExceptionGroup[Exception], scenario_error: BaseException | None) -> BaseException:
     """Choose the error to raise when tasks of the cluster have failed, and add all other errors to it as notes.
 
     That error is a ``NodeCrashed`` if the group contains one, and otherwise the whole group.

@@ -83,7 +83,7 @@ class Watchdog(trio.abc.Instrument):
         """The error that describes the hang; None if there was no hang."""
         self.threads = SimulatedThreads()
         """The simulated threads. While one of them runs, its stack is examined instead of the event loop's."""
-        self.stood = ""
+        self.position_at_limit = ""
         """Where the scenario was waiting at its time limit, one line per frame; empty if it did not reach the limit."""
         self._scope: trio.CancelScope | None = None
         """Cancels the scenario."""
@@ -174,9 +174,9 @@ class Watchdog(trio.abc.Instrument):
 
     def _on_time_limit(self, now: float) -> None:
         """Escalate while the scenario outlives its limit: record where it waits, open its shields, abandon the run."""
-        if not self.stood:
+        if not self.position_at_limit:
             # The scenario's own deadline is about to cancel it.
-            self.stood = self._describe_waits()
+            self.position_at_limit = self._describe_waits()
             self._limit = now + _MORE_TIME
             return
         late = f"the scenario is not done at {now:g} virtual seconds, although it was cancelled long before"

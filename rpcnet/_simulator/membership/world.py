@@ -295,15 +295,15 @@ class World:
             gaps=ProbeGaps(self.n_nodes, self.config.detector.probe_interval, self.now),
             started_at=self.now,
         )
-        watch(machines.swim, self._owner)
+        watch(machines.swim, self._own_record)  # From now on, check the invariants inside the state machine.
         self.hosts[number] = self._by_address[local.address] = host
         if self._processor is not None:
             machines.measure_ticks(self.now)  # An overloaded node measures how late its timers are.
         self._arm(host)
         return host
 
-    def _owner(self, node_id: str) -> MemberRecord:
-        """Return a node's own record."""
+    def _own_record(self, node_id: str) -> MemberRecord:
+        """Return the record that a node has of itself. No other node may have a newer record of that node."""
         return self.hosts[self._numbers[node_id]].machines.swim.local
 
     # --- faults of nodes
@@ -391,15 +391,15 @@ class World:
         self.perform(host, host.machines.swim.leave(self.now))
         deadline = self.now + self.config.leave_timeout
 
-        def end() -> None:
+        def end_if_done() -> None:
             if not host.is_up:
                 return
             if host.machines.swim.is_leave_spread or self.now >= deadline:
                 self._end(host)
             else:
-                self.at(self.now + 0.05, end)
+                self.at(self.now + 0.05, end_if_done)
 
-        self.at(self.now + 0.05, end)
+        self.at(self.now + 0.05, end_if_done)
 
     def update_tags(self, number: int) -> int:
         """Change a tag of a node; return the version of its metadata."""
@@ -412,7 +412,7 @@ class World:
         """Replace the membership state machine of a running node, as its supervisor does."""
         host = self.hosts[number]
         host.machines.restart_membership(self.now)
-        watch(host.machines.swim, self._owner)
+        watch(host.machines.swim, self._own_record)
         self._arm(host)
 
     # --- time
@@ -635,11 +635,11 @@ class World:
                 self.updates.append((self.now, observer, subject, node.meta_version))
             case NodeSuspected():
                 self.suspicions.add((subject, node.boot_id, node.incarnation))
-            case NodeFailed() if self._is_false(host, self.hosts[subject], node):
+            case NodeFailed() if self._is_false_death(host, self.hosts[subject], node):
                 self.false_deaths.add((subject, node.boot_id, node.incarnation))
 
-    def _is_false(self, observer: Host, subject: Host, node: NodeInfo) -> bool:
-        """Return whether it is a mistake that the observer has declared the subject dead, as the record ``node``."""
+    def _is_false_death(self, observer: Host, subject: Host, node: NodeInfo) -> bool:
+        """Return whether the observer was wrong to declare the subject dead. ``node`` is the record in its report."""
         if node.boot_id != subject.local.boot_id:
             return False  # That life of the subject has really ended.
         has_left = subject.local.state is NodeState.LEFT
@@ -744,9 +744,9 @@ class Streams:
         complete answer, and then announces itself to that seed. Seeds that do not answer are asked again, with backoff.
         """
         for address in addresses:
-            self._listen(host, address, _FIRST_PAUSE)
+            self._ask_seed(host, address, _FIRST_PAUSE)
 
-    def _listen(self, host: Host, address: str, pause: float) -> None:
+    def _ask_seed(self, host: Host, address: str, pause: float) -> None:
         """Ask one seed for its members. If that fails, try again after about ``pause`` seconds."""
         if host.is_joined or not host.is_up:
             return
@@ -762,14 +762,15 @@ class Streams:
                 return request  # Either the list is not complete yet, or another seed was faster.
             host.is_joined = True
             world.perform(host, swim.joined(heard, address, now))
-            shown = AskerExchange.show(EmptyView(), [host.local])
-            self._run_exchange(host, address, ("show", address), shown.start(now), take=lambda _reply, _now: None)
+            # Announce the node: send its own record to the seed, and ignore the reply.
+            announcement = AskerExchange.show(EmptyView(), [host.local]).start(now)
+            self._run_exchange(host, address, ("show", address), announcement, take=lambda _reply, _now: None)
             return None
 
         def fail() -> None:
             next_pause = min(2 * pause, _LONGEST_PAUSE)
             jittered_pause = pause * (0.5 + world.rng.random() / 2)
-            world.at(world.now + jittered_pause, lambda: self._listen(host, address, next_pause))
+            world.at(world.now + jittered_pause, lambda: self._ask_seed(host, address, next_pause))
 
         self._run_exchange(host, address, ("join", address), listing.start(world.now), take=take, fail=fail)
 

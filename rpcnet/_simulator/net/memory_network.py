@@ -260,7 +260,7 @@ class MemoryNetwork:
         link.sent += 1
         flight = _Flight(data, source, destination, self._sent, link)
         if self.observer is not None:
-            self._tell("sent", flight)
+            self._observe("sent", flight)
         self._send_off(flight)
         return True
 
@@ -274,7 +274,7 @@ class MemoryNetwork:
         link = flight.link
         settings = link.settings
         if link.is_plain:
-            self._transmit(flight, self._seconds(link))
+            self._transmit(flight, self._draw_latency(link))
             return
         if settings.is_blocked:
             self._block(flight)
@@ -286,7 +286,7 @@ class MemoryNetwork:
             self._transmit_with_faults(flight, settings)
         elif len(link.waiting) < _MAX_HELD:
             link.waiting.append(flight)
-            self._tell("held", flight)
+            self._observe("held", flight)
         else:
             self._lose(flight, "too many are held")
 
@@ -298,23 +298,23 @@ class MemoryNetwork:
         if settings.reordering and rng.random() < settings.reordering:
             link.reordered += 1
             late = settings.reordered_by * rng.uniform(0.5, 1.0)
-        self._transmit(flight, self._seconds(link) + late)
+        self._transmit(flight, self._draw_latency(link) + late)
         if settings.duplication and rng.random() < settings.duplication:
             link.duplicated += 1
-            self._transmit(flight, self._seconds(link))
+            self._transmit(flight, self._draw_latency(link))
 
     def _release_held(self, link: LinkState[_Flight]) -> None:
         """Transmit the datagrams that a link has held back. They all get the same latency, so they keep their order."""
         waiting = link.waiting
         link.waiting = deque()
-        seconds = self._seconds(link)
+        seconds = self._draw_latency(link)
         for flight in waiting:
             if link.settings.is_blocked:
                 self._block(flight)
             else:
                 self._transmit(flight, seconds)
 
-    def _seconds(self, link: LinkState[_Flight]) -> float:
+    def _draw_latency(self, link: LinkState[_Flight]) -> float:
         """Return the latency for the next datagram on a link."""
         return link.settings.latency.draw(self._rng) if link.fixed is None else link.fixed
 
@@ -339,13 +339,13 @@ class MemoryNetwork:
         if flight.data is not None:  # Refusals are not counted.
             self._lost += 1
             flight.link.lost += 1
-            self._tell("lost", flight, reason)
+            self._observe("lost", flight, reason)
 
     def _block(self, flight: _Flight) -> None:
         if flight.data is not None:
             self._blocked += 1
             flight.link.blocked += 1
-            self._tell("blocked", flight, "partition")
+            self._observe("blocked", flight, "partition")
 
     # --- arriving
 
@@ -366,10 +366,10 @@ class MemoryNetwork:
                 self._delivered += 1
                 link.delivered += 1
                 if self.observer is not None:
-                    self._tell("delivered", flight)
+                    self._observe("delivered", flight)
             else:
                 link.lost += 1
-                self._tell("lost", flight, "the receive queue is full")
+                self._observe("lost", flight, "the receive queue is full")
 
     def _answer_closed_port(self, flight: _Flight) -> None:
         """Send a refusal back for a datagram that has found no port, if its destination host is up."""
@@ -378,17 +378,17 @@ class MemoryNetwork:
         source = flight.destination
         destination = flight.source
         if source[0] in self._hosts_up:
-            self._tell("refused", flight, "nobody listens")
+            self._observe("refused", flight, "nobody listens")
             self._send_off(_Flight(None, source, destination, 0, self._links.find(source[0], destination[0])))
         else:
-            self._tell("lost", flight, "the host is gone")
+            self._observe("lost", flight, "the host is gone")
 
     def _deliver_refusal(self, port: MemoryPort | None, address: Address) -> None:
         if port is not None:
             port.deliver_refusal(address)
             self._refusals += 1
 
-    def _tell(self, kind: DatagramKind, flight: _Flight, reason: str = "") -> None:
+    def _observe(self, kind: DatagramKind, flight: _Flight, reason: str = "") -> None:
         """Report a step of a datagram to the observer, if there is one. Refusals are not reported."""
         data = flight.data
         if self.observer is not None and data is not None:

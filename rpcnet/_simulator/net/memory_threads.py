@@ -53,7 +53,7 @@ from .memory_locks import locks_take_turns
 from .patching import replaced
 
 T = TypeVar("T")
-_WHY = (
+_INLINE_HINT = (
     "in a simulation a plain function runs in the thread of Trio itself if it is passed to trio.to_thread, so "
     "trio.from_thread.run and run_sync fail in it; they work in programs from spawn(), and with strict=True"
 )
@@ -115,8 +115,8 @@ class SimulatedThreads:
         returns True. False means that giving way cannot help, so that the caller should really wait.
         """
         if (turn := current_turn()) is not None:
-            # The caller is a simulated thread. Sleeping only helps if another thread or the loop may release the lock.
-            if all(other is turn and not other.waits_for_loop for other in self.unfinished):
+            # The caller is a simulated thread. Sleeping only helps if another thread or a loop may release the lock.
+            if not any(turns is not turn or turns.waits_for_loop for turns in self.unfinished):
                 return False
             turn.sleep(seconds)
             return True
@@ -205,7 +205,7 @@ async def _run_inline(seconds: float, function: Callable[[], T], deliver: Callab
         raise
     result = capture(function)
     if isinstance(result, Error) and "call it from a thread" in str(result.error):
-        result.error.add_note(_WHY)
+        result.error.add_note(_INLINE_HINT)  # The function has used `trio.from_thread`, and Trio has refused.
     deliver(result)
 
 
@@ -296,9 +296,11 @@ class _Turns:
         """Give the thread turns until its function ends, and return the result. ``seconds`` draws each delay."""
         try:
             while not isinstance(self._request, Outcome):
-                # Do what the thread has asked for.
+                # If the thread has asked for an async function, run it.
+                answer: Outcome[Any] = Value(None)
                 is_sleep = isinstance(self._request, float)
-                answer = await acapture(self._request) if callable(self._request) else Value(None)
+                if callable(self._request):
+                    answer = await acapture(self._request)
 
                 # Let virtual time pass: the requested sleep, or else the seeded delay. The wait is shielded, because a
                 # thread cannot be interrupted. So it only ends early in two cases: `wake` cancels this scope itself, or
@@ -321,9 +323,10 @@ class _Turns:
 
     def wake(self) -> bool:
         """Give the thread a turn now, if it is sleeping and its process is alive. Return whether it had a turn."""
-        # The shield of the sleep is removed when the process is killed.
-        if self._sleep is None or not self._sleep.shield or not isinstance(self._request, float):
-            return False
+        if self._sleep is None or not isinstance(self._request, float):
+            return False  # The thread is not sleeping.
+        if not self._sleep.shield:
+            return False  # Killing a process removes its shields, and a dead process must not run.
         self._sleep.cancel()
         self._give_turn(Value(None))
         return True

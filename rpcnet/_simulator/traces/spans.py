@@ -106,7 +106,8 @@ def cuts(faults: Iterable[TraceEntry], nodes: list[str]) -> Iterator[tuple[float
                 if unreachable:
                     yield since, fault.at, node, unreachable
         since = fault.at
-        links = _links(fault.what.partition(" ")[2], nodes)
+        _first_word, _, sides = fault.what.partition(" ")
+        links = _links(sides, nodes)
         if fault.word == "partition":
             blocked |= links
         else:

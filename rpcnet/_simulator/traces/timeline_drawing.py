@@ -43,7 +43,7 @@ _BOTTOM = 56
 _MAX_ROWS = 60
 _MAX_ARROWS = 2500
 """The limit on arrows of messages that arrive. It also applies to lost messages, and to the bars of calls."""
-_MAX_TOLD = 40
+_MAX_FAULT_LINES = 40
 """The maximum number of lines in the list of faults."""
 _MAX_TITLE = 8
 """The maximum number of entries in one tooltip."""
@@ -81,7 +81,7 @@ _BARS: dict[str, dict[str, Any]] = {
 """The look of an attempt or a handler, by its outcome."""
 _DOWN = "#e4e6e9"
 _CUT = "#fbe9c6"
-_LETTER = 5.8
+_LETTER_WIDTH = 5.8
 """The estimated width of a letter in a label."""
 _CIRCLE = "M-5 0a5 5 0 1 0 10 0a5 5 0 1 0 -10 0z"
 _MARKS: dict[str, dict[str, Any]] = {
@@ -125,7 +125,7 @@ def draw_timeline(timeline: Timeline, *, nodes: Sequence[str] = (), title: str =
 
     drawn = [flight for flight in flights if {flight.message.source, flight.message.destination} & picture.rows.keys()]
     arrows, strides = _bundled(drawn, picture.scale)
-    faults = _together((note for note in timeline.notes if note.kind == "fault"), lambda note: note.at)
+    faults = _grouped((note for note in timeline.notes if note.kind == "fault"), lambda note: note.at)
 
     about = f"{len(chosen)} nodes" if chosen == all_nodes else f"the busiest {len(chosen)} of {len(all_nodes)} nodes"
     if len(spans) > _MAX_ARROWS:
@@ -150,7 +150,7 @@ def draw_timeline(timeline: Timeline, *, nodes: Sequence[str] = (), title: str =
         *axis(picture.scale, picture.bottom),
         *_list_faults(faults, picture.bottom + _BOTTOM),
     ]
-    n_fault_lines = min(len(faults), _MAX_TOLD + 1)
+    n_fault_lines = min(len(faults), _MAX_FAULT_LINES + 1)
     return document(_WIDTH, picture.bottom + _BOTTOM + 16 * n_fault_lines + 10, parts)
 
 
@@ -167,7 +167,7 @@ def _lay_out(timeline: Timeline, nodes: Sequence[str], *, has_calls: bool) -> _P
     return _Picture(timeline, rows, height, Scale(start, end, _LEFT, _WIDTH - 20), _TOP + height * len(nodes))
 
 
-def _together(items: Iterable[T], key: Callable[[T], Hashable]) -> list[list[T]]:
+def _grouped(items: Iterable[T], key: Callable[[T], Hashable]) -> list[list[T]]:
     """Group items with the same key, in order."""
     groups: dict[Hashable, list[T]] = {}
     for item in items:
@@ -211,7 +211,7 @@ def _bundled(flights: Iterable[Flight], scale: Scale) -> tuple[list[list[Flight]
         columns = [None if at is None else scale(at) // _COLUMN for at in (flight.sent, flight.ended)]
         return (*columns, flight.message.source, flight.message.destination, flight.fate)
 
-    bundles = _together(flights, arrow_of)
+    bundles = _grouped(flights, arrow_of)
     lost = [bundle for bundle in bundles if bundle[0].is_lost]
     arriving = [bundle for bundle in bundles if not bundle[0].is_lost]
     arriving_stride = 1 + len(arriving) // _MAX_ARROWS
@@ -283,7 +283,7 @@ def _bands(picture: _Picture) -> Iterator[str]:
         top = picture.rows[node] - picture.height / 2 + 2
         if right - left >= 1:
             yield element("rect", x=left, y=top, width=right - left, height=picture.height - 4, fill=fill, title=words)
-        if right - left > _LETTER * len(words) + 4:
+        if right - left > _LETTER_WIDTH * len(words) + 4:
             yield text(left + 4, top + 11, words, size=10, fill=PALE)
 
 
@@ -311,8 +311,8 @@ def _draw_calls(spans: Sequence[CallSpan], picture: _Picture) -> Iterator[str]:
         words = first.what.partition(" ")[2][:50]
         if span.is_repeated:
             words += ", served more than once"
-        right = min(x + 3 + _LETTER * len(words), _WIDTH)
-        left = right - _LETTER * len(words)
+        right = min(x + 3 + _LETTER_WIDTH * len(words), _WIDTH)
+        left = right - _LETTER_WIDTH * len(words)
         taken = labels.setdefault(y, [])
         if all(right < start or end < left for start, end in taken):
             taken.append((left, right))
@@ -388,7 +388,7 @@ def _draw_mark(name: str, place: _Point, title: str = "") -> str:
 def _draw_events(picture: _Picture) -> Iterator[str]:
     """Yield the marks of membership events. Equal marks at the same position are drawn once."""
     events = (note for note in picture.timeline.notes if note.kind == "event" and note.node in picture.rows)
-    for notes in _together(events, lambda note: (note.node, _mark_of(note), picture.scale(note.at) // _COLUMN)):
+    for notes in _grouped(events, lambda note: (note.node, _mark_of(note), picture.scale(note.at) // _COLUMN)):
         place = picture.scale(notes[0].at), picture.rows[notes[0].node]
         yield _draw_mark(_mark_of(notes[0]), place, _title(notes))
 
@@ -400,7 +400,7 @@ def _draw_faults(faults: Sequence[Sequence[TraceEntry]], picture: _Picture) -> I
     """
     numbered = [(number, note) for number, notes in enumerate(faults, 1) for note in notes]
     free_from = 0.0  # A number further left than this would overlap the previous number.
-    for column in _together(numbered, lambda pair: picture.scale(pair[1].at) // _COLUMN):
+    for column in _grouped(numbered, lambda pair: picture.scale(pair[1].at) // _COLUMN):
         number, first = column[0]
         notes = [note for _, note in column]
         x = picture.scale(first.at)
@@ -409,19 +409,19 @@ def _draw_faults(faults: Sequence[Sequence[TraceEntry]], picture: _Picture) -> I
         if x >= free_from:
             yield text(x, _TOP - 12, str(number), anchor="middle", title=title)
             free_from = x + 8 + 7 * len(str(number))
-        for of_node in _together((note for note in notes if note.node in picture.rows), lambda note: note.node):
+        for of_node in _grouped((note for note in notes if note.node in picture.rows), lambda note: note.node):
             triangle = f"M{x - 4:.1f} {picture.rows[of_node[0].node] - 9:.1f}h8l-4 8z"
             yield element("path", d=triangle, fill=INK, title=_title(of_node))
 
 
 def _list_faults(faults: Sequence[Sequence[TraceEntry]], top: float) -> Iterator[str]:
     """Yield the list below the picture, with a line for each numbered moment."""
-    for number, notes in enumerate(faults[:_MAX_TOLD], 1):
+    for number, notes in enumerate(faults[:_MAX_FAULT_LINES], 1):
         words = "; ".join(f"{note.node} {note.what}" for note in notes[:_MAX_TITLE])
         if len(notes) > _MAX_TITLE:
             words += f"; and {len(notes) - _MAX_TITLE} more"
         shown = words if len(words) <= 150 else f"{words[:149]}…"
         at = f"{number}. {notes[0].at:.3f}  "
         yield text(20, top + 16 * (number - 1), at + shown, title=words if shown != words else "")
-    if len(faults) > _MAX_TOLD:
-        yield text(20, top + 16 * _MAX_TOLD, f"and {len(faults) - _MAX_TOLD} more")
+    if len(faults) > _MAX_FAULT_LINES:
+        yield text(20, top + 16 * _MAX_FAULT_LINES, f"and {len(faults) - _MAX_FAULT_LINES} more")

@@ -227,10 +227,9 @@ def _check_determinism(make: Make, tags: Sequence[str], seed: int) -> None:
         decisions = [examiner.ask(unchanging) for _ in range(100)]
         decisions += examiner.ask_all(_churn(rng, tags, 100))
         runs.append(decisions)
-    first = next((index for index, pair in enumerate(zip(*runs, strict=True)) if pair[0] != pair[1]), None)
-    what = f"decision {first} of two fresh strategies was not the same"
     rule = "a decision depends only on the view, workers.rng and earlier decisions"
-    require(first is None, "select()", what, rule)
+    for index, (first, second) in enumerate(zip(*runs, strict=True)):
+        require(first == second, "select()", f"decision {index} of two fresh strategies was not the same", rule)
 
 
 def _check_memory(make: Make, remembers: int, seed: int) -> None:

@@ -31,7 +31,7 @@ from .values import Maker, difference, for_all
 if TYPE_CHECKING:
     from hypothesis.strategies import SearchStrategy
 
-_TRAVELS = "what an annotation says can be sent, and arrives as it was sent"
+_ROUND_TRIP_RULE = "what an annotation says can be sent, and arrives as it was sent"
 
 _Send = Callable[[Any], Any]
 """Serializes a value and deserializes it again, and returns what the receiver would get."""
@@ -101,43 +101,47 @@ def _check_example_values(codec: MethodCodec, example: CallExample) -> None:
     where = example.where
     _check_arguments(codec, where, example.arguments)
     for item in example.requests or ():
-        _check_travel(f"{where}: an item of {method.requests_name!r}", method.requests, item, _request_sender(codec))
+        _check_round_trip(
+            f"{where}: an item of {method.requests_name!r}", method.requests, item, _request_sender(codec)
+        )
     for result in example.results or ():
-        _check_travel(f"{where}: its result", method.result, result, _result_sender(codec))
+        _check_round_trip(f"{where}: its result", method.result, result, _result_sender(codec))
     error = example.error
     if isinstance(error, ApplicationError):
         is_declared = isinstance(error, method.raises)
         rule = f"an example that ends with an ApplicationError ends with one of raises=[...] of {method.full_name}"
         require(is_declared, where, f"ends with {type(error).__name__}, which the method does not declare", rule)
         if type(error) in method.raises:
-            _check_travel(f"{where}: its error", type(error), error, _error_sender(codec))
+            _check_round_trip(f"{where}: its error", type(error), error, _error_sender(codec))
 
 
 def _check_each(where: str, strategy: Any, annotation: Any, send: _Send, count: int) -> None:
     """Check ``count`` values from a Hypothesis strategy."""
-    for_all(where, strategy, lambda value: _check_travel(where, annotation, value, send), count)
+    for_all(where, strategy, lambda value: _check_round_trip(where, annotation, value, send), count)
 
 
 def _check_arguments(codec: MethodCodec, where: str, values: tuple[Any, ...]) -> None:
     """Check that a tuple of arguments arrives as it was sent."""
-    received = _sent(where, values, lambda values: codec.decode_arguments(bytes(codec.encode_arguments(values, {}))))
+    received = _round_trip(
+        where, values, lambda values: codec.decode_arguments(bytes(codec.encode_arguments(values, {})))
+    )
     for parameter, sent_value, received_value in zip(codec.definition.parameters, values, received, strict=False):
         mismatch = difference(parameter.annotation, sent_value, received_value)
-        require(not mismatch, f"{where}: parameter {parameter.name!r}", mismatch, _TRAVELS)
+        require(not mismatch, f"{where}: parameter {parameter.name!r}", mismatch, _ROUND_TRIP_RULE)
 
 
-def _check_travel(where: str, annotation: Any, value: Any, send: _Send) -> None:
+def _check_round_trip(where: str, annotation: Any, value: Any, send: _Send) -> None:
     """Check that one value arrives as it was sent."""
-    mismatch = difference(annotation, value, _sent(where, value, send))
-    require(not mismatch, where, mismatch, _TRAVELS)
+    mismatch = difference(annotation, value, _round_trip(where, value, send))
+    require(not mismatch, where, mismatch, _ROUND_TRIP_RULE)
 
 
-def _sent(where: str, value: Any, send: _Send) -> Any:
+def _round_trip(where: str, value: Any, send: _Send) -> Any:
     """Return a value after its round trip; report a broken rule if it cannot be sent."""
     try:
         return send(value)
     except Exception as error:
-        raise broken(where, f"{shown(value)} cannot be sent: {shown(error)}", _TRAVELS) from error
+        raise broken(where, f"{shown(value)} cannot be sent: {shown(error)}", _ROUND_TRIP_RULE) from error
 
 
 def _result_sender(codec: MethodCodec) -> _Send:

@@ -385,40 +385,38 @@ def difference(annotation: Any, sent: Any, read: Any, place: str = "") -> str:
     match described.form:
         case Form.CLASS:
             return _class_difference(described, sent, read, place)
-        case Form.CUSTOM if _are(sent, read, described.type):
+        case Form.CUSTOM if _are_both(sent, read, described.type):
             custom = CUSTOM_TYPES[described.type]
             encode = custom.encode if custom.message is None else custom.message.content
             return difference(arguments[0], encode(sent), encode(read), place)
-        case Form.LIST | Form.RUN if _are(sent, read, list, tuple, deque):
+        case Form.LIST | Form.RUN if _are_both(sent, read, list, tuple, deque):
             return _each_difference([arguments[0]] * len(sent), sent, read, place)
-        case Form.TUPLE if _are(sent, read, tuple):
+        case Form.TUPLE if _are_both(sent, read, tuple):
             return _each_difference(arguments, sent, read, place)
-        case Form.DICT if _are(sent, read, Mapping):
+        case Form.DICT if _are_both(sent, read, Mapping):
             if sent.keys() != read.keys():
-                return _told(place, sent, read)
+                return _mismatch(place, sent, read)
             mismatches = (difference(arguments[1], sent[key], read[key], f"{place}[{key!r}]") for key in sent)
             return next(filter(None, mismatches), "")
         case Form.UNION:
             return _union_difference(arguments, sent, read, place)
         case Form.ANY | Form.PLAIN if _are_numbers(sent, read):
-            return "" if sent == read or sent != sent else _told(place, sent, read)  # noqa: PLR0124 - NaN
-        case Form.ARRAY if _are(sent, read, described.type):
+            is_nan = sent != sent  # noqa: PLR0124 - NaN is the only number that differs from itself
+            return "" if sent == read or is_nan else _mismatch(place, sent, read)
+        case Form.ARRAY if _are_both(sent, read, described.type):
             sent_array = pack_array(sent)
             read_array = pack_array(read)
-            return (
-                ""
-                if sent_array == read_array and bytes(sent_array.data) == bytes(read_array.data)
-                else _told(place, sent, read)
-            )
-    return "" if sent == read and isinstance(sent, type(read)) else _told(place, sent, read)
+            is_same = sent_array == read_array and bytes(sent_array.data) == bytes(read_array.data)
+            return "" if is_same else _mismatch(place, sent, read)
+    return "" if sent == read and isinstance(sent, type(read)) else _mismatch(place, sent, read)
 
 
-def _told(place: str, sent: object, read: object) -> str:
+def _mismatch(place: str, sent: object, read: object) -> str:
     """Return the description of a difference."""
     return f"{place.lstrip('.') or 'the value'} was {shown(sent)} and arrived as {shown(read)}"
 
 
-def _are(sent: object, read: object, *kinds: type) -> bool:
+def _are_both(sent: object, read: object, *kinds: type) -> bool:
     """Return whether both values are instances of these classes."""
     return isinstance(sent, kinds) and isinstance(read, kinds)
 
@@ -430,7 +428,7 @@ def _are_numbers(sent: object, read: object) -> bool:
 def _each_difference(annotations: Sequence[Any], sent: Sequence[Any], read: Sequence[Any], place: str) -> str:
     """Compare two sequences item by item, given an annotation for each item."""
     if len(sent) != len(read) or len(sent) != len(annotations):
-        return _told(place, sent, read)
+        return _mismatch(place, sent, read)
     for index, (annotation, sent_item, read_item) in enumerate(zip(annotations, sent, read, strict=True)):
         mismatch = difference(annotation, sent_item, read_item, f"{place}[{index}]")
         if mismatch:
@@ -441,7 +439,7 @@ def _each_difference(annotations: Sequence[Any], sent: Sequence[Any], read: Sequ
 def _class_difference(described: Annotation, sent: Any, read: Any, place: str) -> str:
     """Compare two instances field by field, and then with the class's own ``==`` if it has one."""
     if type(sent) is not type(read):
-        return _told(place, sent, read)
+        return _mismatch(place, sent, read)
     for name, field in fields_of(described).items():
         if isinstance(sent, dict):  # a TypedDict, whose keys may be missing
             if name not in sent:
@@ -455,7 +453,7 @@ def _class_difference(described: Annotation, sent: Any, read: Any, place: str) -
         if mismatch:
             return mismatch
     if "__eq__" in _names(described.type) and _is_unequal(sent, read):
-        return f"{_told(place, sent, read)}, which is not equal: it has state that is not sent"
+        return f"{_mismatch(place, sent, read)}, which is not equal: it has state that is not sent"
     return ""
 
 
@@ -474,7 +472,7 @@ def _names(cls: type) -> list[str]:
 def _union_difference(members: Sequence[Any], sent: Any, read: Any, place: str) -> str:
     """Compare two values as the member of a union to which the sent value belongs."""
     if type(sent) in shared_types(members):  # Several members have this type, so the member is unknown.
-        return "" if sent == read else _told(place, sent, read)
+        return "" if sent == read else _mismatch(place, sent, read)
     for member in members:
         if type(sent) in runtime_types(member):
             return difference(member, sent, read, place)
@@ -482,4 +480,4 @@ def _union_difference(members: Sequence[Any], sent: Any, read: Any, place: str) 
     for member in members:
         if describe(member).form in (Form.CLASS, Form.CUSTOM) and isinstance(sent, describe(member).type):
             return difference(member, sent, read, place)
-    return "" if sent == read else _told(place, sent, read)
+    return "" if sent == read else _mismatch(place, sent, read)
