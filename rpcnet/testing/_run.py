@@ -198,7 +198,7 @@ def _explained(first: FinishedRun, second: FinishedRun, reproduction: Reproducti
     error = first.error
     difference = compare(first, second)
     if difference is not None and error is not None:
-        error.add_note(f"This error may not come again: {difference}")
+        error.add_note(f"This error may not be reproducible: {difference}")
     error = error or difference
     if error is not None:
         recorders = [first.recorder] if difference is None else [first.recorder, second.recorder]
@@ -329,7 +329,7 @@ async def _error_of(
     if not scope.cancelled_caught:
         return None
     late = f"the scenario is not done after {limit} virtual seconds (seed {seed})"
-    return TimeoutError(f"{late}; it stood here:{watchdog.position_at_limit}")
+    return TimeoutError(f"{late}; it was waiting here:{watchdog.position_at_limit}")
 
 
 def _called(scenario: ScenarioFunction, cluster: SimulatedCluster) -> Awaitable[object]:
@@ -351,5 +351,5 @@ def _main_error(group: ExceptionGroup[Exception], scenario_error: BaseException 
         other_errors += group.exceptions
     for error in other_errors:
         if error is not None and error is not chosen:
-            chosen.add_note("And this:\n" + "".join(traceback.format_exception(error)).rstrip())
+            chosen.add_note("Another error occurred too:\n" + "".join(traceback.format_exception(error)).rstrip())
     return chosen

@@ -156,8 +156,8 @@ class Watchdog(trio.abc.Instrument):
     def _describe_busy_tasks(self, counter: _StepCounter) -> str:
         """Return the end of the error message: the tasks that have run, or where the scenario waits if none has."""
         if not counter.steps:
-            return f", since nothing is due; the scenario stands here:{self._describe_waits()}"
-        return "\n".join([f". Of the last {_SAMPLED_TURNS} turns ran", *counter.describe_busiest()])
+            return f", since nothing is due; the scenario is waiting here:{self._describe_waits()}"
+        return "\n".join([f". The busiest tasks of the last {_SAMPLED_TURNS} turns:", *counter.describe_busiest()])
 
     def _describe_waits(self) -> str:
         """Return where the scenario and the tasks in its own nurseries are waiting."""
@@ -169,7 +169,7 @@ class Watchdog(trio.abc.Instrument):
             lines.append(f"  {task.name}")
             lines += [f"      {position}" for position in _positions(task)]
         if len(descendants) > _NAMED_TASKS:
-            lines.append(f"  and {len(descendants) - _NAMED_TASKS} tasks more")
+            lines.append(f"  and {len(descendants) - _NAMED_TASKS} more tasks")
         return "".join(f"\n{line}" for line in lines)
 
     def _on_time_limit(self, now: float) -> None:
@@ -180,7 +180,7 @@ class Watchdog(trio.abc.Instrument):
             self._limit = now + _MORE_TIME
             return
         late = f"the scenario is not done at {now:g} virtual seconds, although it was cancelled long before"
-        self.error = self.error or ScenarioStuck(f"{late}; it stands here:{self._describe_waits()}")
+        self.error = self.error or ScenarioStuck(f"{late}; it is waiting here:{self._describe_waits()}")
         if self._are_shields_open:
             self._abandon_run()
         else:
@@ -239,7 +239,7 @@ class Watchdog(trio.abc.Instrument):
     def _interrupt(self, frame: FrameType | None, seconds: float) -> None:
         """Record and print where the scenario is stuck, and interrupt it with SIGINT if that is possible."""
         stack = "".join(traceback.format_list(_below_trio(traceback.extract_stack(frame))))
-        text = f"the scenario has not returned to Trio for {seconds:g} s of real time; it stands here:\n{stack}"
+        text = f"the scenario has not returned to Trio for {seconds:g} s of real time; it is stuck here:\n{stack}"
         self.error = self.error or ScenarioStuck(text)
         if sys.__stderr__ is not None:
             sys.__stderr__.write(text)
@@ -270,7 +270,7 @@ class _StepCounter(trio.abc.Instrument):
         """Return lines that name the busiest tasks, with their numbers of steps and their positions."""
         lines = []
         for task, steps in sorted(self.steps.items(), key=lambda item: (-item[1], item[0].name))[:_NAMED_TASKS]:
-            lines.append(f"  in {steps}: {task.name}")
+            lines.append(f"  {task.name} ran in {steps} turns")
             lines += [f"      {position}" for position in _positions(task)]
         return lines
 

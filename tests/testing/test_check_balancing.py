@@ -52,7 +52,7 @@ def test_a_strategy_may_prefer_one_worker_forever() -> None:
             return workers.nodes[0]
 
     check_balancing(First, remembers=FAST)
-    with pytest.raises(AssertionError, match=r"eight idle workers: worker-1 got 0 of 400 calls, 8 shared"):
+    with pytest.raises(AssertionError, match=r"eight idle workers: worker-1 got 0 of 400 calls to 8 workers"):
         check_balancing(First, remembers=FAST, is_fair=True)
 
 
@@ -278,7 +278,7 @@ def test_what_cannot_be_copied_must_be_made() -> None:
         def __init__(self) -> None:
             self.lock = threading.Lock()
 
-    with pytest.raises(ConfigError, match="cannot be copied; give a function that makes one"):
+    with pytest.raises(ConfigError, match="cannot be copied; pass a function that creates it"):
         check_balancing(Locked())
     check_balancing(Locked, remembers=FAST)
 
@@ -289,6 +289,6 @@ def test_a_type_that_cannot_be_generated_is_reported() -> None:
         def __init__(self, tag: str) -> None:
             self.tag = tag
 
-    with pytest.raises(AssertionError, match=r"making a strategy: raised TypeError.*it can be made without arguments"):
+    with pytest.raises(AssertionError, match=r"creating a strategy: raised TypeError.*it needs no arguments"):
         check_balancing(Needy)  # type: ignore[arg-type]
     check_balancing(lambda: Needy("zone"), remembers=FAST)

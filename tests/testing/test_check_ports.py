@@ -104,7 +104,7 @@ async def test_an_address_that_is_bound_twice_is_reported(autojump_clock: MockCl
             except ConfigError:
                 return await environment.bind("127.0.0.1:0")
 
-        with pytest.raises(AssertionError, match=r"bind\('10.0.0.\d+:7946'\), and it is taken: returned"):
+        with pytest.raises(AssertionError, match=r"bind\('10.0.0.\d+:7946'\) of an address in use: returned"):
             await check_datagram_port(share)
 
 
@@ -117,7 +117,9 @@ async def test_a_wrong_error_for_an_address_in_use_is_reported(autojump_clock: M
             except ConfigError as error:
                 raise OSError(98, "address already in use") from error
 
-        with pytest.raises(AssertionError, match=r"and it is taken: raised OSError.*; the rule: it raises ConfigError"):
+        with pytest.raises(
+            AssertionError, match=r"an address in use: raised OSError.*; the rule: it raises ConfigError"
+        ):
             await check_datagram_port(bind)
 
 

@@ -212,7 +212,7 @@ BROKEN: dict[type[Source], str] = {
     CannotBeCancelled: r"addresses\(\), cancelled: did not end within 15 s; the rule: cancelling ends it",
     CannotBeCancelledFarBelow: r"addresses\(\), cancelled: did not end within 15 s; the rule: cancelling ends it",
     EndsTheProcess: r"addresses\(\): raised SystemExit: 3; .* other errors end the node",
-    HasNoName: r"repr\(\): is empty; the rule: it is what logs and JoinError call the source",
+    HasNoName: r"repr\(\): is empty; the rule: logs and JoinError use it as the name of the source",
     CannotBeNamed: r"repr\(\): raised AttributeError",
 }
 
@@ -235,7 +235,7 @@ async def test_a_source_that_blocks_the_loop_each_time_is_reported(
             seconds[0] += 3.0  # as requests.get() would
             return list(ADDRESSES)
 
-    with pytest.raises(AssertionError, match=r"addresses\(\): held the event loop for 3.0 s each time"):
+    with pytest.raises(AssertionError, match=r"addresses\(\): blocked the event loop for 3.0 s each time"):
         await check_seed_source(AsksTheOldWay())
 
 

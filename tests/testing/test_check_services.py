@@ -127,7 +127,7 @@ def test_an_example_may_have_a_long_string_of_bytes() -> None:
 def test_who_may_not_call_gets_what_the_example_says() -> None:
     refused = {"stop": [((), rpcnet.PermissionDenied())]}
     check_service(Printing, generated=0, compares_direct=False, examples=refused)
-    with pytest.raises(AssertionError, match=r"is to give None called directly, and did raise PermissionDenied"):
+    with pytest.raises(AssertionError, match=r"returned None when called directly, but raised PermissionDenied"):
         check_service(Printing, generated=0, examples=refused)
 
 
@@ -155,7 +155,7 @@ def test_a_contract_is_checked_with_what_serves_it() -> None:
 
     check_service(Contract, generated=0, make=lambda: Adder(1), examples={"add": [((1, 2), 4)]})
     nothing: dict[str, object] = {}
-    with pytest.raises(ConfigError, match="no Contract can be made: KeyError: 'no'; give `make`"):
+    with pytest.raises(ConfigError, match="cannot create a Contract: KeyError: 'no'; pass `make`"):
         check_service(Contract, generated=0, make=lambda: nothing["no"], examples={"add": [((1, 2), 4)]})
     with pytest.raises(ConfigError, match="is not a Contract"):
         check_service(Contract, generated=0, make=Printing, examples={"add": [((1, 2), 4)]})
@@ -262,9 +262,9 @@ class Urgent(Job):
         (
             "add",
             ((1, 2), 4),
-            r"Broken.add\(\), example 1: did give 3: .*; the rule: it is to give 4, as the example says",
+            r"Broken.add\(\), example 1: returned 3: .*; the rule: it must return 4, as the example says",
         ),
-        ("add", ((1, 2), rpcnet.NotFound()), r"did give 3: .*the rule: it is to raise NotFound, as the example says"),
+        ("add", ((1, 2), rpcnet.NotFound()), r"returned 3: .*the rule: it must raise NotFound, as the example says"),
         ("crashes", ((), 1), r"called directly: raised KeyError: 'oh'; the rule: a handler raises status errors and"),
         (
             "wrong_type",
@@ -281,35 +281,43 @@ class Urgent(Job):
             ((["b", "a"],), ["a", "b"]),
             r"parameter 'words': was changed: .*does not change its arg",
         ),
-        ("shares", ((), ...), r"is to give 1 called directly, and did give 2: .*ends as the same call on the service"),
-        ("counts", ((), 2), r"did give 1 and, called again, give 2: .*an idempotent call that is repeated ends as the"),
+        ("shares", ((), ...), r"returned 1 when called directly, but returned 2 over the network: .*same outcome as a"),
+        ("counts", ((), 2), r"returned 1 the first time, but returned 2 the second time: .*an idempotent call has"),
         ("undeclared", ((), ...), r"raised OutOfInk: OutOfInk\(color='red'\), which raises=\[...\] does not declare"),
         ("undeclared", ((), OutOfInk("red")), r"ends with OutOfInk, which the method does not declare"),
         (
             "unsendable",
             ((), OutOfInk("red")),
-            r"and did raise .*; the rule: a call over the network ends like the same call",
+            r"but raised .*; the rule: a call over the network has the same outcome",
         ),
-        ("three", ((), [0, 1]), r"did give \[0, 1, 2\]: 2 results and 3; the rule: it is to give \[0, 1\]"),
-        ("three", ((), [0, 1, 5]), r"result 3 was 5 and arrived as 2; the rule: it is to give \[0, 1, 5\]"),
+        ("three", ((), [0, 1]), r"returned \[0, 1, 2\]: .* is 3 instead of 2; the rule: it must return \[0, 1\]"),
+        ("three", ((), [0, 1, 5]), r"result 3 was 5 and arrived as 2; the rule: it must return \[0, 1, 5\]"),
         (
             "ends_early",
             (([1, 2, 3],), [1, 2]),
-            r"did give \[1, 2\] and raise OutOfRange: too much: None and OutOfRange",
+            r"returned \[1, 2\] and then raised OutOfRange: too much: expected no error, got OutOfRange",
         ),
         (
             "ends_early",
             (([3],), [rpcnet.OutOfRange("other")]),
-            r"it is to raise OutOfRange: other, as the example says",
+            r"it must raise OutOfRange: other, as the example says",
         ),
-        ("grows", ((), 0), r"Broken.grows: has another description after the calls; .*none of them changes"),
-        ("never_ends", ((), 1), r"called directly: did not end within 60 virtual seconds; the rule: a call ends"),
+        ("grows", ((), 0), r"Broken.grows: has a different description after the calls; .*none of them changes"),
+        (
+            "never_ends",
+            ((), 1),
+            r"called directly: did not end within 60 virtual seconds; the rule: every call must end",
+        ),
         (
             "takes_no_notice",
             ((), 1),
-            r"was still served 5 virtual seconds after the caller had left it; the rule: canc",
+            r"was still running 5 virtual seconds after the caller had cancelled it; the rule: canc",
         ),
-        ("streams_without_notice", ((), [1, 2]), r"was still served 5 virtual seconds after the caller had left it"),
+        (
+            "streams_without_notice",
+            ((), [1, 2]),
+            r"was still running 5 virtual seconds after the caller had cancelled it",
+        ),
         ("asks_who_calls", ((), ...), r"called directly: raised RuntimeError: no call is being served here"),
         ("add", ((1, "2"), 3), r"example 1: \(1, '2'\) cannot be sent: InvalidArgument: .*b: expected int, got str"),
         ("add", ((1, 2), "3"), r"example 1: its result: '3' cannot be sent: TypeError"),

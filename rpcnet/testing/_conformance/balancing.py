@@ -93,7 +93,7 @@ def _maker(strategy: Any) -> Make:
             raise ConfigError(
                 f"check_balancing: {strategy!r}: must have a method select(), or create an object that has one"
             )
-        with must_not_raise("making a strategy", "it can be made without arguments; give a function otherwise"):
+        with must_not_raise("creating a strategy", "it needs no arguments; otherwise pass a function that creates it"):
             sample = strategy()
         if not callable(getattr(sample, "select", None)):
             raise ConfigError(f"check_balancing: {sample!r}: must have a method select()")
@@ -101,7 +101,7 @@ def _maker(strategy: Any) -> Make:
     try:
         original = copy.deepcopy(strategy)
     except Exception as error:
-        raise ConfigError(f"check_balancing: {strategy!r} cannot be copied; give a function that makes one") from error
+        raise ConfigError(f"check_balancing: {strategy!r} cannot be copied; pass a function that creates it") from error
     return lambda: copy.deepcopy(original)
 
 
@@ -294,6 +294,6 @@ def _check_shares(make: Make, when: str, seed: int, situations: Sequence[_Situat
     for situation, count in zip(situations, counts, strict=True):
         equal_share = _FAIR_DECISIONS / len(situation.nodes)
         for node in situation.nodes:
-            what = f"{node.name} got {count[node.id]} of {_FAIR_DECISIONS} calls, {len(situation.nodes)} shared them"
+            what = f"{node.name} got {count[node.id]} of {_FAIR_DECISIONS} calls to {len(situation.nodes)} workers"
             rule = f"no worker starves: each gets at least 1/{_FAIR_PART} of an equal share, in each set of candidates"
             require(count[node.id] * _FAIR_PART >= equal_share, f"select(), with {when}", what, rule)

@@ -46,7 +46,7 @@ _ENDS_WITHIN = 5.0
 _MOMENTS = (0.0, 0.0015, 0.05)
 """Virtual seconds after which a call is cancelled: before it is sent, while it is being served, and while it waits."""
 _POLL = 0.1
-_SAME = "a call over the network ends like the same call on the service object"
+_SAME = "a call over the network has the same outcome as a direct call on the service object"
 
 
 @attrs.frozen(eq=False)
@@ -79,14 +79,19 @@ class _Outcome:
     """The arguments passed, in their state after the call."""
 
     def __str__(self) -> str:
-        """Return a phrase that can follow "did" in an error message, such as "give 3" or "raise KeyError"."""
+        """Return what the call did, for an error message: for example, "returned 3" or "raised KeyError"."""
         if self.is_late:
-            return f"not end within {_WITHIN:g} virtual seconds"
+            return f"did not end within {_WITHIN:g} virtual seconds"
+        return self.phrase("returned", "raised")
+
+    def phrase(self, returns: str, raises: str) -> str:
+        """Describe the results and the error, with the given forms of the verbs "return" and "raise"."""
         result = self.results[0] if len(self.results) == 1 else self.results
-        give_result = f"give {shown(result)}"
         if self.error is None:
-            return give_result
-        return f"{give_result} and raise {shown(self.error)}" if self.results else f"raise {shown(self.error)}"
+            return f"{returns} {shown(result)}"
+        if not self.results:
+            return f"{raises} {shown(self.error)}"
+        return f"{returns} {shown(result)} and then {raises} {shown(self.error)}"
 
 
 def run_calls(calls: Calls, seed: int) -> None:
@@ -129,7 +134,7 @@ def run_calls(calls: Calls, seed: int) -> None:
     rule = "a description stays the same while handlers run: none of them changes the default of a parameter"
     for name, before in described["methods"].items():
         if described_afterwards[name] != before:
-            raise broken(f"{calls.definition.name}.{name}", "has another description after the calls", rule)
+            raise broken(f"{calls.definition.name}.{name}", "has a different description after the calls", rule)
 
 
 def _make(calls: Calls) -> object:
@@ -138,7 +143,7 @@ def _make(calls: Calls) -> object:
         instance = calls.make()
     except Exception as error:
         name = calls.definition.name
-        raise ConfigError(f"check_service: no {name} can be made: {shown(error)}; give `make`") from error
+        raise ConfigError(f"check_service: cannot create a {name}: {shown(error)}; pass `make`") from error
     if definition_of(instance).name != calls.definition.name:
         raise ConfigError(f"check_service: make: {instance!r} is not a {calls.definition.name}")
     return instance
@@ -165,16 +170,17 @@ async def _check_example(calls: Calls, example: CallExample, stub: object, local
         if twice:
             await _call(local, example)  # The server gets the call twice, too.
     remote = await _call(stub, example)
-    require(not remote.is_late, example.where, f"did {remote}", "a call ends")
+    require(not remote.is_late, example.where, str(remote), "every call must end")
     if direct is not None:
         mismatch = _outcome_difference(method, direct, remote)
-        require(not mismatch, example.where, f"is to {direct} called directly, and did {remote}: {mismatch}", _SAME)
+        what = f"{direct} when called directly, but {remote} over the network: {mismatch}"
+        require(not mismatch, example.where, what, _SAME)
     _check_expected(example, remote)
     if twice:
         again = await _call(stub, example)
         mismatch = _outcome_difference(method, remote, again)
-        what = f"did {remote} and, called again, {again}: {mismatch}"
-        rule = "an idempotent call that is repeated ends as the first; see `repeats_idempotent`"
+        what = f"{remote} the first time, but {again} the second time: {mismatch}"
+        rule = "an idempotent call has the same outcome when it is repeated; see `repeats_idempotent`"
         require(not mismatch, example.where, what, rule)
 
 
@@ -224,7 +230,7 @@ def _check_direct(codec: MethodCodec, example: CallExample, direct: _Outcome) ->
     method = example.method
     error = direct.error
     where = f"{example.where}, called directly"
-    require(not direct.is_late, where, f"did {direct}", "a call ends")
+    require(not direct.is_late, where, str(direct), "every call must end")
     for parameter, before, after in zip(method.parameters, example.arguments, direct.arguments, strict=False):
         mismatch = difference(parameter.annotation, before, after)
         rule = "a handler does not change its arguments: over the wire the caller would not see it"
@@ -254,7 +260,7 @@ def _is_bare_status(expected: BaseException | None, status: object) -> bool:
 
 def _outcome_difference(method: MethodDefinition, expected: _Outcome, actual: _Outcome) -> str:
     if expected.is_late or actual.is_late:
-        return "one of them did not end"
+        return "one of the calls did not end"
     if mismatch := _results_difference(method, expected.results, actual.results):
         return mismatch
     return _error_difference(expected.error, actual.error)
@@ -262,7 +268,7 @@ def _outcome_difference(method: MethodDefinition, expected: _Outcome, actual: _O
 
 def _results_difference(method: MethodDefinition, expected: Sequence[Any], actual: Sequence[Any]) -> str:
     if len(expected) != len(actual):
-        return f"{len(expected)} results and {len(actual)}"
+        return f"the number of results is {len(actual)} instead of {len(expected)}"
     for number, (first, second) in enumerate(zip(expected, actual, strict=True), 1):
         if mismatch := difference(method.result, first, second, f"result {number}"):
             return mismatch
@@ -281,7 +287,11 @@ def _error_difference(expected: BaseException | None, actual: BaseException | No
         actual_status = actual.status if isinstance(actual, StatusError) else Internal.status
         message_matches = expected_status == Internal.status or _message(expected) in ("", _message(actual))
         is_same = expected_status == actual_status and message_matches
-    return "" if is_same else f"{shown(expected)} and {shown(actual)}"
+    if is_same:
+        return ""
+    expected_text = "no error" if expected is None else shown(expected)
+    actual_text = "no error" if actual is None else shown(actual)
+    return f"expected {expected_text}, got {actual_text}"
 
 
 def _message(error: BaseException) -> str:
@@ -296,7 +306,8 @@ def _check_expected(example: CallExample, remote: _Outcome) -> None:
     error = example.error
     expected.error = error if isinstance(error, Exception) else None
     mismatch = _outcome_difference(example.method, expected, remote)
-    require(not mismatch, example.where, f"did {remote}: {mismatch}", f"it is to {expected}, as the example says")
+    rule = f"it must {expected.phrase('return', 'raise')}, as the example says"
+    require(not mismatch, example.where, f"{remote}: {mismatch}", rule)
 
 
 async def _check_cancellation(example: CallExample, stub: object, server: SimulatedNode) -> None:
@@ -311,7 +322,7 @@ async def _check_cancellation(example: CallExample, stub: object, server: Simula
             await trio.sleep(_POLL)
             left -= _POLL
         running = server.node.statistics().active_calls
-        what = f"was still served {_ENDS_WITHIN:g} virtual seconds after the caller had left it"
+        what = f"was still running {_ENDS_WITHIN:g} virtual seconds after the caller had cancelled it"
         require(not running, example.where, what, "cancelling the caller ends the handler")
 
 

@@ -31,7 +31,7 @@ from .values import Maker, difference, for_all
 if TYPE_CHECKING:
     from hypothesis.strategies import SearchStrategy
 
-_ROUND_TRIP_RULE = "what an annotation says can be sent, and arrives as it was sent"
+_ROUND_TRIP_RULE = "every value that matches its annotation can be sent, and arrives unchanged"
 
 _Send = Callable[[Any], Any]
 """Serializes a value and deserializes it again, and returns what the receiver would get."""
@@ -109,7 +109,7 @@ def _check_example_values(codec: MethodCodec, example: CallExample) -> None:
     error = example.error
     if isinstance(error, ApplicationError):
         is_declared = isinstance(error, method.raises)
-        rule = f"an example that ends with an ApplicationError ends with one of raises=[...] of {method.full_name}"
+        rule = f"an ApplicationError in an example must be declared in raises=[...] of {method.full_name}"
         require(is_declared, where, f"ends with {type(error).__name__}, which the method does not declare", rule)
         if type(error) in method.raises:
             _check_round_trip(f"{where}: its error", type(error), error, _error_sender(codec))
@@ -172,9 +172,9 @@ def _check_description(method: MethodDefinition, described: Mapping[str, Any]) -
     require(describe_method(method) == described, where, "differs the second time", "it depends only on the class")
     copied = json.loads(json.dumps(described))
     require(copied == described, where, "is not the same after JSON", "it is plain data")
-    require(schema_hash(copied) == schema_hash(described), where, "has another hash after JSON", "it is plain data")
+    require(schema_hash(copied) == schema_hash(described), where, "has a different hash after JSON", "it is plain data")
     conflicts = differences(described, copied)
-    rule = "a client matches a server of its class"
+    rule = "a client is compatible with a server of the same class"
     require(not conflicts, where, f"conflicts with itself: {'; '.join(conflicts)}", rule)
 
     # Build a service class from the description, as a caller without the original class does, and compare the two.
@@ -210,7 +210,7 @@ def _check_deployed(described: Mapping[str, Any], deployed: Mapping[str, Any]) -
         require(new is not None, where, "is gone", "old clients can call the new service")
         for client, server, rule in (
             (old, new, "old clients can call the new service"),
-            (new, old, "new clients can call the service in use"),
+            (new, old, "new clients can call the deployed service"),
         ):
             try:
                 conflicts = differences(client, server)

@@ -155,7 +155,7 @@ async def _check_names(environment: Environment, within: float) -> None:
 
 async def _check_threads(environment: Environment, within: float) -> None:
     where = "run_in_thread()"
-    rule = "it runs the function once, and ends as that does"
+    rule = "it runs the function once, and returns its result or raises its error"
     runs: list[int] = []
 
     def invert(number: int) -> float:
@@ -174,19 +174,24 @@ async def _check_files(environment: Environment, path: str, within: float) -> No
     missing = f"{path}-that-is-missing"
     for data in (b"one" * 1000, b"", b"three"):
         await _must_return(None, "write_file()", partial(environment.write_file, path, data), "it returns nothing")
-        await _must_return(data, "read_file()", read, "what was written last is there, whole")
+        await _must_return(data, "read_file()", read, "it returns all that was written last")
     rule = "it returns None"
     await _must_return(None, "read_file() of a missing file", partial(environment.read_file, missing), rule)
     read_missing = partial(environment.read_head, missing, 10)
     await must_raise(OSError, "read_head() of a missing file", read_missing, "it raises OSError")
     with suppress(OSError):  # a node's own disk may be separate from the one that read_head() reads
         head = await environment.read_head(path, 2)
-        require(head == b"th", "read_head()", f"returned {shown(head)} of b'three'", "it returns the first bytes")
+        require(
+            head == b"th",
+            "read_head()",
+            f"returned {shown(head)} from a file with b'three'",
+            "it returns the first bytes",
+        )
     await must_end("read_head()", partial(environment.read_head, path, 2), within)
     await must_end("read_file()", read, within)
     await must_end("write_file()", partial(environment.write_file, path, b"four"), within)
     content = await read()
-    what = f"left {shown(content)} of b'three' and b'four'"
+    what = f"left {shown(content)} in the file, while replacing b'three' with b'four'"
     require(content in (b"three", b"four"), "write_file(), cancelled", what, "the file is the old one or the new one")
 
 

@@ -46,7 +46,7 @@ _MAX_REFUSED = 1024
 _MANY_CLOSED = _MAX_REFUSED + 76
 _MAX_WAKES = 1000
 """How often in a row ``wait_readable()`` may return although nothing has arrived."""
-_GONE = "a closed port takes and gives nothing, and only wait_readable() raises"
+_GONE = "a closed port sends and receives nothing, and only wait_readable() raises"
 _ARRIVES = "a datagram arrives whole, once and with the address of its sender, on a path without faults"
 
 
@@ -182,7 +182,7 @@ class _Bench:
 
     async def port(self, address: str = "") -> _Port:
         """Open a port that must be available, and wrap it."""
-        with must_not_raise(f"bind({address or self.address!r})", "a free address is given"):
+        with must_not_raise(f"bind({address or self.address!r})", "a free address can be bound"):
             port = await self.bind(address or self.address)
         return _Port(port)
 
@@ -202,23 +202,28 @@ class _Bench:
             while (datagram := port.receive()) is not None:
                 got.append(datagram)
                 empty_wakeups = 0
-                require(len(got) <= 2 * _FLOOD, "receive()", f"gave {len(got)} datagrams", "each is given once")
-            what = f"returned {empty_wakeups} times although nothing had come"
+                require(len(got) <= 2 * _FLOOD, "receive()", f"returned {len(got)} datagrams", "each is returned once")
+            what = f"returned {empty_wakeups} times although nothing had arrived"
             require(empty_wakeups < _MAX_WAKES, "wait_readable()", what, "it waits until receive() may have something")
         return got
 
     async def carry(self, source: _Port, destination: _Port, *sent: bytes, why: str = "") -> None:
         """Send datagrams, and require that exactly these arrive. ``why`` adds the circumstances to error messages."""
         taken = source.send([(data, destination.address) for data in sent])
-        require(taken == len(sent), "send()", f"took {taken} of {len(sent)} datagrams{why}", "it takes what fits")
+        require(
+            taken == len(sent),
+            "send()",
+            f"took {taken} of {len(sent)} datagrams{why}",
+            "it takes all datagrams that fit",
+        )
         wanted = Counter((data, source.address) for data in sent)
         got = Counter(await self.read(destination, len(sent)))
-        what = f"gave {_listed(got - wanted)} instead of {_listed(wanted - got)}{why}, within {self.within:g} s"
+        what = f"returned {_listed(got - wanted)} instead of {_listed(wanted - got)}{why}, within {self.within:g} s"
         require(got == wanted, "receive()", what, _ARRIVES)
 
     async def expect_nothing(self, port: _Port) -> None:
         got = await self.read(port)
-        require(not got, "receive()", f"gave {_listed(got)}", "each datagram is given once, and no others")
+        require(not got, "receive()", f"returned {_listed(got)}", "it returns only datagrams that were sent, each once")
 
 
 def _listed(datagrams: Counter[tuple[bytes, Address]] | Sequence[tuple[bytes, Address]]) -> str:
@@ -270,8 +275,8 @@ async def _check_arrival(bench: _Bench) -> None:
     require(a.send([]) == 0, "send() of no datagrams", "did not return 0", "it returns how many were taken")
     a.send([(b"", b.address), (b"behind an empty one", b.address)])
     got = [data for data, _ in await bench.read(b)]  # A port may deliver the empty datagram or drop it.
-    what = "did not give what was sent after an empty datagram"
-    require(b"behind an empty one" in got, "receive()", what, "an empty datagram is not the end")
+    what = "did not return the datagram that followed an empty one"
+    require(b"behind an empty one" in got, "receive()", what, "an empty datagram does not end the reading")
 
 
 async def _check_sizes(bench: _Bench) -> None:
@@ -282,7 +287,7 @@ async def _check_sizes(bench: _Bench) -> None:
     taken = a.send([(b"before", b.address), (bytes(_TOO_LARGE), b.address), (b"behind", b.address)])
     got = sorted(data for data, _ in await bench.read(b, 2))
     what = f"took {taken} of three datagrams, of which the second has {_TOO_LARGE} bytes, and delivered {shown(got)}"
-    rule = "what is too large is lost, and nothing else"
+    rule = "only the datagram that is too large is lost"
     require(taken == 2 and got == [b"before", b"behind"], "send()", what, rule)
 
 
@@ -295,7 +300,7 @@ async def _check_waiting(bench: _Bench) -> None:
         with trio.move_on_after(bench.within) as scope:
             await b.wait_readable()
         what = f"waited although {left} of 3 datagrams had not been read"
-        rule = "it returns as long as anything waits, since a reader may stop after some"
+        rule = "it returns while any datagram is unread, because a reader may read only some"
         require(not scope.cancelled_caught and b.receive() is not None, "wait_readable()", what, rule)
     a.send([(b"ready", b.address)])
     await b.wait_readable()
@@ -331,10 +336,10 @@ async def _check_closing(bench: _Bench) -> None:
         error = await _error_of_reader(bench, b)
     await _must_be_checkpoint(b, "of a closed port")
     a.send([(b"nobody", b.address)])
-    require(b.receive() is None, "receive() of a closed port", "gave a datagram", _GONE)
+    require(b.receive() is None, "receive() of a closed port", "returned a datagram", _GONE)
     taken = b.send([(b"from nobody", a.address)])
     require(taken == 0, "send() of a closed port", f"took {taken} datagram", _GONE)
-    require(not b.refused(), "refused() of a closed port", "named an address", _GONE)
+    require(not b.refused(), "refused() of a closed port", "returned an address", _GONE)
     b.statistics()
     await bench.carry(a, a, b"alive", why=" by a port to itself after another was closed")
 
@@ -353,15 +358,15 @@ async def _error_of_reader(bench: _Bench, port: _Port) -> Exception | None:
 async def _check_binding(bench: _Bench) -> None:
     """Check the errors of ``bind``, and that the address of a closed port can be bound again."""
     a, old = await bench.ports()
-    for address, why in ((old.text, "it is taken"), ("nowhere", "it is not an address")):
-        where = f"bind({address!r}), and {why}"
+    for address, why in ((old.text, "an address in use"), ("nowhere", "an invalid address")):
+        where = f"bind({address!r}) of {why}"
         rule = "it raises ConfigError, whose message names the address"
         error = await must_raise(ConfigError, where, partial(bench.bind, address), rule)
         require(address in str(error), where, f"said {str(error)!r}", rule)
     old.close()
     new = await bench.port(old.text)
-    require(new.address == old.address, f"bind({old.text!r})", f"gave {new.text}", "it binds what is asked for")
-    await bench.carry(a, new, b"first", why=" to an address that was given back and bound again")
+    require(new.address == old.address, f"bind({old.text!r})", f"bound {new.text}", "it binds the given address")
+    await bench.carry(a, new, b"first", why=" to an address that was closed and bound again")
     old.close()
     try:
         await bench.carry(a, new, b"second")
@@ -382,7 +387,7 @@ async def _check_overflow(bench: _Bench) -> None:
     require(got < _FLOOD, "a port that is not read", what, rule)
     reported = b.statistics().datagrams_overflowed
     what = f"counts {reported} overflowed datagrams of {taken - got} that were lost"
-    rule = "it counts those that were lost because the buffer was full, or none"
+    rule = "it counts only datagrams that were lost because the buffer was full"
     require(reported <= taken - got, "statistics()", what, rule)
     await bench.carry(a, b, b"after the flood", why=" after the buffer was full")
 
@@ -400,7 +405,7 @@ async def _check_statistics(bench: _Bench) -> None:
     # The counters are: datagrams received, bytes received, datagrams sent, bytes sent, datagrams refused.
     for which, port, wanted in (("sender", a, (0, 0, 3, 60, 1)), ("receiver", b, (3, 60, 0, 0, 0))):
         reported = _numbers(port.statistics())[: len(wanted)]
-        what = f"has {reported} for the {which}, where {wanted} is right"
+        what = f"returned {reported} for the {which} instead of {wanted}"
         rule = "it counts datagrams and bytes received, datagrams and bytes sent, and datagrams that were not taken"
         require(reported == wanted, "statistics()", what, rule)
 
@@ -414,7 +419,7 @@ async def _check_refusals(bench: _Bench) -> None:
     addresses = {port.address: None for port in closed if port.address not in (a.address, b.address)}
     for address in addresses:
         a.send([(b"anybody", address)])
-    await bench.carry(a, b, b"somebody", why=" behind some to closed ports")
+    await bench.carry(a, b, b"somebody", why=" after sending to closed ports")
     await bench.expect_nothing(a)
     reported = a.refused()
     what = f"returned {len(reported)} of {len(addresses)} closed ports"
@@ -425,4 +430,4 @@ async def _check_refusals(bench: _Bench) -> None:
     again = [address for address in a.refused() if address in reported]
     rule = "each is returned once, unless it refuses again"
     require(not again, "refused()", f"returned {shown(again[:1])} again", rule)
-    await bench.carry(a, b, b"still here", why=" after some to closed ports")
+    await bench.carry(a, b, b"still here", why=" after sending to closed ports")

@@ -54,7 +54,7 @@ async def check_seed_source(source: SeedSource, *, fails: bool = False, within: 
         raise ConfigError(f"check_seed_source: {source!r}: must be an object with an async method addresses()")
     _check_name(source)
     blocked_seconds = [await _ask(source, fails, within) for _ in range(_TIMES)]
-    what = f"held the event loop for {min(blocked_seconds):.1f} s each time, in which the node does nothing else"
+    what = f"blocked the event loop for {min(blocked_seconds):.1f} s each time, in which the node does nothing else"
     require(min(blocked_seconds) <= _MAX_HELD, _WHERE, what, "it waits in Trio, or in a thread of trio.to_thread")
     for at_once in (True, False):  # Cancel one call before it begins, and one while it waits.
         cancellation = await call_and_cancel(source.addresses, within=within, at_once=at_once)
@@ -63,7 +63,7 @@ async def check_seed_source(source: SeedSource, *, fails: bool = False, within: 
 
 
 def _check_name(source: SeedSource) -> None:
-    rule = "it is what logs and JoinError call the source"
+    rule = "logs and JoinError use it as the name of the source"
     with must_not_raise("repr()", rule):
         name = repr(source)
     require(name, "repr()", "is empty", rule)

@@ -125,7 +125,7 @@ def test_an_error_that_does_not_recur_is_raised_with_a_note() -> None:
 
     with pytest.raises(KeyError) as caught:
         run(scenario, check_determinism=True)
-    assert caught.value.__notes__[0].startswith("This error may not come again: two runs of the scenario")
+    assert caught.value.__notes__[0].startswith("This error may not be reproducible: two runs of the scenario")
 
 
 def test_a_reproducible_error_is_raised_unchanged() -> None:

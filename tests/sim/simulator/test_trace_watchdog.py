@@ -103,13 +103,13 @@ def test_a_scenario_that_exceeds_its_limit_is_reported_with_its_position() -> No
             for _ in range(7):
                 nursery.start_soon(waits_in_vain, name="a waiter")
 
-    with pytest.raises(TimeoutError, match=r"not done after 10 virtual seconds .* it stood here:") as caught:
+    with pytest.raises(TimeoutError, match=r"not done after 10 virtual seconds .* it was waiting here:") as caught:
         run(scenario, limit=10)
     assert not isinstance(caught.value, ScenarioStuck)
     told = str(caught.value)
     assert " in scenario" in told
     assert told.count("a waiter") == told.count(" in waits_in_vain") == 5
-    assert told.endswith("and 2 tasks more")
+    assert told.endswith("and 2 more tasks")
     assert "n0" not in told
 
 
@@ -119,7 +119,7 @@ def test_a_scenario_that_exceeds_its_limit_in_a_shielded_scope_is_ended() -> Non
         with trio.CancelScope(shield=True):
             await trio.sleep_forever()
 
-    with pytest.raises(ScenarioStuck, match="although it was cancelled long before; it stands here:") as caught:
+    with pytest.raises(ScenarioStuck, match="although it was cancelled long before; it is waiting here:") as caught:
         run(scenario, limit=10)
     assert "in scenario" in str(caught.value)
 
@@ -184,7 +184,9 @@ def test_code_that_never_yields_to_trio_is_ended_with_its_position(
         block(time.monotonic() + 30)
         ended = True
 
-    with pytest.raises(ScenarioStuck, match=r"not returned to Trio for 0\.5 s of real time; it stands here") as caught:
+    with pytest.raises(
+        ScenarioStuck, match=r"not returned to Trio for 0\.5 s of real time; it is stuck here"
+    ) as caught:
         run(scenario, stuck_after=SHORT)
     assert not ended
     assert "in scenario" in str(caught.value)
