@@ -14,6 +14,8 @@ from dataclasses import dataclass, field
 from typing import Annotated, Any, Literal, NamedTuple, TypedDict
 
 import attrs
+import numpy as np
+import numpy.typing as npt
 import pydantic
 import pytest
 from hypothesis import strategies as st
@@ -395,3 +397,14 @@ def test_an_invalid_description_is_rejected(deployed: Mapping[str, Any]) -> None
 def test_an_object_that_is_not_a_service_is_rejected() -> None:
     with pytest.raises(ConfigError, match="is not a service"):
         check_service(Color)
+
+
+@pytest.mark.medium
+def test_arrays_of_dates_and_durations_are_generated() -> None:
+    @rpcnet.service
+    class Calendar:
+        @rpcnet.rpc
+        async def gaps(self, days: npt.NDArray[np.datetime64]) -> npt.NDArray[np.timedelta64]:
+            raise NotImplementedError
+
+    check_service(Calendar, generated=10)

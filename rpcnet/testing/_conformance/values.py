@@ -227,10 +227,11 @@ class Maker:
 
         def build(element: str, shape: Sequence[int], seed: int) -> Any:
             """Return an array of one element type and shape, with content that depends on a seed."""
-            if element not in ELEMENTS:  # These arrays are not filled with random bits, but converted from strings.
+            without_unit = element.partition("[")[0]
+            if without_unit not in ELEMENTS:  # An array of text needs real strings instead of random bits.
                 texts = Random(seed).choices(["", "a", "two words"], k=math.prod(shape))
                 return sys.modules["numpy"].array(texts, element).reshape(shape)
-            element_bytes = int(ELEMENTS[element.partition("[")[0]][1])
+            element_bytes = int(ELEMENTS[without_unit][1])  # For example, "f4" means 4 bytes.
             if element.startswith("complex"):
                 element_bytes *= 2  # A complex number has two parts of that size.
             data = Random(seed).randbytes(element_bytes * math.prod(shape))
