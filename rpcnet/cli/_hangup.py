@@ -37,10 +37,11 @@ class _Hangup:
         self.usual: Any = None
         """The handler from before the signal was held back."""
         self.has_come = False
+        """Whether a SIGHUP has arrived."""
 
     def __call__(self, number: int, _: object) -> None:
         self.has_come = True
-        if detach_closed_terminal():
+        if detach_closed_terminal():  # This is true if the signal comes from a terminal that was closed.
             self.reloads = ()  # The kernel and the shell each send a SIGHUP, and the second must not reload either.
             signal.raise_signal(signal.SIGTERM)
             # Let the worker processes detach from the terminal too, so that a `print` in a running call does not fail.
@@ -79,6 +80,7 @@ def reloading_on_hangup(
     hangup.reloads = reloads
     hangup.worker_pids = worker_pids
     before = signal.getsignal(signal.SIGHUP)
+    # A process that the application forks must not reload the node. It gets the handler from before this module's.
     handler_for_forks = before.usual if isinstance(before, _Hangup) else before
     handle_except_in_forks(signal.SIGHUP, hangup, handler_for_forks)
     try:

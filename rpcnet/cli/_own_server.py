@@ -52,11 +52,12 @@ def check_own_server(
     reason = f"{application} is a {type(server).__name__}, whose settings are its own: set it there"
     # The application may also be some other kind of server, whose settings are unknown.
     assembly = server._assembly if isinstance(server, (rpcnet.Node, rpcnet.Server)) else None
-    in_effect: dict[str, bool] = {}
+    in_effect: dict[str, bool] = {}  # For each option, by its name, whether the server has the same value anyway.
     if assembly is not None:
         in_effect = _in_effect(options, assembly)
         in_effect |= {name: value == getattr(assembly.config.rpc, name) for name, value in requests.rpc().items()}
 
+    # Go through the options that the user has set, and then the other keys of the settings file, and the secret.
     unused = []
     for name in (*attrs.fields_dict(NodeOptions), *attrs.fields_dict(RequestOptions)):
         source = None if name in _OF_THE_COMMAND else source_of(context, name)
@@ -72,6 +73,7 @@ def check_own_server(
     for source in unused:
         warn_unused(source, reason)
 
+    # Finally, warn of the variables that belong to other commands.
     known_variables = ["RPCNET_NODE"]
     if isinstance(assembly, NodeAssembly) and assembly._dashboard is not None:
         known_variables.append("RPCNET_DASHBOARD_TOKEN")
@@ -82,15 +84,17 @@ def _in_effect(options: NodeOptions, assembly: ServerAssembly) -> dict[str, bool
     """Return for each option, by its name, whether the server has the same value."""
     security = assembly._security
     matches = {
+        # A server that was given no name takes the name from its certificate.
         "name": options.name == (assembly._given_name or (security and security.name)),
         "cluster": options.cluster == (security.cluster if security else cluster_from_environment()),
         "bind": options.bind == assembly._bind,
         "advertise": options.advertise == assembly._advertise,
         "drain_timeout": options.drain_timeout == assembly.config.drain_timeout,
     }
-    for name, path in files_of(security).items():
+    for name, path in files_of(security).items():  # These are the options that name files, such as `--cert`.
         matches[name] = os.path.realpath(getattr(options, name) or "") == os.path.realpath(path)
     if isinstance(assembly, NodeAssembly):
+        # The node may have further seeds and tags. It is enough that it has all those from the options.
         matches["seeds"] = set(split_seeds(options.seeds)) <= {seed.label for seed in assembly._seeds}
         matches["tags"] = set(options.tags or ()) <= {f"{key}={value}" for key, value in assembly.tags.items()}
         # A config does not remember its profile, so take the profile that is most similar to it.

@@ -53,7 +53,7 @@ class _Parser(argparse.ArgumentParser):
 
 def _parser() -> _Parser:
     parser = _Parser(add_help=False, allow_abbrev=False)
-    parser.add_argument("place", nargs="?")
+    parser.add_argument("place", nargs="?")  # The node as a positional argument, instead of `--node`.
     parser.add_argument("--node")
     parser.add_argument("--timeout", type=float, default=float("inf"))
     parser.add_argument("--service", default="")
@@ -89,6 +89,7 @@ def quick_ping(words: list[str]) -> int | list[str]:
     try:
         answer = _ask(node, options.service, options.timeout / 2)  # The other half is for the full command.
         if answer is None or HealthFlags.UNKNOWN_SERVICE in answer[0]:
+            # Hand over to the full command, which can say what is wrong.
             seconds_left = max(0.001, options.timeout - (time.monotonic() - begun))
             return words if math.isinf(seconds_left) else [*words, "--timeout", f"{seconds_left:.3f}"]
         flags, round_trip = answer

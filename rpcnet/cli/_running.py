@@ -52,7 +52,7 @@ def ending_signals(drain_timeout: float = 0.0) -> Iterator[AsyncIterator[int] | 
         an iterator that yields the number of the first signal; None if all these signals are ignored.
     """
     obeyed = [number for number in _ENDING if signal.getsignal(number) is not signal.SIG_IGN]
-    # A process that a handler forks must not inherit the handlers below.
+    # If the application forks a process, that process must not inherit the signal handlers below.
     handlers_for_forks = {signal.SIGTERM: signal.getsignal(signal.SIGTERM), signal.SIGINT: signal.default_int_handler}
     receiver = receive_signals(*obeyed) if obeyed else nullcontext()
     with receiver as signals, exit_limit.started_by(obeyed, drain_timeout):

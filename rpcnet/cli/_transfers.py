@@ -66,7 +66,7 @@ class Transfer:
         """
         expected = self.overlap  # This is the part of the overlap that has not arrived yet.
         async for block in blocks:
-            if block[: len(expected)] != expected[: len(block)]:
+            if block[: len(expected)] != expected[: len(block)]:  # Compare as many bytes as the shorter one has.
                 break
             yield block[len(expected) :]
             expected = expected[len(block) :]

@@ -177,6 +177,7 @@ def _serving(members: Sequence[Member], name: str | None) -> Sequence[Member]:
     """
     if name is None or name.startswith(BUILTIN_PREFIX):
         return members
+    # `name` is "Service" or "Service.method". With the added dots, the service "Shop" does not match "ShopAdmin".
     candidates = [
         member
         for member in members

@@ -216,6 +216,7 @@ def gateway(
 
 
 def _check_system() -> None:
+    """Raise an error unless this system supports ``--processes``."""
     if sys.platform != "linux":
         raise rpcnet.ConfigError("--processes needs Linux to share a port: run several gateways behind a load balancer")
 
@@ -261,7 +262,7 @@ def _serve_as_parent(
 
 
 def serve_as_child(messages: int, connections: int) -> int:
-    """Serve as one of several processes, given the descriptors from the parent, and return the exit code."""
+    """Serve as one of several processes, and return the exit code. The arguments are descriptors from the parent."""
     from rpcnet.ext.gateway._child import GatewayChild  # noqa: PLC0415 - an extra
 
     def collect() -> list[Family]:

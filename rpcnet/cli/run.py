@@ -204,7 +204,11 @@ async def _serve(
     has_workers: bool,
     read: ReadVariables,
 ) -> int:
-    """Create the services and their node, connect SIGHUP to the reload, and serve. Return the exit code."""
+    """Create the services and their node, connect SIGHUP to the reload, and serve. Return the exit code.
+
+    ``application`` is the name from the command line, and ``imported`` returns the object that it names. ``source`` has
+    the application's arguments. ``watched`` has the environment variables that the command has already read.
+    """
     # With worker processes, the pool already has the arguments.
     arguments: Arguments = Hidden({}) if has_workers else source.at_start
     created = await make_application(application, imported(), converted_arguments(application, imported(), arguments))
@@ -266,7 +270,7 @@ def _middleware_for(
 
 
 def _restart_on_changes() -> None:
-    """Be the watching process: run the same command without ``--reload`` in a child, until a signal arrives."""
+    """Watch the files, and run the same command without ``--reload`` in a child process, until a signal arrives."""
     release_hangup()
     arguments = [word for word in sys.argv[1:] if word != "--reload"]
     run_until_signal(partial(_run_and_reload, arguments))

@@ -4,8 +4,8 @@ The test's own async function is called the *scenario*. Every simulated *host* h
 *process* at a time. A process is either a node from ``start``, or a *program* from ``spawn``: an async function of the
 user that opens its own nodes, servers or clients. A ``SimulatedNode`` is the handle of a host in both cases.
 
-The class inherits most of its methods. ``_host_faults.py`` has the operations on hosts, ``_network_faults.py`` those on
-the network, and ``_processes.py`` explains how a process lives and dies.
+The class inherits most of its methods. ``_host_faults.py`` has the faults of hosts, ``_network_faults.py`` has the
+faults of the network, and ``_processes.py`` explains how a process lives and dies.
 
 The rules for nodes:
 
@@ -17,23 +17,8 @@ The rules for nodes:
   it. So if several nodes start concurrently, the first one founds the cluster.
 * After the run, operations raise RuntimeError. The recorded state can still be read.
 
-The second half of the file applies a ``FaultSchedule``. ``_Player`` begins and ends each fault at its time, and
-``ActiveFaults`` combines the faults that overlap. The rules for schedules:
-
-* Faults are applied through the public methods of the cluster, so the trace shows them. If several steps have the same
-  time, faults end before others begin, and otherwise the order of the schedule applies.
-* A pause affects a process: if that process is killed meanwhile, its successor is not paused. Lag, clock drift and
-  faults of links affect the host, so they survive a restart.
-* A fault of a node that is down has no effect other than an entry in the trace. After ``HostGone``, the host stays down
-  whatever restarts are scheduled.
-* A restarting node that reaches no seed tries again, as under a supervisor, until all faults are over. While no node is
-  running, one node restarts before the others, so that the others find a seed.
-* If several faults change the same setting, the strongest value applies, and the value from before the faults counts
-  too. For example, a link loses 20 % of its datagrams. Overlapping faults with 50 % and 10 % raise that to 50 % while
-  the first fault lasts, and it is 20 % afterwards. If the scenario itself changes the setting meanwhile, its value
-  is kept.
-* Cuts of links are collected and applied together, so that a partition takes two lines in the trace instead of one line
-  per link.
+The second half of the file applies a ``FaultSchedule``: a list of faults, each with its time. ``_Player`` begins and
+ends each fault, and ``ActiveFaults`` combines the faults that overlap. Each of the two classes states its rules.
 """
 
 from __future__ import annotations
@@ -420,7 +405,11 @@ class SimulatedCluster(Processes, NetworkFaults):
             raise AssertionError(f"not converged within {within} virtual seconds:\n{views}")
 
     async def _await_proofs(self) -> None:
-        """Wait until the nodes that have just found their quorum have its answers (*proofs*), and become writable."""
+        """Wait until the nodes that have just found their quorum become writable.
+
+        With some quorum strategies, a node is only writable after the members of its quorum have confirmed that it
+        reaches them. These answers are called *proofs*.
+        """
         deadline = trio.current_time() + PROOF_PATIENCE
         for node in self._expected():
             if not node.is_paused and trio.current_time() < deadline:
@@ -509,6 +498,7 @@ class _Setting:
         self._apply(old)
 
     def _apply(self, old: Any) -> None:
+        """Write the strongest value to the setting, if it has changed. ``old`` is the previous strongest value."""
         new = self._strongest()
         # If the setting no longer has the old value, the scenario itself has changed it, and that change is kept.
         if new != old and self.read() == old:
@@ -520,6 +510,17 @@ class _Setting:
 
 class ActiveFaults:
     """The faults of one cluster that have begun and not yet ended, from all schedules that are playing.
+
+    Each fault wants a value for one *setting*, such as the loss of a link, or whether a process is paused. The rules:
+
+    * If several faults change the same setting, the strongest value applies, and the value from before the faults
+      counts too. For example, a link loses 20 % of its datagrams. Overlapping faults with 50 % and 10 % raise that to
+      50 % while the first fault lasts, and it is 20 % afterwards.
+    * If the scenario itself changes the setting meanwhile, its value is kept.
+    * A pause affects a process: if that process is killed meanwhile, its successor is not paused. Lag, clock drift and
+      faults of links affect the host, so they survive a restart.
+    * Cuts of links are collected and applied together, so that a partition takes two lines in the trace instead of one
+      line per link.
 
     Args:
         cluster: the cluster.
@@ -567,6 +568,7 @@ class ActiveFaults:
         """
         cluster = self._cluster
         ends = (source, destination)
+        # `begin` takes the name of a field of `LinkSettings`, and a function that writes a new value to that field.
         begin = partial(self._begin_on_link, source, destination)
         match fault:
             case Block() | Partition():
@@ -618,7 +620,15 @@ class ActiveFaults:
         value: Any,
         strength: Callable[[Any], Any] = float,
     ) -> End:
-        """Begin a fault that wants a value for the setting with this key, and return the function that ends it."""
+        """Begin a fault, and return the function that ends it.
+
+        Args:
+            key: identifies the setting that the fault changes.
+            read: returns the present value of the setting.
+            write: changes the setting to a value.
+            value: the value that the fault wants.
+            strength: the sort key by which the strongest value is chosen.
+        """
         setting = self._settings.get(key)
         if setting is None:
             setting = self._settings[key] = _Setting(read, write, strength, read())
@@ -662,7 +672,17 @@ async def play(cluster: SimulatedCluster, active: ActiveFaults, schedule: FaultS
 
 
 class _Player:
-    """Applies one schedule. A fault is identified by its ``index`` in the schedule, and times count from its start."""
+    """Applies one schedule. A fault is identified by its ``index`` in the schedule, and times count from its start.
+
+    A *step* is something to do at one moment, such as the beginning or the end of a fault. The rules:
+
+    * Faults are applied through the public methods of the cluster, so the trace shows them. If several steps have the
+      same time, faults end before others begin, and otherwise the order of the schedule applies.
+    * A fault of a node that is down has no effect other than an entry in the trace. After ``HostGone``, the host stays
+      down whatever restarts are scheduled.
+    * A restarting node that reaches no seed tries again, as under a process manager, until all faults are over. While
+      no node is running, one node restarts before the others, so that the others find a seed.
+    """
 
     def __init__(
         self, cluster: SimulatedCluster, active: ActiveFaults, schedule: FaultSchedule, nursery: trio.Nursery
@@ -683,7 +703,7 @@ class _Player:
         self._gone: dict[SimulatedNode, None] = {}
         """The nodes that had a ``HostGone``, and must not restart."""
         self._times_ended: dict[SimulatedNode, int] = {}
-        """How often this schedule has ended each node."""
+        """How often this schedule has ended each node. A restart compares this to notice that another fault has hit."""
         self._founding = trio.Lock()
         """Held by a node that restarts while no other node is running."""
 
@@ -725,6 +745,7 @@ class _Player:
     # --- faults
 
     async def _begin(self, index: int, fault: ClusterFault) -> None:
+        """Begin any fault. If the fault has a duration, also schedule its end."""
         nodes = self._nodes
         match fault:
             case HostGone() | ProcessKilled() | Leave() | Bounce() | UpdateTags():
@@ -776,6 +797,7 @@ class _Player:
     async def _change_node(
         self, node: SimulatedNode, fault: HostGone | ProcessKilled | Leave | Bounce | UpdateTags
     ) -> None:
+        """Apply a fault that happens to a node at one moment. Waits get tasks, so that they delay no other step."""
         if isinstance(fault, HostGone):
             self._gone[node] = None
         if self._is_down(node, fault):

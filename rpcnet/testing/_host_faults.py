@@ -107,7 +107,7 @@ class HostFaults(ClusterState):
             await lag(self._queue, root, seconds, rng)
 
     def set_thread_time(self, latency: AnyLatency | float) -> None:
-        """Run synchronous functions inline instead of in threads, each taking this long in virtual time.
+        """Set how long a synchronous function takes in virtual time, in addition to its own sleeps.
 
         This applies to every host. It affects synchronous handlers and everything passed to ``trio.to_thread``.
 

@@ -98,7 +98,9 @@ class Calls:
     def __init__(self) -> None:
         self._numbers = count(1)
         self.latest: BoundedDict[Hashable, _Call] = BoundedDict(_MAX_MATCHED)
-        """The latest call under each of three kinds of identifiers; see ``CallRecorder.on_attempt``."""
+        """The latest call under each identifier. A call has up to three, from the most to the least precise: its place
+        in the caller's queue if it has waited there, its key together with its deadline, and its key alone.
+        """
         self.unserved: BoundedDict[Hashable, dict[_Call, None]] = BoundedDict(_MAX_MATCHED)
         """The calls that were sent but whose handler has not started, by (key, name of the server), oldest first."""
 
@@ -130,7 +132,7 @@ class CallRecorder:
             return
         calls = self._calls
         method = attempt.target.full_name
-        count_end = attempt.count_end
+        count_end = attempt.count_end  # The client's own callback for the end of the attempt; None if nothing was sent.
 
         # Find the call that a retry belongs to, by the most precise identifier that is known.
         key = _key(self._name, method, attempt.body)
@@ -175,7 +177,8 @@ class CallRecorder:
         attempt.count_end = end
 
     def add_expiry(self, at: float, expire: Callable[[], None]) -> Expiry:
-        # The scenario may call through a node that is paused. Its call must time out nevertheless.
+        # The test itself may call through a node that is paused, and whose timers stand still. That call must time out
+        # nevertheless, so it uses a timer of the calling process.
         caller = current_process() or self._process
         expiries = self._expiries if caller is self._process else caller.expiries
         return expiries.add(at, expire)
@@ -188,6 +191,7 @@ class CallRecorder:
         key = _key(call.session.peer_name, name, call.body)
         # A caller that knows the server only by its address has left the call under an empty name.
         unserved = calls.unserved.get((key, self._name)) or calls.unserved.get((key, ""), {})
+        # Take the oldest call that waits for this server, or else the latest call with this key, or else a new call.
         served = next(iter(unserved), None) or calls.latest.get(key) or calls.new(name, call.body)
         self._serving[call] = served
         unserved.pop(served, None)

@@ -49,8 +49,9 @@ class ProgramEnvironment(SimulatedEnvironment):
             raise ConfigError(
                 f"bind address {address!r}: is not one of the simulated host {self._name}, which has {ip}"
             )
-        # A node or server that binds port 0 gets the well-known port, so that other programs can reach it by name.
-        is_node_joining = not all(self.process.nodes.values())
+        # A node or server that binds port 0 gets the well-known port, so that other programs can reach it by name. A
+        # client gets an ephemeral port. It is recognized by its wildcard address, unless a node is joining right now.
+        is_node_joining = not all(self.process.nodes.values())  # The values say whether each node has joined.
         is_client = is_wildcard(host) and not is_node_joining
         if not port and not is_client and not self.network.is_bound(self._address):
             port = node_port
@@ -58,7 +59,7 @@ class ProgramEnvironment(SimulatedEnvironment):
             port = _EPHEMERAL_PORTS[self._n_ephemeral % len(_EPHEMERAL_PORTS)]
             self._n_ephemeral += 1
         self._on_bind((ip, port))
-        self.process.may_open_node = False
+        self.process.may_open_node = False  # `converged` has been waiting to see whether this program opens a node.
         return self.network.bind((ip, port))
 
     async def resolve(self, host: str) -> list[str]:

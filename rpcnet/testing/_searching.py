@@ -8,8 +8,8 @@ The rules of this file:
 * The phase ``explain`` is off. It traces every line, and then blames lines of rpcnet instead of the user's code.
 * Many of the random choices that Hypothesis tries result in the same ``FaultSchedule``. If a test draws nothing but
   schedules, each schedule is simulated only once.
-* After ``MAX_SHRINKING_RUNS`` runs of shrinking, only schedules with fewer faults are still simulated. The others count
-  as passed, because rounder times in the report are not worth more minutes of waiting.
+* After ``MAX_SHRINKING_RUNS`` runs of shrinking, a schedule is only simulated if it has fewer faults than the latest
+  failing one. Any other schedule counts as passed, because rounder times are not worth more minutes of waiting.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class Search:
 
     def __init__(self, test: Any) -> None:
         attributes = vars(getattr(test, "__func__", test))
-        name = "_hypothesis_internal_use_settings"
+        name = "_hypothesis_internal_use_settings"  # This is where `@given` and `@settings` keep the settings.
         if (old_settings := attributes.get(name)) is not None:
             phases = [phase for phase in old_settings.phases if phase is not Phase.explain]
             attributes[name] = settings(old_settings, deadline=None, phases=phases, report_multiple_bugs=False)

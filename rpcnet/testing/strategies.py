@@ -279,7 +279,7 @@ def _slots(draw: Draw, kinds: int, nodes: int, seconds: float, longest_gap: floa
     """Draw one slot, given the number of kinds. Half of all slots have no fault."""
     return _Slot(
         gap=draw(_times(longest_gap)),
-        kind=draw(st.integers(0, 2 * kinds - 1)) - kinds,
+        kind=draw(st.integers(0, 2 * kinds - 1)) - kinds,  # The lower half is negative, so shrinking removes the fault.
         where=draw(st.integers(0, nodes * max(1, nodes - 1) - 1)),
         length=draw(_times(seconds)),
         amount=draw(st.integers(0, _AMOUNTS - 1)),
@@ -289,6 +289,6 @@ def _slots(draw: Draw, kinds: int, nodes: int, seconds: float, longest_gap: floa
 
 @st.composite
 def _times(draw: Draw, most: float) -> float:
-    """Draw a duration, up to a second longer than the given maximum."""
+    """Draw a duration: whole seconds up to ``most``, plus a fraction of a second."""
     thousandths = _ROUNDEST_FIRST[draw(st.integers(0, len(_ROUNDEST_FIRST) - 1))]
     return round(float(draw(st.integers(0, int(most))) + thousandths / 1000), 3)

@@ -164,6 +164,10 @@ class Machines:
         return listeners
 
     def _announce_halt(self, _event: ClusterEvent | None, now: float) -> Sequence[Outcome]:
+        """Return the effects that tell other nodes the news of partition detection, such as "no longer writable".
+
+        ``_event`` is ignored. It lets this method be a listener, which runs after each event for partition detection.
+        """
         return announce_halt(self.swim, self.partition, self.partition.snapshot(), now)
 
     # --- time

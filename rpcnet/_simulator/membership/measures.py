@@ -51,6 +51,7 @@ def measure(scenario: Scenario, world: World, versions: Mapping[int, int], start
 
 
 def _measure_traffic(scenario: Scenario, world: World, start: Traffic, samples: Samples) -> None:
+    """Add the samples for traffic, each per node and second. The first ``scenario.settle`` seconds do not count."""
     end = world.network.traffic
     node_seconds = scenario.nodes * (scenario.seconds - scenario.settle)
     streamed = end.stream_bytes - start.stream_bytes
@@ -88,6 +89,7 @@ def _witnesses(world: World, subject: int) -> list[int]:
 def _measure_end(fault: HostGone | ProcessKilled | Leave, world: World, samples: Samples) -> None:
     """Add the samples for a node that has ended: how long each other node took to know it."""
     final_state = state_log.LEFT if isinstance(fault, Leave) else state_log.FAILED
+    # For each observer, the time since which it has seen the node in that state.
     since = world.log.since(fault.node, (final_state,), after=fault.at)
     known = [since.get(number, math.inf) - fault.at for number in _witnesses(world, fault.node)]
     samples["known"] += known
@@ -131,6 +133,9 @@ def _measure_partition(fault: Partition, world: World, samples: Samples) -> None
     """Add the samples ``separate``, ``healed`` and ``minority`` of one partition."""
     side_of = {node: side for side, nodes in enumerate(fault.sides) for node in nodes}
     end = fault.at + fault.seconds
+
+    # `first_moment` takes two functions: which pairs of nodes matter, and what must hold for each of these pairs.
+    # The sides have separated when every node sees all nodes of the other sides as failed.
     separated_at = world.log.first_moment(
         lambda observer, subject: side_of[observer] != side_of[subject],
         lambda change: change.state == state_log.FAILED,
@@ -140,6 +145,8 @@ def _measure_partition(fault: Partition, world: World, samples: Samples) -> None
     if separated_at is not None and separated_at > end:
         separated_at = None  # The sides did not separate while the partition lasted.
     samples["separate"].append(_seconds_until(separated_at, fault.at))
+
+    # The cluster has healed when all running nodes see each other as alive.
     healed_at = world.log.first_moment(
         lambda observer, subject: world.hosts[observer].is_up and world.hosts[subject].is_up,
         lambda change: change.state == state_log.ALIVE,

@@ -207,7 +207,12 @@ class Recorder:
         return self._trace(math.inf, has_hidden=True)
 
     def _trace(self, shows_after: float, *, has_hidden: bool = False) -> Trace:
-        """Merge the queues into a trace, with the messages after a sequence number, and optionally hidden details."""
+        """Merge the queues into a trace.
+
+        Args:
+            shows_after: only messages with a higher sequence number are included: 0 for all, infinity for none.
+            has_hidden: whether to include the hidden details.
+        """
         # Each of these is sorted, and has pairs of a sequence number and an entry.
         notes = map(_entry_of_note, self._noted)
         messages = (_entry_of_message(record, self._names) for record in self._carried if record[0] > shows_after)

@@ -262,6 +262,7 @@ class _Demo:
                     self._replaced.set()
 
     async def _call_until_none_is_left(self) -> None:
+        """Have one file after another analysed, until none is left. ``IN_FLIGHT`` tasks run this concurrently."""
         for path in self._pending:
             try:
                 with trio.fail_after(CALL_SECONDS):
@@ -276,7 +277,7 @@ class _Demo:
     async def _replace_one(self) -> None:
         """Kill the busiest worker after a third of the work, and start another one."""
         await self._third_done.wait()
-        # Only the coordinator's row has no phi.
+        # Phi is how suspicious the failure detector finds a node. Only the coordinator's own row has no phi.
         workers = [row for row in self._rows() if row.phi is not None and row.state in ("alive", "suspect")]
         busiest = max(workers, key=lambda row: (row.running, row.name))
         self._killed = busiest.name
