@@ -58,7 +58,8 @@ class ArgumentSource:
             # Log only the text. The frames of the exception hold the content of the file, which may be secret.
             log.warning("%s; the previous settings stay in force", str(error))
         else:
-            changed = [key for key in self._keys | keys if self._keys.get(key) != keys.get(key)]
+            old_and_new_keys = self._keys | keys
+            changed = [key for key in old_and_new_keys if self._keys.get(key) != keys.get(key)]
             if passes_arguments:
                 for pool in pools:
                     pool._set_arguments(arguments.reveal())  # noqa: SLF001 - the command is part of the package

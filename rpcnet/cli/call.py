@@ -103,35 +103,35 @@ def call(
         call_metadata = pairs("--metadata", metadata)
         text = None if data is None else await read_data(data)
         files = Transfer(source, target, resumes=resumes)
-        asked, args, stub_of = await _fitting(members, method, call_metadata, words or (), text, files=files)
-        if data == "-" and asked.method.requests is not None and source in (None, PIPE):
+        described, args, stub_of = await _find_version(members, method, call_metadata, words or (), text, files=files)
+        if data == "-" and described.method.requests is not None and source in (None, PIPE):
             raise InvalidInput(f"{method}: standard input has its stream of requests; write --data @FILE")
-        files.check(asked.method)
-        await _run(asked, args, files, lambda name: DescribedMethod.of(stub_of, name, call_metadata))
+        files.check(described.method)
+        await _run(described, args, files, lambda name: DescribedMethod.of(stub_of, name, call_metadata))
 
     question.ask_members(ask, where=where)
 
 
 async def _run(
-    asked: DescribedMethod, args: list[Any], files: Transfer, find: Callable[[str], Awaitable[DescribedMethod]]
+    described: DescribedMethod, args: list[Any], files: Transfer, find: Callable[[str], Awaitable[DescribedMethod]]
 ) -> None:
     """Make the call, after finding the position for ``--continue``. ``find`` returns other methods of the same node."""
     if files.resumes:
-        prepared = await Resumption(asked, args, find).prepare(files)
+        prepared = await Resumption(described, args, find).prepare(files)
         if prepared is None:
             typer.echo(f"{files.target} is already complete", err=True)
             return
         args, files = prepared
     try:
-        await asked.run(args, files)
+        await described.run(args, files)
     except rpcnet.RpcNetError as error:
         saved = 0 if files.target in (None, PIPE) else rpcnet.partial_size(files.target)
-        if saved and can_resume(asked.method) and not isinstance(error, rpcnet.OutOfRange):
+        if saved and can_resume(described.method) and not isinstance(error, rpcnet.OutOfRange):
             error.add_note(f"{saved} bytes were saved: repeat the command with --continue to get the rest")
         raise
 
 
-async def _fitting(
+async def _find_version(
     members: Members,
     method: str,
     metadata: Mapping[str, str],
@@ -153,16 +153,16 @@ async def _fitting(
         async for version in versions:
             try:
                 stub_of = version.members[0].stub_of
-                asked = DescribedMethod.read(version.description, stub_of, method, metadata)
+                described = DescribedMethod.read(version.description, stub_of, method, metadata)
                 # A resumable transfer stays on this node, because a later --continue must reach the node that has the
                 # file. All other calls are balanced, as is a method with a key, for which the key selects the node.
-                is_resumable_transfer = (files.source or files.target) and can_resume(asked.method)
-                if asked.method.key is not None or not is_resumable_transfer:
+                is_resumable_transfer = (files.source or files.target) and can_resume(described.method)
+                if described.method.key is not None or not is_resumable_transfer:
                     balanced = await members.balanced(method) or stub_of
-                    asked = DescribedMethod.read(version.description, balanced, method, metadata)
+                    described = DescribedMethod.read(version.description, balanced, method, metadata)
                 # The position may be a required parameter. `Resumption` replaces this placeholder.
-                position = [f"{position_of(asked.method)}=0"] if files.resumes else []
-                return asked, asked.arguments([*words, *position], data), stub_of
+                position = [f"{position_of(described.method)}=0"] if files.resumes else []
+                return described, described.arguments([*words, *position], data), stub_of
             except InvalidInput as invalid:
                 problem = problem or invalid
     raise problem or InvalidInput(f"{method}: no node has described it")

@@ -178,7 +178,7 @@ def gateway(
     if options.processes > 1:
         _check_system()
         leave_process_one()
-    application, server, security = _parts(options, expose)
+    application, server, security = _create_parts(options, expose)
     warn_of_unused_secret(context)
     warn_of_other_variables(context, reads=[TOKEN_VARIABLE])
     if options.hosts and read_variable(TOKEN_VARIABLE):
@@ -187,7 +187,7 @@ def gateway(
     check_middleware_sources(context)
 
     # Importing the middleware runs the user's code, which may change the environment. So remember it first.
-    read = ReadVariables([*variables_read(context), TOKEN_VARIABLE])
+    watched = ReadVariables([*variables_read(context), TOKEN_VARIABLE])
     environment = Hidden(dict(os.environ))
     if options.processes > 1 and options.client_middleware:
         # The parent imports the middleware too, to report a mistake only once, and to log in the application's format.
@@ -195,7 +195,7 @@ def gateway(
             middleware = _middleware(options)
     else:
         middleware = _middleware(options)
-    read.warn_of_changes()
+    watched.warn_of_changes()  # The gateway has read these variables already, so a change has come too late.
 
     _start_logs(options)
     _make_room_for_connections(options.max_connections)
@@ -279,7 +279,7 @@ def serve_as_child(messages: int, connections: int) -> int:
         debugging.set(is_debugging)
         set_default_log(standard_error_handler())
         try:
-            application, server, security = _parts(options, expose)
+            application, server, security = _create_parts(options, expose)
             middleware = _middleware(options)
             _start_logs(options)
             collect()  # Do its imports now. Otherwise they would delay requests during the first scrape.
@@ -298,7 +298,7 @@ def _print_waiting(line: str) -> None:
     typer.echo(printable(line), err=True)
 
 
-def _parts(options: _Options, expose: list[str]) -> tuple[Gateway, GatewayServer, rpcnet.Security | None]:
+def _create_parts(options: _Options, expose: list[str]) -> tuple[Gateway, GatewayServer, rpcnet.Security | None]:
     """Create the ASGI application, its HTTP server, and the security settings for the cluster. Nothing starts yet."""
     try:
         from rpcnet.ext.gateway._server import GatewayServer  # noqa: PLC0415

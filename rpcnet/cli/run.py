@@ -159,9 +159,17 @@ def _load_and_serve(
     # `run_until_signal` calls this to choose the event loop, and reports its errors. `_serve` gets the cached result.
     imported = cache(partial(_load, context, application, source.at_start, workers, limits, requests=requests))
     has_workers = workers is not None
-    read = ReadVariables(variables_read(context))  # This notices if the application sets a variable too late.
+    watched = ReadVariables(variables_read(context))  # This notices if the application sets a variable too late.
     serving = partial(
-        _serve, options, context, application, imported, source, requests=requests, has_workers=has_workers, read=read
+        _serve,
+        options,
+        context,
+        application,
+        imported,
+        source,
+        requests=requests,
+        has_workers=has_workers,
+        watched=watched,
     )
     # With worker processes, only they import the middleware.
     middleware_names = () if has_workers else (*requests.middleware, *requests.client_middleware)
@@ -202,7 +210,7 @@ async def _serve(
     *,
     requests: RequestOptions,
     has_workers: bool,
-    read: ReadVariables,
+    watched: ReadVariables,
 ) -> int:
     """Create the services and their node, connect SIGHUP to the reload, and serve. Return the exit code.
 
@@ -215,7 +223,7 @@ async def _serve(
     if isinstance(created, list):
         # The application is a list of services and pools, so the command creates the node.
         middleware_lists = [] if has_workers else _middleware_for(context, application, created, requests)
-        read.warn_of_changes()
+        watched.warn_of_changes()
         for pool in created:
             if isinstance(pool, rpcnet.ProcessPool):
                 pool._read_variables = variables_read(context, for_workers=True)  # noqa: SLF001 - private only for users
@@ -225,7 +233,7 @@ async def _serve(
     else:
         # The application is a node or a server with settings of its own.
         check_own_server(context, options, requests, application, created)
-        read.warn_of_changes(only=["RPCNET_MIDDLEWARE"])  # The application may have passed the others to its server.
+        watched.warn_of_changes(only=["RPCNET_MIDDLEWARE"])  # The application may have passed the others to its server.
         server = created
     if options.log_level is not None and logging.getLevelName(logging.root.level) != options.log_level.name:
         warn_unused(str(source_of(context, "log_level")), f"{application} sets the level of the root logger itself")

@@ -572,7 +572,11 @@ class ActiveFaults:
         begin = partial(self._begin_on_link, source, destination)
         match fault:
             case Block() | Partition():
-                return begin("is_blocked", lambda is_cut: self._cuts[is_cut].setdefault(source, []).append(destination))
+
+                def collect(is_cut: bool) -> None:  # noqa: FBT001 - the value of a setting
+                    self._cuts[is_cut].setdefault(source, []).append(destination)
+
+                return begin("is_blocked", collect)
             case Hold():
                 verbs = {True: cluster.hold_oneway, False: cluster.release_oneway}
                 return begin("is_held", lambda is_held: verbs[is_held](*ends))

@@ -41,9 +41,9 @@ _MAX_SCHEDULES = 6
 _DETAILS = "calls and lines of the log"
 """The name of the details in the text of a gap."""
 
-_Noted = tuple[int, float, str, str, EntryKind, int]
+_NoteRecord = tuple[int, float, str, str, EntryKind, int]
 """A note or a detail: its sequence number, followed by the first fields of ``TraceEntry``."""
-_Carried = tuple[int, float, str, Address, Address, int, str, str, int]
+_MessageRecord = tuple[int, float, str, Address, Address, int, str, str, int]
 """A message: sequence number, time, fate, source, destination, size, purpose, reason, and number of the datagram."""
 
 
@@ -93,9 +93,9 @@ class Recorder:
         """The trace that the test sees includes the messages after this sequence number."""
         self._count = 0
         """The latest sequence number."""
-        self._noted: deque[_Noted] = deque()
-        self._carried: deque[_Carried] = deque()
-        self._details: deque[tuple[_Noted, bool]] = deque()
+        self._notes: deque[_NoteRecord] = deque()
+        self._messages: deque[_MessageRecord] = deque()
+        self._details: deque[tuple[_NoteRecord, bool]] = deque()
         """Each detail, and whether it is shown to the test."""
         self._shown_calls = 0
         """A hash of all steps of calls that are shown."""
@@ -127,9 +127,9 @@ class Recorder:
     def note(self, at: float, node: str, what: str, kind: EntryKind = "fault", cause: int = 0) -> None:
         """Record an event or a fault."""
         self._count += 1
-        self._noted.append((self._count, at, node, what, kind, cause))
-        if len(self._noted) > self._max:
-            self._drop("events and faults", self._noted)
+        self._notes.append((self._count, at, node, what, kind, cause))
+        if len(self._notes) > self._max:
+            self._drop("events and faults", self._notes)
 
     def detail(self, at: float, node: str, what: str, kind: EntryKind, cause: int, *, is_shown: bool) -> None:
         """Record a step of a call or a line of the log.
@@ -152,17 +152,17 @@ class Recorder:
         """Record the fate of a datagram; use it as the observer of a network."""
         self._count += 1
         purpose = _PURPOSES[data[0]] if data else ""
-        self._carried.append((self._count, at, fate, source, destination, len(data), purpose, reason, number))
-        if len(self._carried) > self._max:
-            self._drop("messages", self._carried)
+        self._messages.append((self._count, at, fate, source, destination, len(data), purpose, reason, number))
+        if len(self._messages) > self._max:
+            self._drop("messages", self._messages)
 
-    def _drop(self, queue_name: str, queue: deque[_Noted] | deque[_Carried]) -> None:
+    def _drop(self, queue_name: str, queue: deque[_NoteRecord] | deque[_MessageRecord]) -> None:
         """Discard the oldest note or message."""
         oldest = queue.popleft()
         self._fingerprint = hash((self._fingerprint, oldest))
         self._widen_gap(queue_name, oldest)
 
-    def _widen_gap(self, queue_name: str, discarded: _Noted | _Carried) -> None:
+    def _widen_gap(self, queue_name: str, discarded: _NoteRecord | _MessageRecord) -> None:
         gap = self._gaps.get(queue_name)
         n_discarded = 1 if gap is None else gap.n_discarded + 1
         self._gaps[queue_name] = _Gap(sequence=discarded[0], at=discarded[1], n_discarded=n_discarded)
@@ -177,8 +177,8 @@ class Recorder:
         return (
             self._fingerprint == other._fingerprint
             and self._shown_calls == other._shown_calls
-            and self._noted == other._noted
-            and self._carried == other._carried
+            and self._notes == other._notes
+            and self._messages == other._messages
             and self._names == other._names
             and self.ended_at == other.ended_at
         )
@@ -214,8 +214,8 @@ class Recorder:
             has_hidden: whether to include the hidden details.
         """
         # Each of these is sorted, and has pairs of a sequence number and an entry.
-        notes = map(_entry_of_note, self._noted)
-        messages = (_entry_of_message(record, self._names) for record in self._carried if record[0] > shows_after)
+        notes = map(_entry_of_note, self._notes)
+        messages = (_entry_of_message(record, self._names) for record in self._messages if record[0] > shows_after)
         details = [_entry_of_note(record) for record, is_shown in self._details if is_shown or has_hidden]
         gaps = self._entries_of_gaps(shows_after, has_details=bool(details))
         merged = merge(notes, messages, gaps, details, key=lambda pair: pair[0])
@@ -232,12 +232,12 @@ class Recorder:
             yield gap.sequence, TraceEntry(gap.at, "trace", what, "gap")
 
 
-def _entry_of_note(record: _Noted) -> tuple[int, TraceEntry]:
+def _entry_of_note(record: _NoteRecord) -> tuple[int, TraceEntry]:
     sequence, at, node, what, kind, cause = record
     return sequence, TraceEntry(at, node, what, kind, cause)
 
 
-def _entry_of_message(record: _Carried, names: dict[Address, str]) -> tuple[int, TraceEntry]:
+def _entry_of_message(record: _MessageRecord, names: dict[Address, str]) -> tuple[int, TraceEntry]:
     sequence, at, fate, source, destination, size, purpose, reason, number = record
     sender = names.get(source) or format_address(source)
     receiver = names.get(destination) or format_address(destination)
