@@ -12,10 +12,12 @@ import threading
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from unittest import mock
 
 import outcome
 import pytest
 import trio
+from trio._core import _thread_cache
 
 IPV6_ADDRESSES = ("fd00::1", "fd00::2")
 _CLONE_NEWNET = 0x40000000
@@ -39,9 +41,12 @@ def run_in_own_network(function: Callable[[], Awaitable[None]]) -> None:
         _set_up_loopback()
         results.append(outcome.capture(trio.run, function))
 
-    thread = threading.Thread(target=work)
-    thread.start()
-    thread.join()
+    # Trio reuses idle worker threads across runs, and a thread stays in the namespace in which it was started. With a
+    # cache of its own, this run leaves no thread to a later test, whose sockets would be in the wrong network.
+    with mock.patch.object(_thread_cache, "THREAD_CACHE", _thread_cache.ThreadCache()):
+        thread = threading.Thread(target=work)
+        thread.start()
+        thread.join()
     results[0].unwrap()
 
 
