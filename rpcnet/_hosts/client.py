@@ -1,7 +1,9 @@
 """The client of a script with ``hosts=``: starts a node on each host, calls those nodes, and restarts lost hosts.
 
-:func:`make_plan` checks the arguments, and collects what the hosts get. :class:`_Hosts` then has one task for each
-host, which runs one ``Session`` after another. ``roster.py`` shows the states of a host.
+The *script* is the user's program, and a *host* is a machine on which it starts workers, usually through ssh. A *job*
+is a call of those workers. :func:`make_plan` checks the arguments, and collects what the hosts get. :class:`_Hosts`
+then has one Trio task for each host, which runs one ``Session`` after another; a session is one run of the ssh command.
+``roster.py`` shows the states of a host. An executor passes a *roster*, in which it can read these states.
 
 The rules of this file:
 
@@ -9,8 +11,8 @@ The rules of this file:
 * The client opens when at least one host runs, and every host with ``wait=True`` has either started or failed.
 * A host whose first start fails is left out for good. A host that is lost later is started again, with exponential
   backoff, for as long as the client is open.
-* Jobs wait for a lost host, because it may be back in the queue of a batch system. They wait for the longest
-  ``start_timeout`` of all hosts, and at least as long as during an outage of a cluster.
+* Jobs wait for a lost host, because its new command may be waiting in the queue of a batch system such as Slurm. They
+  wait for the longest ``start_timeout`` of all hosts, and at least as long as during an outage of a cluster.
 * Only a few ssh connections are opened concurrently, because an sshd, such as that of a jump host, drops some
   connections once ten have not logged in yet (``MaxStartups``).
 """
@@ -126,7 +128,7 @@ def make_plan(
         security=exported,
         config=attrs.evolve(
             config,
-            # The session decides when a host is lost. QUIC must outlast a suspended script.
+            # The session decides when a host is lost. QUIC must not give up first, even if the script is suspended.
             idle_timeout=ABANDONED_AFTER,
             silence_timeout=ABANDONED_AFTER,
             connect_timeout=max(config.connect_timeout, _SILENCE_TIMEOUT),
@@ -212,16 +214,19 @@ class _Record:
     directory: str | None = None
     """The temporary directory of its last run, which the next run cleans up."""
     versions: dict[str, object] = attrs.field(factory=dict)
+    """The versions of the host's packages, by name."""
     missing_variables: list[str] = attrs.field(factory=list)
+    """The environment variables that the program names and the script has, but the host lacks."""
 
     @property
     def described(self) -> str:
+        """The name of the host and its problem, for a message."""
         return _indented(f"{self.name} {self.problem}")
 
 
 @attrs.define(eq=False, kw_only=True)
 class _Hosts(ClientPorts):
-    """The port of a client, and a task for each of its hosts."""
+    """Runs the hosts of a client, each in its own task, and carries the client's datagrams to them."""
 
     plan: Plan
     port: TunnelPort
@@ -230,8 +235,10 @@ class _Hosts(ClientPorts):
     rng: Random
     _records: list[_Record] = attrs.field(factory=list)
     _changes: trio.lowlevel.ParkingLot = attrs.field(factory=trio.lowlevel.ParkingLot)
+    """Where :meth:`enter` waits for a host to change its state."""
     _is_open: bool = False
     _followed: FollowedCluster = attrs.field(factory=FollowedCluster)
+    """The merged records of the nodes of all hosts."""
     _logins: trio.Semaphore = attrs.field(factory=lambda: trio.Semaphore(_CONCURRENT_LOGINS))
 
     def start_more(self, nursery: trio.Nursery) -> None:
@@ -304,7 +311,7 @@ class _Hosts(ClientPorts):
             log.warning(text, "; ".join(lacking))
 
     def expects_workers(self, target: Target) -> bool:
-        """Return whether a call may wait for some host.
+        """Return whether a call should wait for a worker, because a host that matches its tags runs or is expected.
 
         With a roster, only running hosts count, because the executor that owns the roster waits for the others itself.
         """
@@ -315,6 +322,7 @@ class _Hosts(ClientPorts):
         )
 
     def _tags_of(self, host: _Record) -> dict[str, str]:
+        """Return the tags of a host. With a roster they include its name, so that an executor can choose the host."""
         tags = self.plan.hosts[host.name].tags if host.node is None else host.node.tags
         return dict(tags) if self.plan.roster is None else {**tags, NAME_TAG: host.name}
 
@@ -382,20 +390,20 @@ class _Hosts(ClientPorts):
             try:
                 async with cluster.watch() as reports:
                     async for report in reports:
-                        # Only now, because the transfer may be long, and the pings meanwhile need the connection.
+                        # The first report shows that the connection works. Only now send the mirrored files, because
+                        # that may take long, and without pings on the connection the host would seem silent meanwhile.
                         await session.join_mirror()
                         for node in report.nodes:
                             if node.name == host.name:
                                 self._update(host, attrs.evolve(node, address=address), session)
             except RpcNetError as error:
                 problem = f"has lost its node: {on_one_line(str(error))}"
-            await trio.sleep(
-                1
-            )  # Let the session end this task first, because the keeper usually knows a better reason.
+            # Give the session time to end this task first, because the host's own report usually has a better reason.
+            await trio.sleep(1)
             raise HostLost(problem)
 
     async def _ping(self, address: str, name: str) -> None:
-        """Make an idle node send something, by which its session knows that it lives."""
+        """Ping a node regularly. Its answers show the session that the node lives, even while it is idle."""
         while True:
             await trio.sleep(min(self.plan.silence_timeout / 4, 2))
             if (connection := self.endpoint.session(address, name)) is not None:
@@ -405,9 +413,10 @@ class _Hosts(ClientPorts):
         """Take a new record of a host's node, which shows that the host runs."""
         if host.problem and host.node is not None:
             log.warning("%s has started again", host.name)
-            # The clock of the host may have gone back, and with it the boot id.
+            # The registry expects a restarted node to have a higher boot id. But the boot id comes from the host's
+            # clock, which may have gone back. So forget the old record first.
             self._apply(ClusterReport(ReportKind.CHANGE, [], forgotten=[host.node.id]), host)
-        host.node = node
+        host.node = node  # for `_tags_of`
         host.problem = ""
         host.versions = session.versions
         host.missing_variables = session.missing_variables
@@ -416,7 +425,7 @@ class _Hosts(ClientPorts):
         self._move(host, HostState.RUNNING)
 
     def _check_patience(self, host: _Record) -> None:
-        """Stop expecting a host whose time is over, unless it has answered and is being set up."""
+        """Mark a restarting host as lost when jobs have waited long enough, unless its setup is in progress."""
         has_answered = host.session is not None and host.session.has_greeted
         if host.state is HostState.RESTARTING and trio.current_time() >= host.expected_until and not has_answered:
             self._move(host, HostState.LOST)
@@ -448,6 +457,7 @@ class _Hosts(ClientPorts):
 
 
 def _first(error: BaseException) -> BaseException:
+    """Return the first exception in a possibly nested group."""
     return _first(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else error
 
 

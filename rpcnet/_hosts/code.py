@@ -1,7 +1,8 @@
 """Finds the program's own files, and packs them into an archive of which each host gets a copy.
 
-The program's own files are its modules, as opposed to the standard library and the installed packages, which together
-are called the *environment* here.
+A *host* is another machine on which the program starts workers. The program's own files are its modules, as opposed to
+the standard library and the installed packages, which together are called the *environment* here. In the archive, a
+file usually has its absolute path.
 
 The rules of this file:
 
@@ -11,9 +12,9 @@ The rules of this file:
   that a large tree of data costs little.
 * Hidden files and virtual environments are left out, even if they were imported. So is rpcnet, which a host has or
   installs.
-* A hidden directory does not count as hidden if the script or the working directory is inside it, since then the whole
-  project is. The same holds for an editable install, since pip puts checkouts into ``.venv/src``, and no host would
-  install such a package.
+* There are two exceptions for hidden directories. If the script or the working directory is inside one, the whole
+  project is there, and is copied. An editable install is copied too, because pip puts checkouts into ``.venv/src``, and
+  a host could not install such a package by itself.
 """
 
 from __future__ import annotations
@@ -126,7 +127,7 @@ def _modules_of_home(modules: Iterable[Path], roots: list[Path]) -> list[str]:
     nothing.
     """
     home = os.path.realpath(os.path.expanduser("~"))  # noqa: PTH111 - Path would raise for an unknown user
-    wide = [root for root in roots if is_within(home, [os.path.realpath(root)])]
+    wide = [root for root in roots if is_within(home, [os.path.realpath(root)])]  # the roots that contain the home
     if not wide:
         return []
     directories = [*roots, *(path.parent for path in own_module_files())]
@@ -154,6 +155,7 @@ class _Files:
         self._size = 0
 
     def add(self, path: Path, name: str) -> None:
+        """Add a file under a path in the archive, unless it is excluded. Raise ``ConfigError`` above the limits."""
         if name.lstrip("/") in self.paths or not path.is_file() or self._excludes(str(path)):
             return
         size = path.stat().st_size

@@ -78,7 +78,8 @@ def _layout(settings: NodeSettings, directory: Path, shared: list[str], tree: st
         tree: the directory with the mirrored files; empty without one.
     """
     copy = str(directory / CODE)
-    # Each pair is a directory in the copy of the code, and the directory to which `__file__` leads instead.
+    # Modules are imported from the copy, but their `__file__` should lead to where the program's data files are. Each
+    # pair is a directory in the copy of the code, and its *home*, the directory to which `__file__` leads instead.
     if tree:
         homes = [(copy, tree)]
     elif settings.stays_in_copy:
@@ -102,6 +103,7 @@ def _use_copy(settings: NodeSettings, layout: Layout) -> None:
     """Make the worker processes import the copy of the code, even if this host has the same modules."""
 
     def entry(root: str) -> str:
+        """Return the entry of ``sys.path`` on this host for a *root*, an entry of the script's ``sys.path``."""
         copied = layout.copy + root
         if Path(copied).is_file():
             return copied  # A zip archive is imported without rpcnet's finder, so it needs its real path.
@@ -122,6 +124,7 @@ def _processors(settings: NodeSettings) -> int:
 
 
 async def _serve(settings: NodeSettings, report: socket.socket) -> None:
+    """Run the node, give its UDP socket to the keeper, and stop when the input ends."""
     if sys.platform == "win32":
         raise NotImplementedError
     security = import_security(settings.security.reveal())

@@ -1,4 +1,7 @@
-"""The *plan* is all that a script sends to its hosts. It is fixed at the start, so a restarted host gets the same."""
+"""The *plan* is all that a *script*, the user's program, sends to the *hosts* on which it starts workers.
+
+The plan is fixed at the start, so that a restarted host gets the same code and settings as before.
+"""
 
 from __future__ import annotations
 
@@ -109,7 +112,8 @@ class Plan:
             pool=self.pool,
             authkey=self.pool.authkey if is_local(host) else None,
             security=self.security,
-            # A tunnel loses nothing, so CUBIC would queue megabytes of results in ssh, before the node's offers.
+            # ssh never drops a datagram, so CUBIC, which only slows down after a loss, would queue megabytes of results
+            # in ssh. The node's offers of free slots would have to wait behind these results.
             config=attrs.evolve(self.config, congestion_control="bbr"),
             log_levels=self.log_levels,
             first_roots=code.first_roots,

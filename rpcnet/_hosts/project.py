@@ -1,7 +1,8 @@
 """The directories of a script's project, and the paths that ``mirror=`` and ``exclude=`` select.
 
-A *name* is an absolute, normalized path on the script's machine. Hosts use the same names, below a prefix. A name
-*travels* if the mirror copies it between the script and the hosts.
+The *script* is the user's program, and *hosts* are other machines that run its tasks. ``mirror=`` lists the paths that
+are kept equal on all these machines, and ``exclude=`` has patterns as in ``.gitignore``. A *name* is an absolute,
+normalized path on the script's machine. A name *travels* if the mirror copies it between the script and the hosts.
 """
 
 from __future__ import annotations
@@ -46,8 +47,9 @@ class Project(NamedTuple):
     """The names that ``mirror=`` lists. No name here is below another."""
     exclude: Sequence[str] = ()
     followed: Mapping[str, str] = {}
-    """The symbolic links that ``mirror=`` lists, and their real paths. Hosts have their contents in their place."""
+    """The symbolic links that ``mirror=`` lists, and their real paths. A host gets a copy of the target, not a link."""
     translates_text: bool = False
+    """Whether a ``str`` with an absolute path of the mirror is translated for hosts, as a ``pathlib.Path`` is."""
 
     def link_above(self, name: str) -> str:
         """Return the innermost followed link that is this name or a parent of it; empty if there is none."""
@@ -163,7 +165,7 @@ def _rule(pattern: str) -> _Rule | None:
     if "/" not in body:
         body = f"**/{body}"  # A pattern without a slash matches at any depth.
     if body.endswith("/**"):
-        body += "/*"
+        body += "/*"  # In git, `data/**` matches all below `data`, but not `data` itself.
     if not text.strip("/"):
         return None
     with_end = compiled(f"/{body.lstrip('/')}{_END}")

@@ -35,6 +35,7 @@ class RecordLocks:
         self._listed_at = -math.inf
 
     def is_locked(self, status: os.stat_result) -> bool:
+        """Return whether this process may hold a lock on the file with this ``stat``."""
         if time.monotonic() > self._listed_at + _CACHE_FOR:
             self._descriptors = _descriptors_by_file()
             self._listed_at = time.monotonic()

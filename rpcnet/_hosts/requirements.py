@@ -1,7 +1,8 @@
 """Turns the distributions that a script uses into requirements for a host's pip, for ``install=``.
 
-A distribution is *private* if it has not come from an index. Anyone could publish a package with its name, so a host
-must never ask an index for it.
+A *host* is another machine on which the user's *script* starts workers. A *distribution* is an installed package, and a
+*pin* is a requirement for one exact version. A distribution is *private* if it has not come from an index such as PyPI.
+Anyone could publish a package with its name, so a host must never ask an index for it.
 
 The rules of this file:
 
@@ -9,12 +10,12 @@ The rules of this file:
   requirements itself, with their extras, and gives pip exact pins, which pip installs without their dependencies.
 * Only a distribution from an index is requested by its name.
 * Environment markers are evaluated on the host, which may have another platform.
-* pip does resolve what the script's environment cannot tell: the entries of ``install=[...]``, the requirements of
-  other platforms, and the requirements of packages from Debian or conda. For that, pip gets a placeholder for each
-  private name, so that it asks no index for such a name.
-* pip must not resolve a package that directly or indirectly has a requirement which the script's environment breaks.
-  pip would change a version, or ask for a private project that has no metadata. Packages of the operating system are
-  exempt, since they are public.
+* pip only resolves dependencies where the script's environment cannot tell them: for the entries of ``install=[...]``,
+  for other platforms, and for packages from Debian or conda, whose metadata may be incomplete. For that, pip gets a
+  placeholder for each private name, so that it asks no index for such a name.
+* A package is *broken* if the script's environment does not meet one of its requirements. pip must not resolve a broken
+  package, or a package that depends on one. It would change a version, or ask an index for a private project that has
+  no metadata. Packages of the operating system are exempt, since they are public.
 """
 
 from __future__ import annotations
@@ -83,7 +84,7 @@ class Closure:
         """The pins that pip only resolves on a host with another system, where their wheels may require more."""
 
     def _add(self, requirement: Requirement) -> None:
-        """Take an entry of ``install=``. If it leaves the origin or the version open, the script's own applies."""
+        """Take an entry of ``install=[...]``. If it names no version and no URL, the script's own version applies."""
         name = canonical(requirement.name)
         installed = self._installed.get(name)  # the script's own distribution of that name
         if name == "rpcnet" or (installed is not None and installed.is_copied):

@@ -1,7 +1,8 @@
 """A *session* is one run of a host's command, such as ssh, from its start to its end.
 
-The command starts Python on the host, which *greets*, and then runs the *keeper* (``keeper/``). The keeper prepares the
-host and starts a node. All communication consists of frames on the command's standard streams (``keeper/frames.py``).
+The *script* is the user's program, and a *host* is a machine on which it starts workers. The command starts Python on
+the host, which *greets* by printing its version, and then runs the *keeper* (``keeper/``). The keeper prepares the host
+and starts a node. All communication consists of frames on the command's standard streams (``keeper/frames.py``).
 
 The rules of this file:
 
@@ -9,7 +10,8 @@ The rules of this file:
   Once the node runs, heartbeats of the keeper no longer count, so that a frozen node is noticed too.
 * Each wait of the start has a limit: ``start_timeout`` until Python greets, and ``setup_timeout`` until the node is
   ready. The script enforces both limits, because a keeper may hang in any system call.
-* Silence is counted in ticks of a loop, and not with a clock. So a script that was suspended does not blame its hosts.
+* Silence is counted in *ticks*, the iterations of a loop, and not with a clock. So if the script was suspended, it does
+  not take that time for the silence of its hosts.
 * To stop a host, the script closes the command's input, and shows its last output. It kills the command only if the
   keeper has fallen silent or takes too long, and then with its whole process group.
 * If the command has ended by itself, its children are not killed: with ``ControlPersist``, other ssh sessions use its
@@ -95,6 +97,7 @@ class Session:
         self._said = b""
         """The end of the command's stderr, with the messages of ssh."""
         self._has_said_all = trio.Event()
+        """Set when the command's stderr has ended."""
         self._tick = min(HEARTBEAT_INTERVAL, plan.silence_timeout / 8)
         self._silent_ticks = 0
         self._step = Step.RECEIVE
@@ -105,9 +108,13 @@ class Session:
         """The identities of the directories that the host may share; see ``keeper/sharing.py``."""
         self._token = trio.lowlevel.current_trio_token()
         self._link = Link(self._send_files)
+        """The byte stream of ``mirror=`` to this host."""
         self._unjoined_mirror = plan.mirror
+        """The script's mirror; None if there is none, or once :meth:`join_mirror` has begun."""
         self.directory = directory
+        """The keeper's temporary directory. Until the keeper reports it, it is the directory of the previous keeper."""
         self.is_ready = trio.Event()
+        """Set when the host's node takes calls."""
         self.versions: dict[str, object] = {}
         """The versions of the host's packages, once it is ready."""
         self.missing_variables: list[str] = []
@@ -123,6 +130,7 @@ class Session:
         # The user's own command may set a credential.
         shown = shlex.join(command) if self._host.command is None else f"{command[0]} ..."
         log.debug("%s is starting with `%s`", self._name, shown)
+        # The child's ends of the pipes are closed here in any case, and our own ends only after a failure.
         with contextlib.ExitStack() as theirs, contextlib.ExitStack() as ours:
             try:
                 pipes = []
@@ -130,7 +138,8 @@ class Session:
                     pipe = ours.enter_context(contextlib.closing(Pipe(is_input=is_input)))
                     pipes.append(pipe)
                     theirs.callback(os.close, pipe.theirs)
-                    # A fork of the program must not keep the pipe open. Not every environment has this method.
+                    # A fork of the program must not keep the pipe open. If the environment lacks this method, `bool`
+                    # stands in as a function that does nothing.
                     getattr(current_environment(), "note_connection", bool)(pipe)
                 streams = dict(zip(("stdin", "stdout", "stderr"), (pipe.theirs for pipe in pipes), strict=True))
                 self._process = await spawn(command, env=launcher.environment_of(self._host), **streams)
@@ -199,6 +208,7 @@ class Session:
         with trio.move_on_after(_EXIT_TIMEOUT, shield=True):
             self._signal(signal.SIGTERM)
             await self._process.wait()
+            # Signal 0 only checks whether any process of the group is left.
             while self._signal(0):  # noqa: ASYNC110 - only a parent can wait for a process
                 await trio.sleep(0.02)
             return
@@ -236,6 +246,7 @@ class Session:
         raise HostLost(launcher.with_remedy(host, problem, self.last_words()))
 
     def _begin(self, step: Step) -> None:
+        """Record which step of its start the keeper has reached."""
         self._step = step
         log.debug("%s is %s", self._name, step.value[0])
 
@@ -251,6 +262,7 @@ class Session:
 
     @hides_variables
     def _send_settings(self) -> None:
+        """Send the source code of the keeper, followed by its settings and the program's code."""
         plan = self._plan
         mirror = None
         places = self._plan.places_of_data()
@@ -276,6 +288,7 @@ class Session:
         self._input.write(launcher.keeper_source() + encode_frame(Kind.START, pickle.dumps(tuple(settings))))
 
     async def _limit_setup(self) -> None:
+        """Warn if the node is not ready after a minute, and raise :class:`HostLost` after ``setup_timeout``."""
         usual = _SETUP_TIMEOUT if self._installation is None else _INSTALLING_SETUP_TIMEOUT
         timeout = self._host.setup_timeout or usual
         with trio.move_on_after(timeout):
@@ -352,6 +365,7 @@ class Session:
         elif kind is Kind.PACKAGES and self._installation is not None and not self._input.is_full:
             self._input.write(encode_frame(Kind.PACKAGES, packages.rpcnet_and_pip()))
         elif kind is Kind.SHARING and self._touched:
+            # The keeper reports what it sees of the script's directories, and is told which of them it really shares.
             touched = self._touched
             self._touched = {}
             shared = []
@@ -389,6 +403,7 @@ class Session:
         return f"is cut off, because {status}; check the machine and the network" + (f":\n{words}" if words else "")
 
     async def _exit_status(self) -> str:
+        """Wait briefly for the command to exit, and describe how it has ended."""
         with trio.move_on_after(_EXIT_TIMEOUT):  # with ControlPersist, the errors of ssh never end
             await self._process.wait()
             await self._has_said_all.wait()

@@ -36,10 +36,15 @@ _DATAGRAM_BYTES = 16_000  # the keeper can pass on four in one system call
 _MAX_ARRIVING_BYTES = 16_383  # the engine's maximum
 _FIRST_ADDRESS = ipaddress.IPv4Address("240.0.0.1")
 _ADDRESS = re.compile(r"(?: at )?\b240\.\d+\.\d+\.\d+:1\b")
+"""Finds the made-up address of a tunnel in an error message."""
 
 
 class Pipe:
-    """The script's end of a pipe to a command, which never blocks. ``theirs`` is the descriptor for the command."""
+    """The script's end of a pipe to a command, which never blocks. ``theirs`` is the descriptor for the command.
+
+    Args:
+        is_input: whether the pipe is the command's stdin, so that the script writes to it.
+    """
 
     def __init__(self, *, is_input: bool) -> None:
         ends = os.pipe()

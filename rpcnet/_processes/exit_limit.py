@@ -1,7 +1,8 @@
 """Makes sure that the process of a serving command, such as ``rpcnet run``, exits in time after it was told to stop.
 
 A process manager only restarts a process that has ended. But Python waits forever for a thread, an exit handler or a
-full pipe. So each step of the exit has a limit, in seconds after the drain timeout::
+full pipe. So each step of the exit has a limit. The numbers are the seconds after the drain timeout at which the step
+must be over::
 
     1. the server drains, and leaves its services                18
     2. Python waits for threads, executors and `to_thread`       17, or a second after step 1
@@ -155,6 +156,7 @@ class ExitLimit:
         """Start the countdown, unless it is already running. A signal handler may call this."""
         if self._pid != os.getpid() or self._limit is not None:
             return
+        # `limit` is the limit of step 2. The other limits are computed from it.
         limit = monotonic() + min(drain_timeout, _LONGEST_DRAIN) + _THREAD_SECONDS
         self._limit = limit
         with suppress(RuntimeError, OSError):  # The process has run out of threads or descriptors.

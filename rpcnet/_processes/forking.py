@@ -3,6 +3,9 @@
 Importing rpcnet takes most of the start of a worker process. A fork server imports it once, and then forks each worker
 process of a pool. The alternative is to *spawn* a process, which starts a new interpreter.
 
+The node must be the parent of its worker processes, to learn how they end. So the server forks twice, and the *middle
+process* then exits. The node *adopts* the orphaned fork (``adoption.py``).
+
 The rules of this file:
 
 * Forking only saves time. Whenever it does not work, the caller spawns the process instead.
@@ -117,7 +120,7 @@ class Forker:
         if self._has_forked:
             log.info("the fork server has ended with code %d, and is replaced", code)
             self.start(directory)
-        elif code == 0:
+        elif code == 0:  # The server has refused to work.
             log.info("worker processes are spawned, because a hook runs at the start of Python, as from a .pth file")
         else:
             log.info("worker processes are spawned, because the fork server has ended with code %d", code)
@@ -157,6 +160,7 @@ class Forker:
         self._stop(_EXIT_TIMEOUT if self._has_forked else 0)
 
     def _stop(self, kill_after: float) -> None:
+        """Tell the server to exit by closing its socket, and kill it if it still runs after some seconds."""
         if (server := self._server) is None:
             return
         self._server = None
@@ -187,7 +191,7 @@ async def _adopt(pid: int, status: socket.socket, server: subprocess.Popen[bytes
     """
     with trio.CancelScope(shield=True):
         with subreaper.enabled(), trio.move_on_after(_ADOPTION_TIMEOUT):
-            status.send(RELEASE)
+            status.send(RELEASE)  # lets the middle process exit
             await _receive(status, ORPHANED, server)
         if server.poll() is not None:
             # The server was just killed, so this program may have adopted the middle process too.

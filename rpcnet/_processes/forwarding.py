@@ -44,7 +44,10 @@ _plain = str.__str__
 
 
 class _InProcess:
-    """A unary call that was sent to a worker process without a task. Implements the dispatcher's ``Pending``."""
+    """A unary call that was sent to a worker process without a task. Implements the dispatcher's ``Pending``.
+
+    The dispatcher watches it, and sends its result directly. Only if that is not possible does a task :meth:`wait`.
+    """
 
     __slots__ = ("_resume", "_sent")
     blocked_seconds = 0.0
@@ -108,6 +111,7 @@ class Forwarder:
 
     def invoking(self, capture: Capture[T]) -> Invoke[T]:
         """Return a function that passes a call on in a task."""
+        # `capture.awaited` runs `_forward(call, None)`, and turns its result or its error into the call's outcome.
         return lambda call, _: capture.awaited(self._forward, call, [call, None])
 
     def offloading(self, encoding: Encoding) -> Offload:
@@ -179,6 +183,7 @@ class Forwarder:
                         await response.wait_end()
 
     async def _finish_stream(self, call: IncomingCall, stream: CallStream) -> bytes:
+        """Relay the values of a streaming call once the worker process has accepted it, and return its result."""
         try:
             await stream.wait_accepted()
             if not stream.has_ended or self._method.shape.streams_results:
@@ -205,7 +210,7 @@ class Forwarder:
         )
 
     async def _relay(self, call: IncomingCall, callee: CallStream) -> None:
-        """Pass values on in both directions, until the worker process has ended the call."""
+        """Pass values between the caller and ``callee``, the stream to the worker process, until that ends the call."""
         has_requests = self._method.shape.streams_requests
         caller = call.open_stream(self._config.stream_window_bytes if has_requests else 0)
         callee.passes_to = caller  # lets the socket's reader forward small results without waking this task

@@ -12,8 +12,8 @@ The rules of this file:
   because it has happened elsewhere.
 * If the jobs of one caller have failed in several processes, its inputs are probably bad. Its failures then do not
   count, until one of its jobs succeeds.
-* The judge knows a process by its index in the pool, because its successor uses the same device. But after a single
-  crash, the retry of the job may still run in the successor.
+* The judge knows a process by its index in the pool, because a restarted process with that index uses the same device.
+  But after a single crash, the retry of the job may still run in the restarted process.
 * The node never repeats a job; only callers do. The node recognizes such a *retry* by a checksum of its arguments, and
   lets it wait for a process in which it has not failed yet. A retry uses no slot while it waits.
 * While a retry waits, further jobs with the same checksum count as new jobs. Otherwise a whole batch of equal jobs
@@ -173,9 +173,10 @@ class PoolJobs:
         running_jobs = [(index, start) for index in starts for start in starts[index]]
         judge.review(starts, running_jobs, now)
         if retry is None:
-            # A paused process may get no job, and a process on trial may get one.
+            # `judge.paused` limits a failing process to no job, or to one job that tests whether it has recovered.
             allowed = {process: judge.paused.get(process.index, slots) for process, slots in free.items()}
             return {process: slots for process, slots in allowed.items() if slots}
+        # This attempt may be the last, because callers give up after a few, or because no other process is left.
         is_last = len(retry.failures) + 1 >= min(_USUAL_ATTEMPTS, len(starts))
         chosen = judge.for_retry(
             list(starts), retry.tried, retry.arrived_at, now, is_last=is_last, is_busy=lambda index: bool(starts[index])
@@ -186,7 +187,7 @@ class PoolJobs:
         }
 
     def _starts(self, route: Route) -> dict[int, list[float]]:
-        """Return, for each process that is worth waiting for, when its running jobs of a method were sent, by index."""
+        """Return the indexes of the processes that are worth waiting for, with the start times of a method's jobs."""
         starts = {}
         for process in self._processes:
             live = [job for call_id, job in process.jobs.items() if call_id not in process.cancelled]

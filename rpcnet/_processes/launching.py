@@ -5,14 +5,15 @@ A :class:`Launcher` belongs to a pool, and returns a :class:`Launch`, which says
 
 The rules of this file:
 
-* A worker process gets the options of the node's interpreter, as with ``multiprocessing``, and also ``-u``.
+* A worker process gets the options of the node's interpreter, as with ``multiprocessing``, including ``-u`` if set.
 * Numerical libraries start one thread for each CPU in every process. So the CPUs are divided among the worker
   processes, unless the user has chosen a number of threads.
 * A deployment often switches a symbolic link from one release to the next. If the node was started in such a link,
   according to ``PWD``, each worker process starts in the directory to which the link points at that time, as in
   gunicorn. The process then stays with that release, even for later imports.
-* The processes of a script's own pool are forked from a fork server (``forking.py``), unless they have environment
-  variables of their own. A fork would get them too late if the dynamic loader, the interpreter or an import reads them.
+* If a script starts its own pool, the processes are forked from a fork server (``forking.py``), which is quicker. But
+  they are spawned if they have environment variables of their own, because a fork would get these too late for the
+  dynamic loader, the interpreter and the imports.
 """
 
 from __future__ import annotations
@@ -65,7 +66,10 @@ class Launch:
     """The fork server of the pool; None if the process must be spawned."""
 
     def turn(self) -> contextlib.AbstractAsyncContextManager[None]:
-        """Return the context manager inside which the caller creates the descriptors of the process, and starts it."""
+        """Return the context manager inside which the caller creates the descriptors of the process, and starts it.
+
+        With a fork server, it is a lock that lets only one process start at a time.
+        """
         return contextlib.nullcontext() if self.forker is None else self.forker.turn
 
 
@@ -79,6 +83,7 @@ class Child:
             pairs = [[stack.enter_context(end) for end in socket.socketpair()] for _ in range(4)]
             self.calls, self.log, self.inspection, self.parts = (ours for ours, _ in pairs)
             self._theirs = [theirs for _, theirs in pairs]
+            """The process's ends of the sockets, which the node closes once the process has them."""
             self.claims = stack.enter_context(contextlib.closing(ClaimIssuer()))
             self.journal = stack.enter_context(journals.create()) if has_journal else None
             self._stack = stack.pop_all()
@@ -276,7 +281,7 @@ def _interpreter_options() -> list[str]:
     options: list[str] = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]  # noqa: SLF001
     for name, value in sys._xoptions.items():  # noqa: SLF001 - documented; the function knows only some of them
         options += ["-X", name if value is True else f"{name}={value}"]
-    if getattr(sys.__stdout__, "write_through", False):
+    if getattr(sys.__stdout__, "write_through", False):  # This interpreter is unbuffered.
         options.append("-u")
     return [option for option in options if option != "-S"]  # rpcnet needs its dependencies before it gets the path
 

@@ -31,12 +31,13 @@ from rpcnet._net.rpc.sealed_parts import MAX_SEALED, SealedPart
 
 def pass_parts(sock: socket.socket, header: bytes, body: Spliced) -> tuple[int, bytes]:
     """Send the descriptors of a request, and return the kind and the body of the frame that must follow."""
+    # `kept` has the shared parts by their offsets, and `whole` is the header followed by the request.
     sealed = [(start, part) for start, part in body.kept.items() if isinstance(part, SealedPart)][:MAX_SEALED]
     whole = body.after(header)
     if sys.platform != "win32" and sealed:
         with suppress(OSError):
             socket.send_fds(sock, [b"."], [part.descriptor for _, part in sealed])
-            holes = [(start, len(part.memory), part.serial) for start, part in sealed]
+            holes = [(start, len(part.memory), part.serial) for start, part in sealed]  # what the frame leaves out
             return FrameKind.SPLICED_CALL, join_references(CALL_WITH_METADATA, whole, len(header), holes)
     return CALL_WITH_METADATA, cast(bytes, whole)
 

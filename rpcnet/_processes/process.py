@@ -9,18 +9,24 @@ While a process starts, it first *enters* its services, which runs their ``__ent
 (``note_entered``). From then on, ``request_stop`` lets the process leave its services; before that, ``request_stop``
 kills it. A process can exit or be killed in any state.
 
-Each call has a *claim*, which the process reads just before it starts the call (``claims.py``). So the node knows which
-calls have not started, and can *take them back*. A process that starts none of its waiting calls is *stalled*, for
-example because a handler holds the GIL. After a long stall it is *frozen*. Both are independent of the state.
+The node writes each call to the process's socket, where the call may wait for long. So each call also has a *claim*: a
+serial number that the process must read before it starts the call (``claims.py``). The node can read the remaining
+claims itself. It thereby *takes back* the calls that have not started, and can safely give them to another process.
+
+A process that starts none of its waiting calls is *stalled*, for example because a handler holds the GIL. After a long
+stall it is *frozen*. Both are independent of the state. A *job* is a call of a method with ``concurrency``. A *plain*
+call has a handler that is not async, and runs in a thread. A call with a *key* is routed to the process with its state.
 
 The rules of this file:
 
-* A worker process runs in a session of its own. So Ctrl-C only reaches the node, which drains first, and the
+* A worker process runs in a POSIX session of its own. So Ctrl-C only reaches the node, which drains first, and the
   processes that a handler has started are killed together with their worker process.
-* The command line has only the name of the application and descriptors. Settings and secrets go through the socket.
+* Anybody can read a command line, so settings and secrets go through the socket.
 * A call counts as load until the worker process has answered it, even if the call was cancelled.
 * When a worker process ends, its remaining answers are read first. The calls that it has not started end with
-  :class:`NotStarted`. The other calls end with ``Unavailable``, or with the content of the journal (``journals.py``).
+  :class:`NotStarted`, and the other calls with ``Unavailable``.
+* The process of an executor runs many tasks in one call, and writes their results and deadlines into a *journal*, a
+  file that outlasts a crash (``journals.py``). After a crash, the content of the journal becomes the call's result.
 """
 
 from __future__ import annotations
@@ -142,6 +148,7 @@ class SentCall:
     """The id of the call on the socket of that process."""
     route: Route
     call: IncomingCall
+    """The call as the node has received it from its caller."""
     response: UnaryResponse | CallStream
     sent_at: float
 
@@ -202,7 +209,7 @@ class WorkerProcess:
     digest = 0
     """The digest of :attr:`code`; 0 without code."""
     stamps: Stamps | None = None
-    """The stamps of the files that it has imported; None until it is ready, and once a file has changed."""
+    """The ``stat`` summaries of the files that it has imported; None until it is ready, and once a file has changed."""
 
     # Its load
     last_call = 0
@@ -214,11 +221,11 @@ class WorkerProcess:
     _plain_calls = 0
     """The number of unanswered calls whose handlers run in threads."""
     _without_thread = 0
-    """How many of the plain calls need no thread at the moment, as last reported."""
+    """How many of the plain calls need no thread at the moment, as the process has last reported."""
     _lendable = 0
-    """How many of the plain calls a job could overtake, as last reported by the process's ``ThreadLimiter``."""
+    """How many of the plain calls a nested call could overtake, as last reported; see ``ThreadLimiter.lendable``."""
     _batch_owners: Sequence[int] = ()
-    """The ids of the calls that run a batch for other calls, as last reported."""
+    """The ids of the calls that run a batched handler on behalf of several calls, as last reported."""
 
     # Stalls
     stalled_since: float | None = None
@@ -302,7 +309,7 @@ class WorkerProcess:
         return self._was_told_to_stop and self._process is not None and self._process.returncode == 0
 
     def has_current_files(self) -> bool:
-        """Return whether the files that the process has imported are unchanged, so a successor should start too."""
+        """Return whether the files that the process has imported are unchanged, so that a successor can start too."""
         if self.stamps is not None and has_changed(self.stamps):
             self.stamps = None
         return self.stamps is not None
@@ -436,6 +443,7 @@ class WorkerProcess:
         self._socket = ProcessSocket(child.calls, waits=False)
         self._claims = child.claims
         self.inspector.open(child.inspection, stack)
+        # This socket carries the descriptors of large arguments in shared memory; see `passed_parts.py`.
         child.parts.settimeout(0)
         self._parts_socket = child.parts
         self._process = await child.start(launch)
@@ -447,6 +455,7 @@ class WorkerProcess:
             await self._reader.keep_receiving(sock, self._take)
         except ProtocolError as error:
             self.kill(f"wrote something else to its socket: {error}")
+        # The socket usually ends because the process exits. Give it time for that.
         await trio.sleep(_EXIT_TIMEOUT)
         if not self._was_told_to_stop:
             self.kill("closed its socket")
@@ -475,7 +484,7 @@ class WorkerProcess:
         """Record the exit of the process, given its exit code and the node's name, and end all its calls."""
         self.state = State.ENDED
         if self.failure == _OVERDUE and code != _KILLED:
-            self.failure = ""  # It had ended by itself, while the node was too busy to notice.
+            self.failure = ""  # The process had already ended for another reason when the node tried to kill it.
         has_timed_out = self.failure == _OVERDUE
         self.failure = self.failure or cause_of_exit(code)
         self.take_back()
@@ -486,6 +495,7 @@ class WorkerProcess:
             error = Unavailable(f"{self} {cause} (on {node})")
             result = None
             if self._journal is not None and len(self.lost) == 1:
+                # The call succeeds with what the journal has, so that the executor keeps the finished results.
                 result = journals.as_result(self._journal, error.message, has_timed_out=has_timed_out)
             if result is not None:
                 self._end_call(call_id, error).succeed(result)
@@ -511,7 +521,7 @@ class WorkerProcess:
     def start_call(
         self, route: Route, header: Callable[[IncomingCall, int], CallHeader], call: IncomingCall, room: int
     ) -> SentCall | None:
-        """Send a call; return None if too much waits for the worker process already.
+        """Send a call to the process; return None if too many calls or bytes already wait for the process.
 
         Args:
             route: the method.
@@ -519,7 +529,8 @@ class WorkerProcess:
             call: has the encoded arguments and the key.
             room: how many bytes may wait to be sent.
         """
-        while (self._claims.issued + 1) % _CALL_IDS in self.calls:  # a stream has outlasted all ids
+        # The ids wrap around, so skip any id that a very old call, such as a stream, still uses.
+        while (self._claims.issued + 1) % _CALL_IDS in self.calls:
             self._claims.issued += 1
         claim = None if self._socket.unsent_bytes > room else self._claims.issue()
         if claim is None:
@@ -527,13 +538,13 @@ class WorkerProcess:
         call_id = claim % _CALL_IDS
         key = 0
         if call.affinity is not None:
-            # The frame has one 32-bit field for both the slot of the key and the threshold for spill-over.
+            # The frame has one 32-bit field for both the hash of the key, and the load at which it may go elsewhere.
             key_slot, spill_over = call.affinity
             key = key_slot << 16 | spill_over
             self._last_keyed = self._claims.issued
         prefix = header(call, claim).encode()
         request: object = call.body
-        if type(request) is Spliced:
+        if type(request) is Spliced:  # Parts of the arguments are in shared memory, and are passed as descriptors.
             kind, body = pass_parts(self._parts_socket, prefix, request)
             self._socket.send(kind, call_id, route.number, key, body)
         else:
@@ -562,12 +573,15 @@ class WorkerProcess:
     def busy_threads(self, route: Route) -> int:
         """Return the number of calls that have a thread or wait for one, and so are ahead of a new call of a method."""
         busy = self._plain_calls - self._without_thread
-        if route.method.concurrency:
+        if route.method.concurrency:  # A job waits at its caller, and may be a nested call.
             busy -= self._lendable
         return max(busy, 0)  # the reported numbers may be out of date
 
     def hand_back(self, elsewhere: Sequence[str] | None, seconds: float) -> None:
-        """Tell the process that the node drains. ``ActiveCalls.hand_back`` explains the arguments."""
+        """Tell the process that the node drains, so that it returns calls that can run elsewhere to their callers.
+
+        ``ActiveCalls.hand_back`` explains the arguments.
+        """
         if self.has_entered:
             self.tell(Message.DRAIN, [elsewhere, seconds])
 
@@ -649,7 +663,8 @@ class WorkerProcess:
 
     def _end_stall(self) -> None:
         if self.stalled_since is not None:
-            self._on_change(self)  # first, because the takers only recount everything for a process that is stalled
+            # The order matters: `PoolTakers.on_change` only rebuilds its lists if it sees the process as stalled.
+            self._on_change(self)
             self.stalled_since = None
 
     def give_back(self) -> None:

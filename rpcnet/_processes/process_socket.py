@@ -10,8 +10,8 @@ The rules of this file:
   process does block, so that an answer has left before the next handler can block its event loop.
 * Streams have credit-based flow control, as on a QUIC connection, which bounds what both sides buffer.
 * A STATE frame is a message about the process itself. Its ``a`` is a :class:`Message`, and its body is the argument.
-* In the frame of a call with a key, the upper half of ``b`` is the slot of the key, and the lower half is the threshold
-  for spill-over.
+* A call may be routed by a key. The upper half of its ``b`` is then the hash of the key, and the lower half says how
+  crowded a process must be for the call to go to another process (``placement.py``).
 * A long body is not copied: it is sent from the memory that it is in, and received into memory that is allocated once.
 * After an upgrade of rpcnet, a running node starts worker processes of the newer release. So a worker process must be
   able to serve a node of the previous release, and only uses the messages of that node's ``SOCKET_VERSION``. A node
@@ -58,7 +58,7 @@ RUN_TIME_UNIT = 1e-4
 
 
 class Message(enum.IntEnum):
-    """The messages about a worker process, in the order of its life."""
+    """The messages about a worker process, in the order of its life. Each names its receiver and its argument."""
 
     START = 0
     """To the worker process: what to load, and its limits."""
@@ -210,7 +210,7 @@ class ProcessSocket:
             return
         self._queue(head)
         message: bytes | Parts = for_sending(body)
-        parts = message.content[0] if isinstance(message, Parts) else (message,)
+        parts = message.content[0] if isinstance(message, Parts) else (message,)  # the pieces, without joining them
         for part in parts:
             self._queue(part)
         self.write_out()

@@ -1,7 +1,8 @@
 """The worker process's side of calls: turns frames into incoming calls for the usual dispatcher.
 
-``process.py`` is the node's side. Each call has a *claim*, and may only start here if this process reads the claim
-before the node takes it back (``claims.py``). The process also reports its counters to the node at intervals.
+A node receives calls, and passes them on to its worker processes over a socket; ``process.py`` is the node's side. Each
+call has a *claim*, a serial number in a pipe. The call may only start here if this process reads the claim before the
+node takes it back (``claims.py``). The process also reports its counters to the node at intervals.
 
 The rules of this file:
 
@@ -79,7 +80,7 @@ class ForwardedSession:
         """Send the result of a call, together with the run time of its handler."""
         run_time = 0  # unknown
         if call.started_at is not None:
-            run_time = int((trio.current_time() - call.started_at) / RUN_TIME_UNIT) + 1
+            run_time = int((trio.current_time() - call.started_at) / RUN_TIME_UNIT) + 1  # rounded up, so never 0
         self._server.end(call).send(RESULT, call.call_id, 0, min(run_time, 0xFFFF_FFFF), body)
 
     def refuse(self, call: IncomingCall, error: StatusError) -> None:
@@ -113,9 +114,11 @@ def report_trace(call: IncomingCall, trace_id: int) -> None:
 class _SocketPump(Corkable):
     """Reads the socket for the dispatcher. This is the ``Pump`` of a worker process; its answers need no flush.
 
-    If Trio is the guest of a host loop on Linux, the callbacks of that loop read. Otherwise the task of :meth:`run`
-    reads, and offers the *reading role* to the dispatcher's leader whenever calls have arrived. A leader that takes the
-    role reads the next calls itself, which saves a task switch, until it releases the role.
+    If Trio is the guest of another event loop, the *host loop*, on Linux, then callbacks of that loop read the socket.
+
+    Otherwise the task of :meth:`run` reads it. Whenever calls have arrived, that task offers the *reading role* to the
+    *leader*, which is the dispatcher's task that starts handlers. A leader that takes the role reads the next calls
+    itself, which saves a task switch, until it releases the role.
     """
 
     def __init__(self, sock: ProcessSocket, take: Callable[[list[Frame]], None]) -> None:
@@ -181,7 +184,7 @@ class ProcessServer:
         table: the methods that are served.
         config: the node's limits.
         on_message: takes the messages about this process.
-        wear: counts the calls, and watches the memory while there are some.
+        wear: decides when this process asks to be replaced, from its calls and its memory.
     """
 
     def __init__(
@@ -267,7 +270,7 @@ class ProcessServer:
         """Report the counters while there are no calls, because background tasks may make calls of their own."""
         while True:
             await trio.sleep(_CLIENT_INTERVAL)
-            if self._idle:
+            if self._idle:  # `_report_counters` is waiting for a call.
                 self._send_counters()
 
     async def _report_counters(self) -> None:
@@ -286,10 +289,11 @@ class ProcessServer:
         """Send ``Message.COUNTERS`` if necessary, and ``Message.ROOM`` if the node moves keys."""
         batchers = self._table.batchers
         batches = {name: attrs.asdict(batcher.statistics()) for name, batcher in batchers.items()}
-        owners = [call.call_id for batcher in batchers.values() for call in batcher.owners]
-        waiting = self._table.waiting_calls(())  # the node counts the queue
+        owners = [call.call_id for batcher in batchers.values() for call in batcher.owners]  # they run the batches
+        waiting = self._table.waiting_calls(())  # without the queue, whose calls the node counts by their claims
         loaded = {name: attrs.astuple(statistics) for name, statistics in self._table.loaded.statistics().items()}
-        # A call of a plain handler needs no thread while it is in middleware, or while it has stepped aside.
+        # The node assumes that each call of a plain `def` handler has a thread or waits for one. Tell it how many do
+        # not, for example because they are still in middleware.
         plain = [running for running in self._table.suspended if running.handler.definition.kind is Kind.THREAD]
         _, with_thread, *_ = self._table.threads.usage()
         without_thread = max(len(plain) - with_thread, 0)
@@ -322,7 +326,7 @@ class ProcessServer:
 
     def _claim(self, call: IncomingCall, _: Handler | None) -> None:
         """Read the claim of a call that is about to start, or raise the error with which the call is refused."""
-        journals.clear()
+        journals.clear()  # After a crash, the node must not take the journal of the previous call for this call's.
         if not self._claims.take(header_of(call).claim):
             raise Unavailable("the node has given the call to another worker process")
         # This call is only refused now, and not on its arrival, because claims must be read in their order.
@@ -366,6 +370,7 @@ class ProcessServer:
         call.note = Note(*header.note)
         call.arrived_at = trio.current_time()
         call.deadline = header.deadline - time.monotonic() + call.arrived_at  # converted to Trio's clock
+        # The field `b` has the hash of the call's key in its upper half, and the threshold for spill-over below.
         spill_over = frame.b & 0xFFFF
         if spill_over != NEVER:  # only a key that can spill over can move; see `placement.py`
             call.affinity = (frame.b >> 16, spill_over)

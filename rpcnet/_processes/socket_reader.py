@@ -10,8 +10,8 @@ The rules of this file:
   by its own task.
 * The host loop only gets the epoll object, never a socket. uvloop would make a socket non-blocking, and stop watching
   it after an error.
-* Each readable socket is read once in a round, so a busy worker process cannot starve the other processes, or the
-  node's UDP port.
+* In one *round*, each readable socket is read only once, so a busy worker process cannot starve the other processes, or
+  the node's UDP port.
 * An error ends the reading of one socket only. It is raised in the task that has called ``keep_receiving`` for that
   socket.
 """

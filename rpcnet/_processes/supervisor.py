@@ -1,15 +1,18 @@
 """Keeps the worker processes of a pool running, replaces them when necessary, and chooses a process for each call.
 
-A pool has a fixed number of positions (:class:`_Slot`), each with an index. One task keeps each position filled, and
-the next process with the same index is the *successor* of the one before. ``process.py`` has the states of a process.
+A pool has a fixed number of *slots* (:class:`_Slot`), each with an index. One Trio task keeps each slot filled, and the
+next process in a slot is the *successor* of the one before. ``process.py`` has the states of a process.
 
 Words that this file uses:
 
+* A process *enters* its services when it runs their ``__enter__`` or ``__aenter__``. After that it can become *ready*.
 * A *job* is a call of a method with ``concurrency``. Each process runs a limited number of jobs at a time.
+* A caller may route a call by a *key*, so that calls with equal keys find their state in the same process.
 * A process is *stalled* if it starts none of its waiting calls, for example because a handler holds the GIL. After a
-  second of that, it is *frozen*. If it has had calls with keys, it is frozen after two seconds, like a silent node.
+  second of that, it is *frozen*. If it has had calls with keys, it gets two seconds, because moving a key is costly.
 * A process is *worn out* when it has reached ``max_calls`` or ``max_memory_bytes`` (``wear.py``).
 * To *retire* a process is to give it no more calls, and to stop it when it has finished its running calls.
+* A *reload* replaces all processes, so that they import new code.
 
 Starting and restarting:
 
@@ -18,7 +21,7 @@ Starting and restarting:
 * A process that ends is restarted, with exponential backoff while processes end soon after their start. If the process
   was running a job, the job's input is the likely reason, so there is no pause.
 * If no process can start, the node does not start. A running node crashes when no process is serving, and every
-  position has failed to start several times in a row.
+  slot has failed to start several times in a row.
 
 Choosing a process:
 
@@ -26,29 +29,26 @@ Choosing a process:
   other processes.
 * A job waits in the node until a process has room for it (``takers.py``, ``jobs.py``). If ``max_running_handlers`` is
   at most the number of processes, every call waits for a process that has no other call.
-* A call with a key goes to the first process in the key's order that is not crowded. It waits out a short stall,
-  because its state is in that process. ``placement.py`` changes the order for keys that evict each other's values.
+* Each key has its own order of preference among the processes (``placement.py``). Its call goes to the first process in
+  that order that does not have too many calls. The call waits out a short stall, because its state is in that process.
 * A frozen process does not count as ready. If no other process can take its waiting calls and another node is ready,
-  these calls go back to their callers. That happens only once in a stall, because later calls have chosen this node
-  although it is known not to be ready.
+  these calls go back to their callers. That happens only once in a stall, because the callers of later calls have
+  chosen this node although they knew that it is not ready.
 
 Replacing a process:
 
-* On a reload, a process is only retired when its successor is ready. It then finishes its calls, however long they
-  take. Only if the successor is replaced too does the old process get a limit of ``drain_timeout``.
+* As a rule, a process is only retired when its successor is ready. It then finishes its calls, however long they take.
+  But if the successor is replaced too, the old process has only ``drain_timeout`` left.
+* Processes are replaced one at a time, because a process and its successor both need memory.
+* Besides a reload, there are two reasons for such a replacement: a process is worn out, or it has been frozen for
+  ``kill_after``. It then *needs a successor*. (A frozen process without a started call is simply killed.) Its turn only
+  comes when its own predecessor has ended, whose calls would otherwise be cut off after ``drain_timeout``.
+* A process that needs a successor is *spent* if the timeouts of its jobs are long enough to wait for a new process. A
+  spent process gets no further job. When it is idle, it may stop before its turn; see ``_can_stop_early``.
 * If a cancelled handler does not end, its process is retired immediately. The other calls of that process have
   ``drain_timeout`` to finish.
-* A process that has been frozen for ``kill_after`` is killed, if that fails no call. Otherwise it is replaced as on a
-  reload, and so is a process that is worn out. Such a replacement waits until the process's own predecessor has
-  ended, because it would put a limit on the predecessor's calls.
-* A process that waits for such a replacement is *spent* if its jobs have enough time to wait for the successor. A spent
-  process gets no further job.
-* Processes are replaced one at a time, but an idle spent process stops without waiting for its turn. The exceptions are
-  the last ready process, a process whose keys would have to move, and a process whose files have changed on disk: the
-  new code may not start, and a process that has stopped cannot be brought back.
-* An executor may replace a process after each task, and the next task waits for that. So in its pool, an idle process
-  that has a successor stops immediately, and the successor's room is offered to callers as soon as the old process has
-  ended.
+* The pool of a ``ClusterExecutor`` may replace a process after each call, and the next call waits for that. So there an
+  idle retired process is stopped immediately, and callers hear of its successor as soon as the old process has ended.
 """
 
 from __future__ import annotations
@@ -168,7 +168,7 @@ class PoolSupervisor:
         about_node: what a process needs to know before it enters its services.
         draining: set when the node rejects new calls.
         on_described: called once with the services, before the node starts.
-        offer_slots: tells the node that a process may have become free.
+        offer_slots: tells the node that there may be room for more calls, which the node offers to its callers.
         set_ready: takes whether a service is ready, and its name.
         is_ready_elsewhere: returns whether another node is ready for a service.
     """
@@ -215,7 +215,7 @@ class PoolSupervisor:
         self._set_ready = set_ready
         self._is_ready_elsewhere = is_ready_elsewhere
         self._is_executor = settings._is_executor  # noqa: SLF001 - a pool and its supervisor are one component
-        self._shown_app = "" if self._is_executor else settings.app
+        self._shown_app = "" if self._is_executor else settings.app  # An executor's user has not named an application.
         self._working_arguments = settings._arguments  # noqa: SLF001 - as above
         """The application's arguments before a reload, which are restored if the reload fails."""
         self._init_processes()
@@ -375,6 +375,7 @@ class PoolSupervisor:
         Args:
             node: the argument of ``Message.NODE_RUNS``.
         """
+        # A process only reports keys that should move if there is another process to move them to.
         self._node = node = {**node, "moves_keys": len(self._slots) > 1}
         entered = [process for process in self._processes if process.has_entered]
         for process in entered:
@@ -440,7 +441,7 @@ class PoolSupervisor:
 
     @enable_ki_protection
     async def _keep_filled(self, slot: _Slot, nursery: trio.Nursery, reap: Callable[[int], None]) -> None:
-        """Start a process in a slot, and another whenever the current process has stopped serving or is stale."""
+        """Start a process in a slot, and another whenever the current process stops serving or must be replaced."""
         while not (self._is_closing or self._draining.is_set()):
             slot.is_stale = False
             slot.starts += 1
@@ -465,7 +466,7 @@ class PoolSupervisor:
 
     async def _wait_before_restart(self, slot: _Slot, process: WorkerProcess) -> None:
         """Wait before the next start in a slot whose process has stopped serving, or could not start."""
-        if process.needs_successor and not process.calls:  # so that its memory is free
+        if process.needs_successor and not process.calls:  # Wait until its memory is free for the successor.
             await self._until(lambda: process not in self._processes)
         had_job = bool(process.jobs) or any(route.method.concurrency for route in process.lost)
         if had_job or slot.was_recycled:
@@ -525,7 +526,7 @@ class PoolSupervisor:
         """Run a process until it has ended. Then keep its counters, and log an unexpected end."""
         launch = self._launcher.launch(process.index)
         max_calls = self.settings.max_calls
-        if max_calls:
+        if max_calls:  # The jitter keeps the processes from wearing out at the same time.
             max_calls += Random().randint(0, self.settings.max_calls_jitter)
         settings = {
             "name": self._name,
@@ -622,6 +623,7 @@ class PoolSupervisor:
         return "the node stops before the end of the reload" if self._reload_problem is None else self._reload_problem
 
     def _ask_for_successor(self, process: WorkerProcess, reason: str, is_warning: bool) -> None:  # noqa: FBT001
+        """Mark a worn out or frozen process, so that :meth:`_replace_on_request` replaces it, and log the reason."""
         if process.request_successor():
             log.log(logging.WARNING if is_warning else logging.INFO, "%s is replaced, because %s", process, reason)
             self._note_change()
@@ -652,6 +654,7 @@ class PoolSupervisor:
         others = [other for other in self._processes if other is not process]
         has_successor = any(other.index == process.index for other in others)
         is_last = not any(_state_of(other) == "ready" and not other.not_ready for other in others)
+        # If the files on disk have changed, the new code may not start, and a stopped process cannot be brought back.
         return not has_successor and not is_last and process.has_current_files()
 
     @enable_ki_protection
@@ -704,7 +707,7 @@ class PoolSupervisor:
         await self._until(lambda: slot.finished_starts > earlier_starts)
         if slot.current is old:
             return False
-        with trio.move_on_after(self.config.drain_timeout):  # so that its memory is free
+        with trio.move_on_after(self.config.drain_timeout):  # The next replacement needs the old process's memory.
             await self._until(lambda: slot.previous not in self._processes)
         return True
 
@@ -715,7 +718,7 @@ class PoolSupervisor:
         takers = self._takers.of(route)
         method = route.method
         count = len(takers.processes)
-        places, places_of_service = self._jobs.places(takers)
+        places, places_of_service = self._jobs.places(takers)  # how many jobs the pool can hold now
         # The node expects `concurrency` jobs in each process, and needs to know by how much the pool differs from that.
         extra = places - (method.concurrency or 0) * count
         extra_of_service = places_of_service - (method.service_concurrency or 0) * count
@@ -757,8 +760,8 @@ class PoolSupervisor:
 
         Args:
             service: the name of the service.
-            key_slot: the hash slot of the key.
-            spill_over: the threshold of calls above which a process is crowded, or ``NEVER``.
+            key_slot: the hash of the key. It has nothing to do with the slots of the pool.
+            spill_over: how crowded a process must be for the call to *spill over* to the next one, or ``NEVER``.
         """
         if spill_over == NEVER:
             order = process_order(key_slot, len(self._slots))  # Such a key never moves.
@@ -772,7 +775,8 @@ class PoolSupervisor:
             if process.stalled_since is None or trio.current_time() - process.stalled_since < KEYS_STAY:
                 candidates.append(process)
         if service in self._placement.shortages:
-            # Room for loaded values is scarce, so the call may only spill over to spare processes.
+            # The processes lack room for their `@loaded` values. In a process without spare room, a call that spills
+            # over would evict the value of another key.
             now = trio.current_time()
             candidates[1:] = [
                 process
@@ -785,7 +789,10 @@ class PoolSupervisor:
         return candidates[first_uncrowded(loads, spill_over)]
 
     def _move_key(self, source: WorkerProcess, method: str, key_slot: int, interval: float) -> None:
-        """Handle ``Message.THRASHING``: move the key to a process with room, or note that there is none."""
+        """Move a key whose ``@loaded`` value is evicted and loaded again every ``interval`` seconds in its process.
+
+        The key goes to a process whose cache has room. If there is no such process, the shortage is noted.
+        """
         service = method.rpartition(".")[0]
         now = trio.current_time()
         room_since = {
@@ -870,7 +877,7 @@ class PoolSupervisor:
             if self._waiting.total():
                 self._room.unpark_all()  # Room can also appear without an event, as when the pause of a process ends.
             elif calls_before == self._calls and not any(map(_needs_watching, self._processes)):
-                await self._idle.park()
+                await self._idle.park()  # until the next call, or until a process begins to stop
 
     def _check_stall(self, process: WorkerProcess, now: float) -> None:
         """Update the stall of a process, and move its waiting calls elsewhere if that helps."""

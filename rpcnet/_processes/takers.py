@@ -12,10 +12,10 @@ The rules of this file:
 * Each total is a sum of one *share* for each process. When a call starts or ends, only the share of its own process is
   recounted, and only when the counts are next read.
 * Other changes are rare, as when a process starts, stalls or stops. After such a change, everything is recounted.
-* If a process is replaced because it is worn out or frozen, its remaining jobs still occupy slots of its successor. So
-  each slot passes to the successor when the job in it ends.
-* In the pool of an executor, the successor gets no slot until the old process has exited, because only the exit frees
-  what a task has taken of a GPU.
+* If a process is replaced because it needs a successor (``supervisor.py``), the jobs that it still runs count against
+  the slots of that successor. So each slot passes to the successor when the job in it ends.
+* In the pool of an executor, the successor gets no slot until the old process has exited, because a task may hold GPU
+  memory that only the exit frees.
 """
 
 from __future__ import annotations

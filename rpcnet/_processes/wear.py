@@ -1,8 +1,11 @@
-"""Decides when a worker process is *worn out*, and asks to be replaced: after ``max_calls``, or above ``max_memory``.
+"""Decides when a worker process is *worn out* and asks to be replaced: after ``max_calls``, or above a memory limit.
+
+This runs in the worker process. A ``@loaded`` value is something costly, such as a model, that a service loads on
+demand and caches; an ``Entry`` stands for one such value. Its size is the growth of the process during its load.
 
 Replacing a process only helps if its successor stays below the memory limit. But the successor would load the same
-``@loaded`` values. So if a value does not fit even into a new process, it is *oversized*: an error is logged, and the
-limit then only applies to the rest of the memory. The size of a value is the growth of the process during its load.
+values. So if a value does not fit even into a new process, it is *oversized*: an error is logged, and the limit then
+only applies to the rest of the memory. Otherwise the process would be replaced again and again.
 """
 
 from __future__ import annotations
@@ -78,7 +81,7 @@ class Wear:
             return
         size = used - self._loading.pop(entry, used)
         if self._bytes_at_start + size > self._max_memory_bytes:
-            if not self._exempt_bytes:
+            if not self._exempt_bytes:  # This is the first oversized value.
                 log.error(
                     "a value of %s takes %d MiB, which no worker process can hold within the limit of %d MiB, so it "
                     "does not count; raise --max-memory (max_memory_bytes)",
@@ -92,10 +95,11 @@ class Wear:
             self._exempt_bytes = max(self._exempt_bytes, together)
 
     def check_memory(self) -> None:
-        """Check the memory limit. What a load adds only counts afterwards, because the value may be oversized."""
+        """Report the process as worn out if it is above the memory limit."""
         if self._max_memory_bytes is None:
             return
         self._loading = _without_closed(self._loading)
+        # During a load, count only the memory from before it, because the value may turn out to be oversized.
         used = min([_resident_bytes(), *self._loading.values()])
         if used - self._exempt_bytes > self._max_memory_bytes:
             reason = f"it uses {used // _MIB} MiB of memory, and the limit is {self._max_memory_bytes // _MIB} MiB"

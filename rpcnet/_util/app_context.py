@@ -54,7 +54,7 @@ class AppContext:
     def apply(self) -> None:
         """Set the variables in the current context."""
         app_context.set(self)
-        for variable, (*_, value) in list(self._noted.items()):
+        for variable, (*_, value) in list(self._noted.items()):  # the latest value of each variable
             if not isinstance(value, decimal.Context):
                 variable.set(value)
             elif _settings(value) != _settings(decimal.DefaultContext):
@@ -76,7 +76,7 @@ def copier_of(base: Context) -> Callable[[], Context]:
     """Return a function that copies a context for one call, with copies of its mutable values."""
     copiers = list(_sentry_copiers(base))
     copiers += [(variable, decimal.Context.copy) for variable in base if isinstance(base[variable], decimal.Context)]
-    # The tasks of the server go on changing the values in the base, so calls start from a copy.
+    # The server's own tasks keep changing the values in `base`, so take a snapshot now, and copy that for each call.
     changing = [(variable, copier(base[variable]), copier) for variable, copier in copiers]
 
     def set_copies() -> None:

@@ -26,6 +26,7 @@ class SealedFile(Protocol):
 
 
 _files: weakref.WeakKeyDictionary[mmap.mmap, weakref.ref[SealedFile]] = weakref.WeakKeyDictionary()
+"""The file behind each result of :func:`map_privately`."""
 
 
 def map_privately(file: SealedFile) -> mmap.mmap:
@@ -65,7 +66,7 @@ def side_by_side(files: Sequence[SealedFile | None], size: int) -> mmap.mmap:
     map_at = ctypes.CDLL(None).mmap
     map_at.argtypes = ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_int64
     map_at.restype = ctypes.c_void_p
-    share = size + -size % mmap.PAGESIZE
+    share = size + -size % mmap.PAGESIZE  # rounded up to whole pages
     # Reserve the addresses with an anonymous mapping, and map the files over it. Closing it then unmaps the files too.
     whole = mmap.mmap(-1, share * len(files), access=mmap.ACCESS_COPY)
     start = ctypes.addressof(ctypes.c_char.from_buffer(whole))

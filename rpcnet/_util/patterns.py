@@ -131,6 +131,7 @@ class Pattern:
         return frozenset(reached)
 
     # --- reading the pattern, which `re` has already accepted
+    # Each method parses one construct at `_at`, and returns its syntax tree.
 
     def _alternatives(self) -> _Node:
         branches = [self._sequence()]
@@ -185,7 +186,7 @@ class Pattern:
     # --- building the automaton, starting from its end
 
     def _place(self, node: _Node, after: int) -> int:
-        """Add the states of a part that leads to ``after``, and return the first of them."""
+        """Add the states for a syntax tree, which lead to the state ``after``. Return the number of the first state."""
         match node:
             case _Character() | _Anchor():
                 return self._add(attrs.evolve(node, after=after))

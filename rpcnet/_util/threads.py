@@ -34,7 +34,7 @@ T = TypeVar("T")
 ThreadRunner = Callable[..., Awaitable[Any]]
 """Takes a function, its arguments, and a limiter or None as a keyword argument."""
 ThreadSource = trio.CapacityLimiter | HomeThread
-"""Where a function gets its thread: from the pool, as far as a limiter allows, or a particular home thread."""
+"""Where a function gets its thread: from Trio's pool under a limiter, or one particular thread (``home_thread.py``)."""
 _runner: trio.lowlevel.RunVar[ThreadRunner] = trio.lowlevel.RunVar("rpcnet threads", trio.to_thread.run_sync)
 _modules = sys.modules
 _SIMULATED_LOOP = "rpcnet.testing._asyncio_loop"
@@ -60,7 +60,7 @@ class PortalRunner(Protocol):
     """Runs a function that takes a portal."""
 
     def __call__(self, function: Callable[[Portal], T], *, limiter: trio.CapacityLimiter | None) -> Awaitable[T]:
-        """Run it."""
+        """Run the function in a thread, and return its result."""
 
 
 async def run_in_thread(function: Callable[..., T], *args: Any, limiter: trio.CapacityLimiter | None = None) -> T:
@@ -86,7 +86,8 @@ async def run_without_cycles(runner: ThreadRunner, function: Callable[..., T], *
             drop()
 
     def drop() -> None:
-        # Nobody will take the outcome, because the wait was cancelled. The thread or the task gets here, or both.
+        # Free an outcome that nobody will take, because the wait was cancelled. The thread and the task both call this,
+        # because either may be the last to finish.
         with suppress(IndexError):
             clear_own_frames(getattr(outcomes.pop(), "error", None))
 
@@ -121,8 +122,9 @@ _portal_runner: trio.lowlevel.RunVar[PortalRunner] = trio.lowlevel.RunVar("rpcne
 async def run_with_portal(function: Callable[[Portal], T], *, limiter: ThreadSource | None = None) -> T:
     """Run a plain function that exchanges values with Trio while it runs in a thread; return its result. A checkpoint.
 
-    It can be cancelled as with :func:`run_in_thread`. Without a limiter, the function starts immediately. It may wait
-    for other functions that need a thread, so it must not take one of the places of Trio's default limiter.
+    The function gets a :class:`Portal`, and can be cancelled as with :func:`run_in_thread`. Without a limiter, it
+    starts immediately. It does not use Trio's default limiter, because it may wait for other functions that need a
+    thread, which would deadlock if all of that limiter's threads did so.
     """
     if isinstance(limiter, HomeThread):
         await trio.lowlevel.checkpoint_if_cancelled()
@@ -210,7 +212,7 @@ def set_thread_runner(runner: ThreadRunner) -> None:
 
 
 def enter_run() -> int:
-    """Return the thread of the current Trio run, which is about to open something.
+    """Return the id of the current thread, for an object that is being opened and will call :func:`check_run` later.
 
     Raises:
         RuntimeError: this is not a Trio task; the message says what to use instead.

@@ -1,4 +1,4 @@
-"""Keep errors out of reference cycles, so that a call that has failed is freed without the garbage collector.
+"""Keeps errors out of reference cycles, so that a call that has failed is freed without the garbage collector.
 
 An error refers to the frames of its traceback, and each frame refers to its variables and to the frame that called it.
 If any of these variables leads back to the error, all of them stay in memory: arguments, bodies, tensors. The collector
@@ -105,7 +105,8 @@ def without_traceback(error: E) -> E:
 
 
 def _drop_context(error: BaseException) -> None:
-    vars(BaseException)["__context__"].__set__(error, None)  # its class may be frozen
+    # This is `error.__context__ = None`, which a frozen exception class would refuse.
+    vars(BaseException)["__context__"].__set__(error, None)
 
 
 def _has_finished(frame: FrameType) -> bool:

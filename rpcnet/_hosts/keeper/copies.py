@@ -1,13 +1,14 @@
 """Archives of files, and the temporary directory in which a host keeps its copy of the script's code.
 
-Each *keeper*, the program that serves one script on a host, has one such directory, and removes it at its end.
+The *script* is the user's program, and a *job* is a call that it sends to a *host*, another machine. Each *keeper*, the
+program that serves one script on a host, has one such directory, and removes it at its end.
 
 The rules of this file:
 
 * The copy of ``/a/b.py`` is ``DIRECTORY/code/a/b.py``, so paths relative to ``__file__`` keep their meaning.
-* A job may write a file beside its module, and such a file is never deleted. To tell the two kinds apart, each copied
-  file gets a special modification time far in the past. That time depends on the path, because ``mv`` and ``cp -p``
-  preserve it when a job uses them to create a file.
+* A job may write a file beside its module, and such a file is never deleted. To tell it from a copied file, each copied
+  file gets a special modification time far in the past. That time depends on the path, because a job may create its
+  file from a copied one with ``mv`` or ``cp -p``, which preserve the time.
 * A keeper holds a lock on the file ``lease`` in its directory, and exits when that file is gone. After a lost
   connection, which only the script may have noticed, the next keeper deletes the file to end its predecessor.
 * Once a keeper has the lock, it writes the name of its machine into that file. Only a keeper on that machine may
@@ -76,6 +77,7 @@ def is_copied(path: Path) -> bool:
 
 
 def _copied_at(path: Path) -> int:
+    """Return the modification time that marks a copied file at this path: a time between 2000 and 2004."""
     return _COPIED_AT + 2 * (zlib.crc32(os.fsencode(path)) >> 6)  # some file systems store only even seconds
 
 

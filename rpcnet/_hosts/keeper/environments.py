@@ -1,14 +1,17 @@
 """The virtual environments that ``install=True`` creates on a host, and keeps for later runs.
 
+A *host* is a machine on which the user's *script* starts workers. The script describes its own packages in an
+:class:`Installation`, and the host's *keeper*, the program that prepares the host, installs the same with pip.
+
 The rules of this file:
 
 * The name of an environment is ``DIGEST.RANDOM``, where the digest covers all that goes into it. The environment is
   complete once it has the file ``complete``, and never changes after that.
 * Machines may share a home directory but no locks, as with NFS and ``nolock``. So each installation has a directory of
   its own, thanks to the random part, and an incomplete directory is only removed after a day.
-* Where locks work, ``DIGEST.lock`` avoids duplicate work. A keeper, the program that prepares this host, holds an
-  exclusive lock while it creates or removes an environment, and a shared lock while it uses one. pip inherits the
-  exclusive lock, since pip may outlive a keeper that was killed.
+* Where locks work, ``DIGEST.lock`` avoids duplicate work. A keeper holds an exclusive lock while it creates or removes
+  an environment, and a shared lock while it uses one. pip inherits the exclusive lock, since pip may outlive a keeper
+  that was killed.
 * The cache must belong to the user, because ``XDG_CACHE_HOME`` may be a place where anyone can plant a program.
 * The script sends its own pip, because Debian's Python has neither pip nor ``ensurepip``.
 """
@@ -105,6 +108,7 @@ class Environment:
     """One environment in the cache of this host."""
 
     def __init__(self, installation: Installation) -> None:
+        # Keep only what pip must resolve on this particular host, so that the digest depends on nothing else.
         unresolved = list(installation.added)
         if installation.platform != this_platform():
             unresolved += installation.foreign
@@ -116,7 +120,7 @@ class Environment:
         wanted = repr((tuple(self._installation), sys.base_prefix, this_platform()))
         digest = hashlib.sha256(wanted.encode()).hexdigest()[:16]
         self.directory = cache_directory() / "environments" / f"{digest}.{os.urandom(6).hex()}"
-        """Where it would be created, until it is acquired."""
+        """A new directory for the environment. :meth:`acquire` replaces it if a complete environment exists."""
 
     @property
     def python(self) -> str:
@@ -189,6 +193,7 @@ class Environment:
         no_venv = "cannot create a virtual environment; install Python's module venv:"
         try:
             unpack(fetch_packages(), sent)
+            # The script has sent its pip as a package or as a wheel, if it has one.
             pip = next((path for path in (sent / "pip" / "pip", sent / "pip.whl") if path.exists()), None)
             venv_options = [] if pip is None else ["--without-pip"]
             step(no_venv, sys.executable, "-P", "-m", "venv", *venv_options, str(self.directory))

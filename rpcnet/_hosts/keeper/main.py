@@ -1,13 +1,15 @@
 """The keeper: prepares its host, starts a node, forwards the node's datagrams and output, and leaves nothing behind.
 
-A script starts the keeper through a command such as ssh, and exchanges frames with it on stdin and stdout
-(``frames.py``). :meth:`Keeper._serve` has the steps of the start.
+A *script* is the user's program, and a *host* is a machine on which it starts workers. The script starts the keeper
+there through a command such as ssh, and exchanges frames with it on stdin and stdout (``frames.py``). The node's QUIC
+datagrams travel in these frames too. :meth:`Keeper._serve` has the steps of the start.
 
 The rules of this file:
 
-* The keeper exits when its input ends, on a signal, when its node ends, when a successor asks for that (``copies.py``),
-  or after an hour without a byte from the script. That time is so long because the keeper cannot tell a suspended
-  script from an unreachable one.
+* The keeper exits when its input ends, on a signal, when its node ends, or after an hour without a byte from the
+  script. That time is so long because the keeper cannot tell a suspended script from an unreachable one.
+* It also exits when its *lease*, a locked file in its temporary directory, is deleted. In that way a new keeper of the
+  same script ends a keeper whose connection was lost (``copies.py``).
 * Any write to the script may block forever. So each activity has its own thread, and cleaning up never waits for a
   write.
 """
@@ -78,12 +80,15 @@ class Settings(NamedTuple):
     directory: str | None
     """The working directory that the user has chosen."""
     script_directory: str
+    """The working directory of the script."""
     installation: tuple[Any, ...] | None
+    """The fields of an ``Installation``; None if the keeper installs no packages."""
     predecessor: str | None
     """The temporary directory of the last keeper that the script has lost on this host."""
     places: list[str]
     """The directories of the script that the host may share."""
     mirror: tuple[Any, ...] | None
+    """The fields of :class:`MirrorSettings`; None without ``mirror=``."""
     variables: list[str]
     """The names of environment variables whose absence the script wants to know."""
     is_local: bool
@@ -122,6 +127,7 @@ class Keeper:
         self._child: subprocess.Popen[bytes] | None = None
         """The latest child process: a step of the installation, or the node."""
         self._output: list[threading.Thread] = []
+        """The threads that forward the node's stdout and stderr."""
         self._socket = NodeSocket()
         self._mirror: Any = None
         """The agent of ``mirror=``, if there is one."""
@@ -176,12 +182,13 @@ class Keeper:
         self._write(encode_frame(kind, content.encode(errors="replace") if isinstance(content, str) else content))
 
     def _write(self, data: bytes) -> None:
-        with self._sending, contextlib.suppress(OSError):  # the input ends too
+        with self._sending, contextlib.suppress(OSError):  # The input has then ended too, which ends the keeper.
             rest = memoryview(data)
             while rest:
                 rest = rest[os.write(1, rest) :]
 
     def _receive(self) -> None:
+        """Pass each frame of the script to the node, the mirror or :meth:`_serve`. Exit when the input ends."""
         reader = FrameReader(1 << 32)
         buffer = memoryview(bytearray(READ_BYTES))
         with contextlib.suppress(OSError):
@@ -353,6 +360,7 @@ class Keeper:
         return node, ours
 
     def _spawn(self, command: Sequence[str], inherited: int, **streams: Any) -> subprocess.Popen[bytes]:
+        """Start a child process that inherits one descriptor, and remember it so that :meth:`_end` stops it."""
         with self._changing:
             self._child = subprocess.Popen(  # noqa: S603 - Python
                 command, bufsize=0, stdout=subprocess.PIPE, pass_fds=[inherited], start_new_session=True, **streams
@@ -376,10 +384,10 @@ def _socket_of(node: subprocess.Popen[bytes], report: socket.socket) -> socket.s
     """Wait until a node is ready, and return its UDP socket."""
     if sys.platform == "win32":
         raise NotImplementedError
-    first, descriptors, _, _ = socket.recv_fds(report, 1, 1)
+    first, descriptors, _, _ = socket.recv_fds(report, 1, 1)  # one byte, with at most one descriptor
     if descriptors:
         return socket.socket(fileno=descriptors[0])
-    if first:
+    if first:  # This byte begins a line of JSON with the reason for a failure.
         raise StartFailure(json.loads(first + report.makefile("rb").readline()))
     raise StartFailure(f"could not start its node ({_status(node.wait())}); if a package is missing, {_INSTALL}")
 
@@ -405,6 +413,7 @@ def _status(code: int) -> str:
 
 
 def _enter_directory(settings: Settings) -> None:
+    """Change to the directory that the user has chosen, or else to the script's directory, or else to the home."""
     if settings.directory is not None:
         try:
             os.chdir(os.path.expanduser(settings.directory))  # noqa: PTH111 - Path would raise for an unknown user

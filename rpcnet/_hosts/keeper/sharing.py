@@ -30,9 +30,11 @@ def _identity(directory: str) -> tuple[int, int]:
 def _touch(directory: str) -> None:
     if sys.platform == "win32":
         raise NotImplementedError
-    if os.access(directory, os.W_OK):  # a read-only directory and its exact clone are as good as each other
+    # A read-only directory cannot be touched. If the host only has an exact clone of it, that is just as good.
+    if os.access(directory, os.W_OK):
         try:
-            os.chown(directory, Path(directory).stat().st_uid, -1)  # keeps the modification time, which make compares
+            # Setting the same owner updates the change time, but keeps the modification time, which `make` compares.
+            os.chown(directory, Path(directory).stat().st_uid, -1)
         except OSError:
             os.utime(directory)
 
@@ -64,7 +66,10 @@ def look(directories: Iterable[str]) -> dict[str, tuple[int, int]]:
 
 
 def proved(touched: Mapping[str, Sequence[int]], seen: Mapping[str, Sequence[int]]) -> list[str]:
-    """In the script: return the shared directories. They may have changed again, before or after the host's look."""
+    """In the script: return the shared directories, given the results of :func:`touch` and of the host's :func:`look`.
+
+    Other programs may change a directory meanwhile, so the host may have seen any time between the touch and now.
+    """
     shared = []
     for directory, (inode, earliest) in touched.items():
         with contextlib.suppress(OSError, LookupError, TypeError):

@@ -1,9 +1,13 @@
 """The host's side of ``mirror=``: answers the script's requests about files (``messages.py``), in a keeper's thread.
 
-Usually a host keeps its copies of the script's files in a *tree*, which is in a *slot* of its cache (``slots.py``). A
-host that shares the script's disk needs no copies, and works *in place*. Worker processes run tasks in *chunks*, and
-tell the agent about them with *marks* (``marks.py``). A *look* is a search for changed files, and it is *early* if
-tasks may still be running. A *birth* is a file that a running chunk has created, which may be a scratch file.
+The *script* is the user's program. A *host* is another machine that runs its tasks, and the *keeper* is the program
+that the script starts there. Usually a host keeps its copies of the script's files in a *tree*, which is in a *slot*,
+a directory of its cache (``slots.py``). A host that shares the script's disk needs no copies, and works *in place*.
+
+Worker processes run tasks in groups called *chunks*, and tell the agent about them with small files, the *marks*
+(``marks.py``). At the end of each chunk they touch the root of the tree, which is called to *ring* the bell. A *look*
+is a search for changed files, and it is *early* if tasks may still be running. A *birth* is a file that a running chunk
+has created. It may be a scratch file, which the task deletes again.
 """
 
 from __future__ import annotations
@@ -108,6 +112,7 @@ class Agent:
             self.prefix = replica.prefix
             self._lay_out(code)
             self._identity = slot.identity()
+            # The files that are still here are from lost tasks of the same script, or else from an earlier run.
             leftovers = Origin.ABANDONED if slot.was_delivering else Origin.INHERITED
             self._mirrored = _Mirrored(slot, replica, Changes(replica, self._marks, leftovers))
             return notices + replica.take_notices()
@@ -123,6 +128,7 @@ class Agent:
             mark_copied(Path(self.prefix + alias))
 
         def placed(name: str) -> str:
+            """Return the path in the tree for a file of the archive; empty to skip it, because the mirror sends it."""
             real = project.without_alias(f"/{name}")
             return "" if project.mirrors(real) else real[1:]
 
@@ -184,13 +190,15 @@ class Agent:
                     changes.settle(request.stamps)
                 case Commit():
                     replica.index.commit()
-                    # After the last commit, all results are delivered. Any file that is left then must still come back.
+                    # While the slot is "delivering", the files that a lost host leaves count as those of failed tasks.
+                    # That is wrong after the last commit, and while the outputs of an earlier run are still here.
                     slot.mark_delivering(is_delivering=not (request.is_last or changes.has_inherited))
         return Answer()
 
     def _scratch_names(self, request: ListBirths) -> set[str]:
         """In place: return the files that may be scratch files of running tasks, and must not go to other hosts."""
         if request.contested.deleted:
+            # The other host reuses a scratch name. From now on, the time of a file must show which chunk wrote it.
             self._marks.separate_chunks()
         contested = [*request.contested.present, *request.contested.deleted]
         births = self._marks.births()
@@ -217,7 +225,7 @@ class Agent:
         doubt = marks.take_doubt(is_early=request.is_early)
         repeated = [self._project.without_alias(path.removeprefix(self.prefix)) for path in marks.take_repeated()]
         if request.follows_crash or doubt is Origin.INTERRUPTED:
-            ring(self.prefix)
+            ring(self.prefix)  # A crashed process could not ring, but its finished tasks need their files.
         rung_at = last_ring(self.prefix)
         changes.look(is_early=request.is_early)
         running.update(marks.running(), changes.unfinished_moves())

@@ -1,7 +1,8 @@
 """Sends only the new end of a large file that has grown while tasks run, such as the script's table of results.
 
-The script does this if the host's copy, its *base*, is exactly the beginning of the file. The host appends to its copy,
-so its tasks see the file grow as they would on one machine. If anything goes wrong, the whole file is sent instead.
+The *script* is the user's program, and a *host* runs its tasks on copies of its files. The script sends only the end if
+the host's copy, its *base*, is exactly the beginning of the file. The host appends to its copy, so its tasks see the
+file grow as they would on one machine. If anything goes wrong, the whole file is sent instead.
 """
 
 from __future__ import annotations

@@ -1,16 +1,17 @@
 """The list in which the worker processes of a host name the files that their tasks are about to create.
 
-Tasks run in chunks, and the files of a chunk must reach the script with its results. A file that was created after the
-latest chunk ended is a *birth*. No result needs it yet, and it may be a scratch file whose name the tasks of other
-hosts use too. So the mirror holds births back.
+A *host* runs tasks for the user's *script*, in groups called *chunks*. The files of a chunk must reach the script with
+its results. A file that was created after the latest chunk ended is a *birth*. No result needs it yet, and it may be a
+*scratch file* such as ``tmp.dat``, which the task deletes again, and whose name the tasks of other hosts use too. So
+the mirror holds births back. The end of any chunk deletes the list.
 
 inotify shows most births, even those of subprocesses. But it does not show them in a new directory, on a host without
 inotify, or on a host that works *in place*, in the script's own directory, where the script creates files too. In those
 cases only this list shows them. File times cannot replace the list: a network file system may date a file after the end
 of its task, whose result would then arrive without that file.
 
-In place, a birth is held back even if the script creates the same name afterwards. But a new batch of tasks does get
-it, because it may be a checkpoint, unless the host has a single worker (``agent.py``).
+In place, a birth is held back even if the script creates the same name afterwards. ``Agent._scratch_names`` makes an
+exception for newly submitted tasks, which may need a birth such as a checkpoint.
 
 A second list of the same form has the *discards*: the births that their own tasks are about to delete or rename. If
 such a file has reached the script with the result of another task, the script need not keep a copy when it is deleted.

@@ -1,16 +1,21 @@
 """Finds and remembers what the tasks of a host have changed, until the script has taken those changes.
 
+This runs on a *host*, a machine that runs tasks for the user's *script* on copies of the script's files. It runs them
+in groups called *chunks*. A *name* is the path that a file has on the script's machine.
+
 The host has a *record* of the last version of each file that it has exchanged with the script. A *look* compares the
 files with their records by their *stamps*, which are summaries of ``stat``. The script then gets a report, fetches the
-files, and *settles* the changes that it has taken. Each change has an *origin*, which says how likely it is to be
-incomplete because a task has failed (``decisions.py``). A look is *early* if tasks may still be running.
+files, and *settles* the changes that it has taken, which updates their records. A look is *early* if tasks may still be
+running. Each change has an *origin*, which says how likely it is to be incomplete (``decisions.py``): ``FINISHED`` if
+nothing has failed, ``INHERITED`` if an earlier run has left it, and other values after the failure of a task.
 
 The rules of this file:
 
-* An early look holds back a file that is open for writing, or that was created after the last chunk of tasks ended. It
-  also holds back special files, which may be a running task's pipes. Any other look reports everything.
-* A new file is not read before the script asks for it, so its digest is ``UNREAD``. Without a digest, only its exact
-  stamp shows that it is still the reported version. If it has changed by then, like a log, the next look reads it.
+* An early look holds back the files that no result needs yet: a file that is open for writing, or that was created
+  after the last chunk ended. It also holds back special files, which may be a running task's pipes. Any other look
+  reports everything.
+* To save reading it twice, a new file is reported with ``UNREAD`` instead of its *digest*, the hash of its content. It
+  can then only be fetched while its stamp is unchanged. If it keeps changing, like a log, the next look does read it.
 * The failure of a task casts doubt on every change that is not settled yet, because nobody knows which task has made
   which change.
 * If a file is missing although no task has run since the last look, somebody has cleaned the host's cache. That
@@ -68,6 +73,7 @@ class Changes:
         self._fresh: set[str] = set()
         """The pending names that the last look was the first to find."""
         self._have_tasks_run = False
+        """Whether any task may have run since the last report."""
         self._expected: set[str] = set()
         """The names that the script has just sent, which the next look examines even without an event."""
         # What the last look has found: the changed versions, the deleted names, the errors, and the open files.
@@ -86,7 +92,7 @@ class Changes:
         return Origin.INHERITED in (self._doubt, *self._pending.values())
 
     def expect(self, tree: Tree, entries: Iterable[Entry]) -> None:
-        """Note inputs that have just been stored."""
+        """Note the files that the script has just sent, so that the next look notices if a task has changed them."""
         for entry in entries:
             self._expected.add(entry.name)  # A task may have replaced its directory, which is not watched yet.
             if entry.stamp.is_directory:
@@ -94,8 +100,8 @@ class Changes:
                 self.feed.watch(tree, entry.name)
 
     def look(self, *, is_early: bool) -> None:
-        """Find and describe the changes."""
-        if not is_early:
+        """Find and describe the changes, for the next :meth:`report`."""
+        if not is_early:  # No task runs, so forget what tasks have written and deleted.
             self._replica.outputs.clear()
             self.feed.forget_deletions(list(self.feed.deletions()))
         with self._replica.tree() as tree:
@@ -117,9 +123,11 @@ class Changes:
         """Return the changed names that were created after the last chunk ended."""
 
         def born(names: Collection[str]) -> set[str]:
+            """Return which of the names the worker processes have listed as created by a running chunk."""
             births = (path.removeprefix(self._replica.prefix) for path in self._marks.births())
             return _within(names, {name for name in births if name not in self._records})
 
+        # inotify shows most of them. For the other new names, ask the list of the worker processes (`births.py`).
         newborn = set(filter(self.feed.is_newborn, stamps))
         others = [name for name in stamps if name not in self._records and name not in newborn]
         return newborn | _within(others, find_scratch(others, self._replica.prefix, born))
@@ -132,6 +140,7 @@ class Changes:
 
     def _note_moves(self, stamps: Mapping[str, Stamp | None], waiting: Iterable[str]) -> None:
         """Update :attr:`_moving`, given the names that are held back."""
+        # A renamed file keeps its inode. So look for the former inodes of reported names among the held back files.
         for name in (*self._deleted, *self._versions):
             if (record := self._records.get(name)) is not None:
                 self._moving.add(record.stamp.inode)
@@ -176,7 +185,7 @@ class Changes:
         return {version.digest for version in known if version is not None and version.stamp == stamp}
 
     def _origin_of(self, name: str, stamp: Stamp | None) -> Origin:
-        """Return the origin of a change before new failures are applied."""
+        """Return the origin that a change keeps from earlier reports. :meth:`report` applies the new failures."""
         is_rewritten = name in self._versions and self._versions[name].stamp != stamp
         if is_rewritten or (name in self._deleted and stamp is not None):
             return Origin.FINISHED  # The doubt was about an earlier version.
@@ -201,7 +210,7 @@ class Changes:
         for name, stamp in due.items():
             is_new_file = stamp.is_file and name not in self._records and name not in before
             try:
-                # On a tmpfs, a stamp does not show every change.
+                # On a tmpfs, a stamp does not show every change, so even a new file needs its digest.
                 digest = UNREAD if is_new_file and not tree.is_in_memory(name) else tree.digest(name, stamp)
                 self._versions[name] = self._version(tree, name, stamp, digest)
             except OSError as error:
@@ -219,7 +228,7 @@ class Changes:
             if not is_early:
                 tree.clean_pages(name)
                 return stamp
-            # The stamp of the look may be that of half a file, which has been closed since.
+            # Take a new stamp, because the look may have seen half a file that has been completed and closed since.
             if (closed := tree.stamp_if_closed(name)) is None:
                 self._open.append(name)
         except OSError as error:
@@ -228,6 +237,7 @@ class Changes:
         return closed
 
     def _version(self, tree: Tree, name: str, stamp: Stamp, digest: str) -> Version:
+        """Describe a changed file for the report, including whether a task has written it or has chosen its mode."""
         record = self._records.get(name)
         mode = tree.mode(name)
         if record is None or record.stamp.is_link or record.stamp.is_directory != stamp.is_directory:
@@ -264,7 +274,7 @@ class Changes:
         origins = self._pending
         for name in _within(origins, origins.keys() & activity.repeated):
             origins[name] = Origin.REPEATED
-        if not self._have_tasks_run:
+        if not self._have_tasks_run:  # Then somebody who has cleaned the cache has made the new deletions.
             origins.update(dict.fromkeys(self._deleted & self._fresh, Origin.INHERITED))
         self._have_tasks_run = False
         self._doubt = Origin.FINISHED

@@ -1,21 +1,37 @@
-"""Brings the changed files of some hosts back to the script, in one pass that is called a *collection*.
+"""Brings the files that tasks have changed on some hosts back to the script, in one pass called a *collection*.
 
-A collection asks each host for its changes, lets ``decisions.py`` choose an action for each change, fetches the files,
-and *settles* the changes, which tells the host that they were taken. A *name* is the path of a file on the script's
-machine, and its *base* is the last version that a host has exchanged with the script. A version that loses a conflict
-is *kept aside* (``aside.py``). The *ledger* holds the script's old versions until the new ones are safe
-(``ledger.py``).
+The *script* is the user's program, and a *host* is another machine that runs its tasks on copies of its files. Suppose
+that a task there has written ``out.csv`` and deleted ``in.csv``. :meth:`Collection.run` then takes these steps:
+
+1. Ask: the host reports both changes.
+2. Decide: ``decisions.py`` compares each change with what the script has, and chooses an ``Action``. If two versions
+   compete for one path, the loser is *kept aside* in a separate directory (``aside.py``).
+3. Fetch: ``out.csv`` arrives as a *draft*, a file without a name yet, and is then given its name.
+4. Delete: ``in.csv`` is removed. The *ledger* holds on to the old version, in case the task fails (``ledger.py``).
+5. Settle: the host is told that the script has taken both changes, and stops reporting them.
+
+Further words of this file:
+
+* A *name* is the path of a file on the script's machine. *Ours* is what that machine has under a name.
+* A *digest* is a hash of a file's content. A *stamp* is a summary of its ``stat``, which changes with each write.
+* The *base* of a name is the last version that a host has exchanged with the script.
+* A collection is *early* if tasks may still be running.
+* A *scratch file* is a file that one task has both created and deleted.
+* The *origin* of a version says why it may be incomplete. From the most to the least trusted: ``FINISHED`` (nothing has
+  failed), ``SUSPECT`` (a task on its host has raised ``OSError``), ``INTERRUPTED`` (a task there was lost),
+  ``REPEATED`` (the task that wrote it has failed, and runs again), ``INHERITED`` (an earlier run of the script has left
+  it), and ``ABANDONED`` (a lost host has returned with it).
 
 The rules of this file:
 
 * A change is only settled after the script has that version, under its name or aside. Until then the host reports the
   change again, so any step may fail.
-* The files of a host first arrive as nameless *drafts*. They get their names when all have arrived, and in the order in
-  which they were written. Otherwise a marker such as ``_SUCCESS`` could stand for data that a lost host has never sent.
+* The drafts of a host get their names only when all have arrived, and in the order in which they were written.
+  Otherwise a *marker*, a file such as ``_SUCCESS`` that announces other files, could appear without its data.
 * Deletions come last, because if a host is lost before the output of a task is back, the retry needs the input. Only
   what is in the way is removed first, as when a file takes the name of a directory.
-* Each version that is replaced or removed goes to the ledger. The exception is a scratch file that one task has both
-  created and deleted, if all other changes of its host are back.
+* Each version that is replaced or removed goes to the ledger. The exception is a scratch file, if all other changes of
+  its host are back.
 * A host is not trusted. Each name that it reports must be mirrored, and each link must stay within the mirror.
 """
 
@@ -75,13 +91,17 @@ class _Visit:
     def __init__(self, project: Project, remote: Remote, report: Report) -> None:
         self._project = project
         self.remote = remote
+        """The script's connection to the host, with the host's bases."""
         self.report = report
         self.versions = dict(report.versions)
-        """The versions of the report, with the digests that have become known since."""
+        """The reported versions, by name. A host leaves the digest of a new file ``UNREAD``; it is filled in here."""
         self.running = frozenset(report.activity.running)
+        """The chunks of tasks that were still running on the host when it made the report."""
         self.scratch = frozenset(report.scratch)
         self.failed = dict(report.failed)
+        """Why some changes cannot come back in this pass, by name."""
         self.actions: dict[str, Action] = {}
+        """What happens to each change in this pass, by name. A change that must wait has no entry."""
         self.drafts: dict[str, Draft] = {}
         """The files that have arrived, and wait for their names."""
         self.disputed: set[str] = set()
@@ -106,8 +126,8 @@ class _Visit:
     def _is_in_environment(self, directory: str) -> bool:
         """Return whether a directory is in a virtual environment on the script's machine, where no host may write."""
         tree = Tree(self._project)
-        # An environment that the host has a base for does not count. A task has made it, and it had begun to travel
-        # before it was recognizable as an environment.
+        # Ignore a directory that the host has a base for. Such an environment was made by a task, and its first files
+        # came back before it was recognizable as an environment, so the rest may follow.
         unknown = (name for name in (directory, *parents_of(directory)) if name not in self.remote.bases)
         return any(self._project.mirrors(name, is_directory=True) and tree.is_environment(name) for name in unknown)
 
@@ -117,9 +137,10 @@ class Collection:
 
     Args:
         project: the script's project.
-        ledger: is kept up to date.
+        ledger: records each change that the script takes, and holds the version that the change replaces.
         look: the request for the hosts, which says whether tasks may be running.
-        expects_leftovers: whether lost tasks have run again, so that their files are no conflicts.
+        expects_leftovers: whether lost tasks may have run again. The first attempt and the retry then write the same
+            files, which is not reported as a conflict.
     """
 
     def __init__(self, project: Project, ledger: Ledger, look: Look, *, expects_leftovers: bool) -> None:
@@ -129,12 +150,13 @@ class Collection:
         self._expects_leftovers = expects_leftovers
         self._visits: dict[str, _Visit] = {}
         self._changes: defaultdict[str, dict[str, Change]] = defaultdict(dict)
-        """By name, and then by host."""
+        """The changes that this pass deals with, by name and then by host."""
         self._ours: dict[str, Ours] = {}
         """What the script's machine has under each changed name."""
         self._inherited: list[str] = []
         """The lines of the warning about files from an earlier run."""
         self.kept: list[_Kept] = []
+        """The versions that this pass has put aside."""
         self.failed: dict[Remote, dict[str, Failure]] = {}
         """Why some files have not come back, for each host that was not lost meanwhile."""
 
@@ -158,7 +180,8 @@ class Collection:
             for_each(answering, functools.partial(self._fetch, progress))
         self._delete(deletions)
 
-        # Settle. The new stamps become bases, so any later write must change them.
+        # Settle. The hosts record the stamps of the fetched files. A write within the same tick of the file system's
+        # clock would leave a stamp unchanged and go unnoticed, so first wait for the next tick.
         let_a_tick_pass(ours.stamp for ours in self._ours.values())
         for_each(answering, self._settle)
         if self._inherited:
@@ -168,6 +191,7 @@ class Collection:
     # --- asking
 
     def _ask(self, remote: Remote) -> None:
+        """Get the report of one host. This runs in several threads concurrently, as do the fetching and settling."""
         report = remote.look(self._look)
         self._ledger.note_activity(remote, report.activity)
         self._visits[remote.host] = _Visit(self._project, remote, report)
@@ -196,12 +220,14 @@ class Collection:
         if is_in_environment(name if stamp.is_directory else name.rpartition("/")[0]):
             return False
         if stamp.is_link:
+            # The digest of a link is its stamp, which contains the target.
             if version.digest != stamp or not self._project.carries_link(name, stamp.target):
                 return False
+            # The target looks fine as text. Check where it really leads, through the links that exist already.
             end = os.path.normpath(os.path.join(os.path.dirname(name), stamp.target))
             real = self._project.without_alias(os.path.realpath(end))
             if real in self._project.roots:
-                return False  # Through it, other links would reach what is skipped, such as `.git`.
+                return False  # Other links could pass through a link to the project's root, and so reach `.git`.
             is_inside = self._project.carries_link(name, real) or real in self._project.followed.values()
             return is_inside and not is_in_environment(real)
         # It must be either a directory or a file, and its digest must agree with that.
@@ -215,7 +241,9 @@ class Collection:
         deleted = self._changes.keys() & {name for report in reports for name in report.deleted}
         if not deleted:
             return {}
-        written = {name.lower() for report in reports for name in report.versions}  # The file system may ignore case.
+        # A deletion is in the way if a host has written the same name, or has replaced a directory above it. Names are
+        # compared in lower case, because the file system may ignore case.
+        written = {name.lower() for report in reports for name in report.versions}
         names = [name for name in deleted if written.isdisjoint((name.lower(), *parents_of(name.lower())))]
         return {name: self._changes.pop(name) for name in names}
 
@@ -235,7 +263,7 @@ class Collection:
         names = [name for name in changed if any(change.removes_base for change in self._changes[name].values())]
         for name in sorted(names, reverse=True):
             if project.is_repository(name) or name in (project.directory, *project.roots, *project.followed):
-                continue
+                continue  # A host can never remove `.git`, or a directory on which the mirror itself rests.
             try:
                 ours = self._examine(tree, name, tree.stamp(name))
                 if (host := remover(ours, self._changes[name])) is not None:
@@ -248,9 +276,10 @@ class Collection:
     def _remove_for(self, visit: _Visit, tree: Tree, name: str, ours: Ours) -> None:
         """Remove one name on behalf of a host, and give the old version to the ledger if it may still be needed."""
         held = None
+        # A scratch file is only here because it came back with the result of another task.
         is_scratch = ours.is_fetched and name in visit.scratch
-        # If other files of the host are still missing, the scratch file may be a checkpoint whose successor is among
-        # them.
+        # Usually no copy of it is needed. But it may be a checkpoint that the task has replaced with a newer one, so
+        # keep a copy as long as any other file of the host is missing.
         is_dispensable = is_scratch and not visit.lacks_files
         if not (ours.stamp.is_directory or is_dispensable):
             held = self._hold(name, ours)._replace(is_deleted=not is_scratch)
@@ -258,12 +287,12 @@ class Collection:
         if held is not None and is_scratch:
             self._ledger.hold_scratch(visit.remote, held)
             visit.held_scratch.append(held)
-            held = None
+            held = None  # The ledger must not get the same copy again below.
         origin = self._changes[name][visit.remote.host].origin
         self._ledger.add(name, Fetched(None, origin, visit.remote), visit.running, held)
 
     def _hold(self, name: str, ours: Ours) -> Held:
-        """Choose the path at which the script's current version will be pending."""
+        """Choose where the ledger keeps the script's current version. ``Tree`` puts it there before a change."""
         return Held(name, self._ledger.aside.pending_path(name, ours.stamp.size), ours.digest or "", ours.stamp)
 
     def _fail(self, name: str, error: OSError) -> None:
@@ -273,14 +302,15 @@ class Collection:
 
     def _decide(self, tree: Tree) -> None:
         """Choose the action for each change."""
-        refused_directories = set()
+        refused_directories = set()  # the directories of hosts that have lost a conflict
         stamps = self._stamps(tree)
         # A digest is only needed if there is another version to compare it with.
         compared = [name for name, stamp in stamps.items() if stamp is not None or len(self._changes[name]) > 1]
         for_each([visit.remote for visit in self._visits.values()], functools.partial(self._ask_digests, compared))
         for name, stamp in stamps.items():
             changes = self._changes[name]
-            # The directory of a host may have lost its name, for example to a file of another host.
+            # If the parent directory has lost its name, for example to a file of another host, then this name cannot be
+            # created either. The stamp `OTHER` is never replaced, so the host's version is put aside.
             is_blocked = name.rpartition("/")[0] in refused_directories
             try:
                 ours = self._ours[name] = self._examine(tree, name, OTHER if is_blocked else stamp)
@@ -313,12 +343,16 @@ class Collection:
                 self._visits[host].failed[name] = CHANGED
 
     def _note_digest(self, visit: _Visit, name: str, digest: str) -> None:
+        """Fill in the digest of a host's file, which the report has left ``UNREAD``."""
         changes = self._changes[name]
         changes[visit.remote.host] = changes[visit.remote.host]._replace(digest=digest)
         visit.versions[name] = visit.versions[name]._replace(digest=digest)
 
     def _stamps(self, tree: Tree) -> dict[str, Stamp | None]:
-        """Return the script's stamps of the changed names, parents first. ``OTHER`` marks an unusable name."""
+        """Return the script's stamps of the changed names, parents first.
+
+        The value is None for a name that is free, and ``OTHER`` for a name that no host may write.
+        """
         stamps: dict[str, Stamp | None] = {}
         for name in sorted(self._changes):
             try:
@@ -342,16 +376,19 @@ class Collection:
         """Describe what the script's machine has under a name, given its stamp, or None if the name is free."""
         fetched = self._ledger.fetched(name, stamp)
         is_fetched = fetched is not None
+        # A version that no host has sent may still be the work of a task: on a host that shares the script's disk.
         origin = self._ledger.in_place if fetched is None else fetched.origin
         if stamp is None:
             return Ours(None, NEVER, origin, is_fetched)
         changes = self._changes[name].values()
         # If a base has the same stamp, its digest saves reading the file.
         known = [change.base.digest for change in changes if change.base is not None and change.base.stamp == stamp]
-        # But since an earlier run, a power cut may have left a file its stamp without its content.
+        # There are two exceptions. A power cut after an earlier run may have emptied the file without changing its
+        # stamp. And on a tmpfs, a write through a memory map does not change the stamp.
         is_left_over = any(change.origin is Origin.INHERITED and change.digest is not None for change in changes)
         trusts_stamp = not (is_left_over or tree.is_in_memory(name))
         digest = known[0] if known and trusts_stamp else tree.digest(name, stamp)
+        # The search for a writer is slow, and only matters if a host would replace or delete the file.
         is_open = stamp.is_file and any(change.digest != digest for change in changes) and tree.is_being_written(name)
         return Ours(digest, stamp, origin, is_fetched, is_open)
 
@@ -370,7 +407,7 @@ class Collection:
                 for name in files:
                     self._receive(visit, tree, name, Arrival(remote.link, progress.count), cleanup)
                 remote.read_answer()
-            others = set(taken).difference(files)
+            others = set(taken).difference(files)  # directories, links, and files that only get a new time or mode
             for name in sorted([*others, *visit.drafts], key=visit.order_of_writing):
                 try:
                     self._place(visit, tree, name)
@@ -382,13 +419,13 @@ class Collection:
         version = visit.versions[name]
 
         def check(digest: str) -> None:
-            if version.digest not in (digest, UNREAD):  # The decision was about another content.
-                raise Refused(CHANGED)
+            if version.digest not in (digest, UNREAD):
+                raise Refused(CHANGED)  # The file has changed since the report, on which the decision was based.
             self._note_digest(visit, name, digest)
 
         draft = None
         try:
-            arrival.check()  # before its directories are made
+            arrival.check()  # If the host could not read the file, fail before any directory is created for it.
             if visit.actions[name] is Action.KEEP:
                 self._keep(visit, tree, name, arrival.blocks(check))
             else:
@@ -417,9 +454,11 @@ class Collection:
         if visit.actions[name] is Action.KEEP:
             self._keep(visit, tree, name, None)
         elif stamp.is_link:
+            # Together with other links, the new link could lead out of the mirror. The block raises in that case.
             with self._ledger.symlinks.adding(tree, name, stamp.target, visit.is_in_environment):
                 self._take(visit, tree, name)
         elif stamp.is_file and self._ours[name].digest is None:
+            # Until the ledger has recorded the new file, the sending thread must not take it for a file of the script.
             with self._ledger.arriving(name):
                 self._take(visit, tree, name)
         else:
@@ -429,7 +468,7 @@ class Collection:
         """Put the version of a host aside. ``blocks`` is the content of a file, or None for a directory or a link."""
         version = visit.versions[name]
         if version.stamp.is_directory and version.origin >= Origin.INHERITED:
-            return  # If the directory has any files, they create it.
+            return  # An old directory is only worth keeping for its files, and putting those aside creates it.
         path = self._ledger.aside.path_for(name, visit.remote.host, is_directory=version.stamp.is_directory)
         if blocks is None:
             stamp = _write(tree, path, version, None, None)
@@ -453,6 +492,7 @@ class Collection:
             held = self._hold(name, ours)
             stamp = _write(tree, name, version, draft, Old(ours.stamp, held.path))
         if held is not None and action is Action.DISPLACE:
+            # The script's version has lost a conflict, so it is kept for good, and not merely held by the ledger.
             path = self._ledger.aside.keep(held.path, name, "replaced")
             self.kept.append(_Kept(name, self._source_of(name), ours.origin, path))
             held = None
@@ -463,15 +503,15 @@ class Collection:
             self._inherited.append(f"{self._project.shown(name)} from {visit.remote.host}")
 
     def _remove_abandoned_drafts(self) -> None:
-        """Remove the drafts of a script that was killed during a transfer, before this one lists its outputs."""
+        """Remove the drafts that an earlier run has left when it was killed, before the script sees them as outputs."""
         with Tree(self._project) as tree, contextlib.suppress(OSError):  # The next round scans too, and reports it.
             tree.remove_drafts_of_listed_files()
-            tree.scan(self._project.mirrored)
+            tree.scan(self._project.mirrored)  # A scan removes the abandoned drafts that it meets.
 
     def _settle(self, remote: Remote) -> None:
         """Tell a host which changes were taken, and let the ledger release the old versions that are now unneeded."""
         visit = self._visits[remote.host]
-        bases: dict[str, Base | None] = {}
+        bases: dict[str, Base | None] = {}  # the new base of each settled name; None for a deletion
         for name, action in visit.actions.items():
             if name in visit.failed:
                 continue
@@ -481,10 +521,12 @@ class Collection:
                 continue
             ours = self._ours[name]
             if action is Action.KEEP:
+                # The script has another file under this name. `NEVER` matches no stamp, so that file is sent next.
                 bases[name] = Base(change.digest, NEVER)
             elif action is Action.IGNORE:
                 bases[name] = change.base
             elif change.digest != ours.digest:
+                # The script was to get the same content from another host, but that transfer has failed.
                 visit.failed[name] = _NOT_ARRIVED
             elif action is Action.AGREE:
                 bases[name] = self._agreed(name, change, Base(change.digest, ours.stamp))
@@ -496,20 +538,30 @@ class Collection:
         remote.disputed = visit.disputed
         remote.open_files = visit.report.open_files
         self.failed[remote] = visit.failed
-        if not (visit.failed or visit.disputed):  # Otherwise a file that was renamed may not be back yet.
+        # The old versions are only released when nothing is missing. A deleted file may in fact have been renamed, and
+        # its new name may be among the missing files.
+        if not (visit.failed or visit.disputed):
             self._ledger.confirm(remote, visit.running)
-        # A busy host always has files that wait, so only the scratch files of one transfer are held.
+        # The copies of scratch files go when all files are back. On a busy host that may never happen, so newer copies
+        # also replace the older ones.
         if visit.held_scratch or not visit.lacks_files:
             self._ledger.release_scratch(remote, except_for=visit.held_scratch)
 
     def _agreed(self, name: str, change: Change, base: Base) -> Base:
-        """Return the base of a version whose content the script has from elsewhere."""
+        """Return the new base for a host's change whose content the script already has, so that nothing was fetched.
+
+        Args:
+            name: the changed name.
+            change: the host's change.
+            base: the digest of that content, and the stamp of the script's file.
+        """
         if change.base is not None and change.base.digest == base.digest:
             return change.base  # If the script has a newer time or mode, the host still has to get that.
         self._ledger.note_arrival(name, base.digest, base.stamp)
         self._ledger.merged.add(name)
         if change.origin is Origin.INHERITED and base.stamp.is_file and self._ledger.fetched(name, base.stamp) is None:
-            self._inherited.append(self._project.shown(name))  # It has arrived just before the script was killed.
+            # An earlier run has fetched this file, and was killed before it could settle the change.
+            self._inherited.append(self._project.shown(name))
         return base
 
     # --- messages
@@ -546,27 +598,34 @@ class Collection:
         return _HERE if fetched is None else fetched.source.host
 
     def _is_leftover(self, kept: _Kept) -> bool:
-        """Return whether a retry or an earlier run explains a version that has lost, so that it is no conflict."""
+        """Return whether a version that was put aside is harmless, because a retry or an earlier run explains it.
+
+        Such a *leftover* only causes a warning, and any other loser is a conflict. The winner is the file at
+        ``kept.name``, and the loser is the file at ``kept.path``.
+        """
         is_of_earlier_run = kept.origin is Origin.INHERITED
         if kept.origin is Origin.FINISHED or not (self._expects_leftovers or is_of_earlier_run):
             return False
         if _begins_with(kept.name, kept.path):
             return True  # The loser is only the beginning of the winner, so it was cut short.
         if _begins_with(kept.path, kept.name):
-            # The winner is shorter. If the file has come from the script, the script has reset it, as it does with a
-            # log at each start. Otherwise half a file has won, as when an earlier run has fetched it, which is a
-            # conflict.
+            # The winner is only the beginning of the loser. That is harmless in one case: the host once got the file
+            # from the script, an earlier run has appended to it, and the script has reset it since, like a log. In any
+            # other case half a file has won, which is a conflict.
             change = self._changes[kept.name].get(kept.machine)
             has_come_from_script = change is not None and change.base is not None
             return is_of_earlier_run and has_come_from_script
         if kept.origin is Origin.REPEATED or is_of_earlier_run:
             return True
-        # A mere OSError somewhere on a host (SUSPECT) must not hide that several machines append to one file.
+        # The contents are unrelated. The loser is a leftover only if its task was lost, and the winner's task was not.
+        # SUSPECT is not enough, or any OSError on a host would hide that several machines append to one file.
         return kept.origin > Origin.SUSPECT and self._ours[kept.name].origin <= Origin.SUSPECT
 
 
 def _attributes(version: Version) -> Attributes:
-    modified = min(version.stamp.modified, time.time_ns())  # `make` would take a file from the future for new
+    """Return the modification time and the permissions for the script's copy of a host's file."""
+    # The host's clock may be ahead, and `make` would take a file from the future for new again and again.
+    modified = min(version.stamp.modified, time.time_ns())
     return Attributes(modified, version.mode & 0o777, version.has_new_mode)
 
 

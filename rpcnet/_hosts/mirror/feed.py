@@ -1,9 +1,10 @@
 """Finds the mirrored files that may have changed: with inotify where that works, and otherwise with a full scan.
 
-Both the script and each host have a feed. Each call of :meth:`Feed.look` returns the *stamps* (summaries of ``stat``)
-of the files that may have changed since the previous call. On a host, the feed also watches the *bell*, a directory
-that a worker process touches at the end of each chunk of tasks. A file that was created after the last touch is
-*newborn*.
+Both the user's *script* and each *host* that runs its tasks have a feed. Each call of :meth:`Feed.look` returns the
+*stamps* (summaries of ``stat``) of the files that may have changed since the previous call, by *name*, which is the
+path on the script's machine. On a host, the feed also watches the *bell*, a directory that a worker process touches at
+the end of each chunk of tasks. A file that was created after the last touch is *newborn*: it belongs to a task that is
+still running.
 
 The rules of this file:
 
@@ -84,6 +85,7 @@ class Feed:
     def __init__(self, bell: str | None = None) -> None:
         self._inotify: Any = None
         self._bell: int | None = None
+        """The number of the bell's watch; None in the script."""
         self._directories: dict[int, str] = {}
         """The watched directories, by the numbers of their watches."""
         self._tops: dict[str, int | None] = {}
@@ -144,6 +146,7 @@ class Feed:
         return events
 
     def _note_deletions(self, events: Iterable[Any]) -> None:
+        """Add the deleted and renamed names to :attr:`_deletions`. In an event, ``last`` is the last part of a path."""
         for watch, mask, _, last in events:
             if mask & (_DELETE | _MOVED_FROM) and watch in self._directories:
                 name = f"{self._directories[watch]}/{last}"
@@ -184,8 +187,8 @@ class Feed:
         """Examine the names that have events, and scan the directories that have appeared."""
         project = tree.project
         names = {*project.mirrored, *also}
-        arrived: set[str] = set()
-        moved: set[str] = set()
+        arrived: set[str] = set()  # the directories that were created or moved here
+        moved: set[str] = set()  # the directories that were moved away
         for name, mask in self._named(events):
             names.add(name)
             if mask & _IS_DIRECTORY and mask & (_CREATE | _MOVED_TO):
@@ -207,7 +210,10 @@ class Feed:
         return Sight(stamps, names, moved)
 
     def _note_late_births(self) -> None:
-        """Note what was created since the events were read: the next task may have reused a deleted scratch name."""
+        """Mark the files as newborn that were created during this look.
+
+        The look may have found such a file through an older event, as when two tasks use the same scratch name.
+        """
         self._late_events = self._read_events()
         for watch, mask, _, last in self._late_events:
             if mask & _CREATE and watch in self._directories:

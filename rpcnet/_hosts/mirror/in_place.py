@@ -1,13 +1,17 @@
 """Keeps the files of tasks that run *in place*, in the script's own directory, from going to other hosts too early.
 
-A host works in place if it shares the script's disk. No event says which process has written a file. So each change by
-such a host looks like a change by the script, and is sent to the hosts that have copies. That is the safe mistake,
-because a task there may need the file. This file finds the exceptions, which are held back:
+The *script* is the user's program, and *hosts* run its tasks. Most hosts get copies of the script's files, but a host
+that shares the script's disk works in place. No event says which process has written a file. So each change by such a
+host looks like a change by the script, and is sent to the hosts that have copies. That is the safe mistake, because a
+task there may need the file. This file finds the exceptions, which are held back:
 
 * a file that another process is still writing;
 * a scratch file, which would collide with the scratch file of a task on the receiving host. It is recognized as a
-  *birth*: a file that a running chunk of tasks has created (``births.py``);
-* an output that a worker process has reported, until a later batch of tasks may need it.
+  *birth*: a file that a running task has created (``births.py``);
+* an output that a worker process has reported, until a later *batch* may need it. A batch is the tasks of one ``map``
+  or ``submit``, which do not need each other's outputs.
+
+``Remote.bases`` has the files that a host has exchanged with the script, so any other name is new to that host.
 """
 
 from __future__ import annotations
@@ -58,7 +62,7 @@ class HostsInPlace(NamedTuple):
             return set()
         new = {name for name in names if name not in receiver.bases}
         scratch = find_scratch(new, "", born)
-        # The script may have put an input into a directory that a task has created.
+        # The script may have put an input into a directory that a task has created. That directory must be sent.
         return scratch - {parent for name in new - scratch for parent in parents_of(name)}
 
     def births(self, contested: Used) -> set[str]:
@@ -85,7 +89,7 @@ class OutputsInPlace:
         self._outputs: dict[str, _Output] = {}
         """In the order of their moments."""
         self._held: set[str] = set()
-        """The outputs that were about to be sent. Only these are sent later, because a host's report is not trusted."""
+        """The outputs that :meth:`hold` has held back. Only these are released, because a host may report any name."""
 
     def add(self, stamps: Mapping[str, str], moment: int) -> None:
         """Record reported outputs. A file that was reported before keeps its earlier moment."""

@@ -1,20 +1,24 @@
 """Records which files have come back from the hosts, and holds the script's old versions until the new ones are safe.
 
-Hosts run tasks in *chunks*. A change comes back while other chunks still run, and nobody knows which task has made it.
-If that task fails, the change may be half a file, or the deletion of an input whose output never comes. So each change
-is *on trial* until the chunks that were running on its host have ended, and their files are back. Meanwhile the old
-version is *pending*: it waits in a directory of ``aside.py``::
+The *script* is the user's program, and *hosts* run its tasks, in groups called *chunks*. Suppose that a task overwrites
+``model.bin``, and the new file comes back with the result of another chunk. Nobody knows which task has written it. If
+that task then fails, the new file may be incomplete, and the old one would be gone. Likewise, a task may delete its
+input, and fail before it has written its output.
+
+So each change is *on trial* until the chunks that were running on its host have ended, and their files are back.
+Meanwhile the old version is *pending*: it waits in a separate directory (``aside.py``)::
 
     on trial -- all those chunks end well --> released -- the new files are flushed --> the old version is deleted
         |                                                                   (kept, if its name was deleted)
-        +-- one fails, or the host is lost --> the old version is kept, and the new one loses to that of a retry
+        +-- one fails, or the host is lost --> the old version is kept, and a retry may replace the new version
 
-A deleted file is kept even if it was an output, because a deletion by a task looks the same as a deletion by somebody
-who cleans the host's cache. A scratch file that one task has both created and deleted has no trial. It is only pending
-while other files of its host are missing, because it may be a checkpoint whose successor has not arrived.
+A deleted file is always kept, because a deletion by a task looks the same as a deletion by somebody who cleans the
+host's cache. The exception is a *scratch file*, which one task has both created and deleted. It is only pending while
+other files of its host are missing, because it may be a checkpoint whose successor has not arrived.
 
-A *round* lasts from the first task of an idle executor to its last result. A host that shares the script's disk works
-*in place*. An ``Origin`` says how likely a version is to be incomplete.
+A *name* is the path of a file on the script's machine. A *stamp* is a summary of a file's ``stat``, and a *digest* is a
+hash of its content. An ``Origin`` says how likely a version is to be incomplete; ``FINISHED`` is the best. A *round*
+lasts from the first task of an idle executor to its last result. A host that shares the script's disk works *in place*.
 """
 
 from __future__ import annotations
@@ -80,16 +84,17 @@ class Ledger:
         self.now = itertools.count(1).__next__
         """Returns a new *moment*. Moments order the submissions, the results and the transfers of an executor."""
         self.in_place = Origin.FINISHED
-        """The worst failure of this round on the hosts that work in place."""
+        """The worst failure of this round on the hosts that work in place. It may concern any file of the script."""
         self.merged: set[str] = set()
         """The files to which several machines have given the same new content in this round."""
         self._lock = threading.RLock()
         self._flushing = threading.Lock()
         self._fetched: dict[str, Fetched] = {}
+        """The latest change that was taken from a host, by name."""
         self._arriving: set[str] = set()
         """The new files that are getting their names right now; see :meth:`arriving`."""
         self._unforwarded: dict[str, int] = {}
-        """The fetched names that the other hosts have not needed yet, each with its earliest moment, in order."""
+        """The fetched names that have not been *forwarded* to the other hosts, with their moments, the oldest first."""
         self._arrived: dict[tuple[str, int], str] = {}
         """The paths that have arrived in this round, by what a rename preserves: digest and modification time."""
         self._trials: dict[Remote, dict[frozenset[str], _Trial]] = {}
@@ -99,6 +104,7 @@ class Ledger:
         self._released: list[Held] = []
         """The old versions whose trials have ended well, and that only wait for :meth:`flush`."""
         self._unflushed: set[str] = set()
+        """The paths that the next :meth:`flush` writes to the disk."""
         self._interrupted: set[str] = set()
         """The files that were on trial when a task was lost."""
         self._saved: list[str] = []
@@ -111,13 +117,16 @@ class Ledger:
     # --- what has come back
 
     def fetched(self, name: str, stamp: Stamp | None) -> Fetched | None:
-        """Return where the script's version is from; None unless it is still as it has come from a host."""
+        """Return which host the script's file has come from, given its current stamp; None if it is the script's own.
+
+        A fetched file that the script has changed since counts as the script's own.
+        """
         fetched = self._fetched.get(name)
         return fetched if fetched is not None and fetched.stamp == stamp else None
 
     @contextlib.contextmanager
     def arriving(self, name: str) -> Iterator[None]:
-        """Mark a new output during a block. Until :meth:`add`, it would look like a new file of the script."""
+        """Mark a fetched file while it gets its name. Until :meth:`add`, it would look like a file of the script."""
         self._arriving.add(name)
         try:
             yield
@@ -158,12 +167,13 @@ class Ledger:
         return name in self._unforwarded
 
     def unforwarded_below(self, directories: Iterable[str]) -> list[str]:
+        """Return the fetched names inside some directories that the other hosts may lack."""
         beginnings = tuple(f"{name}/" for name in directories)
         with self._lock:
             return [name for name in self._unforwarded if name.startswith(beginnings)] if beginnings else []
 
     def take_unforwarded(self, until: int) -> list[str]:
-        """Return the names that were fetched before a moment, and that the other hosts may lack."""
+        """Return and forget the names that were fetched before a moment, so that they are sent to the other hosts."""
         with self._lock:
             names = list(itertools.takewhile(lambda name: self._unforwarded[name] < until, self._unforwarded))
             for name in names:
@@ -183,12 +193,16 @@ class Ledger:
                 self._doubt(name, remote, Origin.REPEATED)
 
     def note_losses(self) -> None:
+        """Let the trials of all hosts fail whose connections are lost."""
         with self._lock:
             for remote in [remote for remote in self._trials if remote.link.is_closed]:
                 self._fail_trials(remote, Origin.INTERRUPTED)
 
     def confirm(self, remote: Remote, running: frozenset[str]) -> None:
-        """End the trials of a host that wait for none of the running chunks. The files of all other chunks are back."""
+        """Release the old versions whose trials are over, given the chunks that still run on a host.
+
+        The caller ensures that the files of all other chunks of that host are back.
+        """
         with self._lock:
             remaining: dict[frozenset[str], _Trial] = {}
             for chunks, trial in self._trials.pop(remote, {}).items():
@@ -204,7 +218,7 @@ class Ledger:
             self._trials[remote] = remaining
 
     def hold_scratch(self, remote: Remote, held: Held) -> None:
-        """Note a file that its own task has deleted, and that is kept if its host is lost before the release."""
+        """Hold the copy of a deleted scratch file. It is kept for good if its host fails before the release."""
         with self._lock:
             self._unflushed.add(held.path)
             self._scratch.setdefault(remote, []).append(held)
@@ -255,7 +269,7 @@ class Ledger:
         return bool(self._released)
 
     def flush(self) -> None:
-        """Write the fetched files to the disk, and then give up the released versions.
+        """Write the fetched files to the disk. Only then is it safe to delete the released old versions.
 
         Raises:
             OSError: the disk has failed. Nothing is given up.
@@ -278,6 +292,7 @@ class Ledger:
 
     def _give_up(self, held: Held) -> None:
         """Delete a released version. If a task has deleted its name, and not merely renamed it, keep it instead."""
+        # A renamed file has come back under another name, with the same content and modification time.
         twin = self._arrived.get((held.digest, held.stamp.modified), held.name)
         is_renamed = twin != held.name and os.path.lexists(twin)
         if held.is_deleted and not is_renamed:
@@ -339,7 +354,7 @@ def _flush(paths: set[str]) -> None:
     directories = set(map(os.path.dirname, paths))
     if len(paths) <= _SINGLY_FLUSHED and all(map(_flush_one, [*paths, *directories])):
         return
-    by_device = {}
+    by_device = {}  # one existing directory on each file system
     for directory in directories:
         for candidate in (directory, *parents_of(directory)):  # The script may have moved or deleted it.
             if os.path.isdir(candidate):

@@ -1,7 +1,7 @@
-"""The mirror's connection between a thread of the script and a thread of a host's keeper.
+"""The mirror's connection between a thread of the *script*, the user's program, and a thread on another machine.
 
 The threads exchange *records*, which are byte strings. Several records, each after its length, are packed into one
-*frame* of the tunnel between the script and the host.
+*frame* of the *tunnel*: the standard streams of the command, such as ssh, that connects the two machines.
 
 The reader of the tunnel must never wait, because the tunnel also carries calls and heartbeats. So there is flow
 control: a writer may only be ``_WINDOW`` frames ahead of the reading thread, which acknowledges each frame with an
@@ -20,7 +20,7 @@ from typing import Any
 RECORD_BYTES = 256 << 10
 _FRAME_BYTES = RECORD_BYTES
 _WINDOW = 16
-"""With records of full size, this is twice the window of OpenSSH."""
+"""How many frames may be unacknowledged. With records of full size, this is twice the window of OpenSSH."""
 _LENGTH = struct.Struct("!I")
 _LAST_WORDS = b"\xff" * _LENGTH.size
 """Begins the frame of :meth:`Link.write_last_words`. No record has this length."""
@@ -92,7 +92,7 @@ class Link:
                 self._wait_for(lambda: self._frames)
                 self._frame = memoryview(self._frames.popleft())
                 self._at = 0
-            self._send(b"")
+            self._send(b"")  # the acknowledgement
         start = self._at + _LENGTH.size
         self._at = start + _LENGTH.unpack_from(self._frame, self._at)[0]
         return self._frame[start : self._at]
@@ -113,6 +113,7 @@ class Link:
         self._send(_LAST_WORDS + text.encode(errors="replace"))
 
     def take_last_words(self) -> str:
+        """Return and forget the text that the other end has sent with :meth:`write_last_words`; empty if none."""
         words = self._last_words
         self._last_words = b""
         return words.decode(errors="replace")

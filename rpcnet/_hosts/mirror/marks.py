@@ -1,7 +1,9 @@
 """How the worker processes of a host tell the mirror's agent about their tasks: with files, which outlast a crash.
 
-The agent must know which changes belong to running tasks, and whether a task has failed in the middle of writing.
-Worker processes run tasks in *chunks*, and use a :class:`Marker`. The agent reads their files with :class:`Marks`.
+A *host* runs tasks for the user's *script*, and its *agent* sends the files that they change back to the script. The
+agent must know which changes belong to running tasks, and whether a task has failed in the middle of writing.
+Worker processes run tasks in groups called *chunks*, and write with a :class:`Marker`. The agent reads with
+:class:`Marks`.
 
 * While a process runs a chunk, the directory of marks has the empty file ``PID-SERIAL``, the chunk's *mark*. If the
   process is gone and its mark is not, a task was lost.
@@ -50,6 +52,10 @@ class Marker:
     """The side of a worker process.
 
     Its errors never reach a task. If a mark cannot be written, a half-written file merely counts as a conflict.
+
+    Args:
+        directory: the directory of marks.
+        bell: the root directory of the host's copies; empty if the host works in place.
     """
 
     def __init__(self, directory: str, bell: str) -> None:
@@ -69,7 +75,8 @@ class Marker:
         self._began_at = time.time_ns()
         self.is_running = True
         if os.access(self._directory + _SEPARATED, os.F_OK):
-            # Without events, only their times tell this chunk's files from those of the last one.
+            # Without inotify, only the times of the files tell the agent which chunk has written them. So wait until
+            # the clock of the file system has advanced since the end of the last chunk.
             time.sleep(max(self._rung_at + TICK - time.monotonic(), 0))
 
     def is_input(self, path: str) -> bool:
@@ -85,7 +92,11 @@ class Marker:
         add_path(self._directory + _DISCARDS, path)
 
     def may_have_cut_files(self, error: BaseException | None) -> bool:
-        """Return whether an exception may stand for a failed write. Some libraries raise their own on a full disk."""
+        """Return whether a task's exception may have left a file incomplete.
+
+        That holds if an I/O error is among its causes. On a nearly full disk it holds for any exception, because some
+        libraries raise their own types for a failed write.
+        """
         for _ in range(_MAX_CAUSES):
             if error is None:
                 break
@@ -121,13 +132,13 @@ class Marker:
 
 
 def ring(bell: str) -> None:
-    """Mark the end of a chunk."""
+    """Touch the bell, to record when the latest chunk has ended."""
     with contextlib.suppress(OSError):
         os.utime(bell)
 
 
 def last_ring(bell: str) -> int:
-    """Return when the last chunk has ended, by the clock of the tree."""
+    """Return when the last chunk has ended, in nanoseconds, by the same clock as the times of the files."""
     return os.stat(bell).st_ctime_ns
 
 
@@ -165,6 +176,7 @@ class Marks:
         return read_paths(self._directory + _DISCARDS)
 
     def take_discards(self) -> set[str]:
+        """Like :meth:`discards`, but begin a new list."""
         try:
             os.rename(self._directory + _DISCARDS, self._directory + _TAKEN)  # Workers go on with a new list.
         except OSError:

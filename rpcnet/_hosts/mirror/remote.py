@@ -1,7 +1,9 @@
 """The script's view of the mirrored files on one host, and the requests that the script makes there.
 
-``messages.py`` describes the requests. The *base* of a file is the last version that the host has exchanged with the
-script. A *moment* is a number that orders the submissions, results and transfers of an executor.
+The *script* is the user's program, and a *host* runs its tasks on copies of its files. The host's *agent* answers the
+requests, which ``messages.py`` describes. A *name* is the path of a file on the script's machine, and its *base* is the
+last version that the host has exchanged with the script. A *moment* is a number that orders the submissions, results
+and transfers of an executor.
 """
 
 from __future__ import annotations
@@ -48,7 +50,7 @@ class Receipt(NamedTuple):
 
 
 class Remote:
-    """One run of a host's agent. The constructor and all requests block, and may raise ``LinkClosed``."""
+    """One connection to a host's agent. The constructor and all requests block, and may raise ``LinkClosed``."""
 
     def __init__(self, host: str, link: Link, project: Project) -> None:
         self.host = host
@@ -56,14 +58,15 @@ class Remote:
         self.lock = threading.RLock()
         """Held for a series of requests, and to change ``bases``."""
         greeting = read_message(link, Greeting)
-        self.identity = bytes.fromhex(greeting.identity).hex()  # it becomes the name of a file
+        self.identity = bytes.fromhex(greeting.identity).hex()  # Only accept hex digits, because it names a file.
         self.prefix = greeting.prefix
         """The directory below which the host keeps its copies; empty if it works in the script's own directory."""
         self.place = f"{self.prefix + project.directory!r} on {host}"
         """Where its tasks run, for messages."""
         self.bases = dict(greeting.bases)
+        """The base of each file that the host has, by name."""
         self.unchecked: set[str] = set()
-        """The names that the next sending compares with their bases, even without an event."""
+        """The names that the next sending compares with their bases, even if inotify reports no change."""
         self.disputed: set[str] = set()
         """The names with a conflict that is left until no task runs."""
         self.confirmed_disputes: set[str] = set()

@@ -1,7 +1,9 @@
 """A host's copy of the mirrored files: stores what the script sends, and cleans up before and after a run.
 
-The copies are in the directory ``tree``. The *record* of a file describes the last version that the host has exchanged
-with the script (``index.py``). If a request cannot be carried out without losing a task's work, it fails with ``HELD``.
+A *host* runs tasks for the user's *script*, on copies of the script's files. The copies are in the directory ``tree``,
+each under its *name*, the path that it has on the script's machine. The *record* of a file describes the last version
+that the host has exchanged with the script (``index.py``), with its *stamp*, a summary of ``stat``, and its *digest*, a
+hash of its content. If a request cannot be carried out without losing a task's work, it fails with ``HELD``.
 
 The rules of this file:
 
@@ -80,7 +82,7 @@ class Replica:
         return failed
 
     def _disown(self, name: str) -> None:
-        """Note that the script has changed a name, so the new times of the name and its directory are not a task's."""
+        """Note that the script has changed a name, so that no task is blamed for its new time or its directory's."""
         self.outputs.discard(name)
         self.outputs.discard(name.rpartition("/")[0])
 
@@ -125,12 +127,15 @@ class Replica:
         return Record(DIRECTORY, entry.stamp, stamp, stamp.directory_mode)
 
     def _store_file(self, tree: Tree, entry: Entry, arrival: Arrival | None, *, is_early: bool) -> Record:
-        """Store a link or a file. If a file has no ``arrival``, only its time and its permissions have changed."""
+        """Store a link or a file, and return its new record.
+
+        ``arrival`` delivers the content of a file. It is None for a link, and for a file whose content is unchanged.
+        """
         name, script_stamp, mode = entry
         present = self._replaceable(tree, name, is_early=is_early)
         if present is not None and present.is_directory:
             raise Refused(HELD)
-        if script_stamp.is_file and mode is not None:
+        if script_stamp.is_file and mode is not None:  # Only the time and the permissions have changed.
             record = self.index.records[name]
             if present is None or (present != record.stamp and self._project.is_repository(name)):
                 raise Refused(HELD)  # The script wrongly assumes that the host still has the content.
@@ -144,12 +149,12 @@ class Replica:
             # It is a link, whose stamp also serves as its digest.
             announce(script_stamp)
             return Record(script_stamp, script_stamp, tree.write_link(name, script_stamp.target, old), 0)
-        arrival.check()  # before its directories are made
+        arrival.check()  # If the script could not read the file, fail before any directory is created for it.
         stamp = tree.write(name, arrival.blocks(announce), Attributes(script_stamp.modified, arrival.mode), old)
         return Record(arrival.digest, script_stamp, stamp, arrival.mode | stat.S_IRUSR)
 
     def append(self, tree: Tree, link: Link, request: Append) -> dict[str, Failure]:
-        """Add an end to a file, and return the reason if that fails."""
+        """Append the bytes that follow the request to a file. Return the failure by name, or an empty dict."""
         name = request.name
         end = b"".join(iter(link.read, b""))
         if xxh3_128(end).hexdigest() != request.end_digest:
@@ -186,7 +191,8 @@ class Replica:
 
     def _is_of_running_task(self, name: str, stamp: Stamp, record: Record) -> bool:
         """Return whether a task has written a name after the last chunk of tasks ended."""
-        if not stamp.is_file:  # Its stamp has no times.
+        # `last_ring` is the time at which that chunk ended.
+        if not stamp.is_file:  # The stamp of a directory or a link has no times.
             return name in self.outputs and os.lstat(self.prefix + name).st_ctime_ns > last_ring(self.prefix)
         is_written_here = name in self.outputs or stamp.modified != record.stamp.modified
         return is_written_here and min(stamp.modified, stamp.changed) > last_ring(self.prefix)
@@ -200,6 +206,7 @@ class Replica:
         names = [name for name, record in records.items() if not mirrors(name, is_directory=record.digest == DIRECTORY)]
         with self.tree() as tree:
             for name in sorted(names, reverse=True):
+                # Delete an unchanged copy. Keep any other file, which may be an output that the script lacks.
                 with contextlib.suppress(OSError):
                     if records[name].stamp.is_link and tree.stamp(name) is OTHER:  # It leads out of this run's mirror.
                         tree.remove(name, Old(OTHER))
@@ -227,7 +234,7 @@ class Replica:
                     self.keep(name)
 
     def keep(self, name: str) -> None:
-        """Move a name away, with a notice."""
+        """Move a name to ``kept``, and tell the user in the next :meth:`take_notices`."""
         self._moved.append(self.move_away(name))
 
     def move_away(self, name: str) -> str:

@@ -1,25 +1,34 @@
 """Decides when the mirrored files of an executor travel between the script and its hosts.
 
-A *round* lasts from the first task of an idle executor to its last result::
+The *script* is the user's program, and a *host* is another machine that runs its tasks. A task must see the files that
+the script had when it submitted the task, and the script must have a task's *outputs* when it gets the result. The
+executor ensures both with a :class:`Mirror`. A *round* lasts from the first task of an idle executor to its last
+result:
 
-    begin_round            send_changes: before tasks that were submitted later         end_round
-    scans, and sends all   fetch_early: before each result, from its host               scans, and judges the rest
+1. ``begin_round`` scans the script's files, and sends all changes.
+2. While tasks run, ``send_changes`` runs before newly submitted tasks start, and ``fetch_early`` runs before a result
+   is delivered. Both are *early* transfers: they leave out what running tasks are still working on.
+3. ``end_round`` fetches all the rest, and reports the conflicts.
 
-A *moment* is a number from one counter, which orders submissions, results and transfers. A *receipt* says that a
-transfer has covered all that happened before a moment. For example, a task that is submitted at moment 7 may start
-once ``Mirror.sent`` has a later moment. A result likewise waits for the receipt of its host.
+The steps 1 and 3 block the executor. Step 2 runs in background threads, and the executor follows it by *moments*, which
+are numbers from one counter. For example, a task is submitted at moment 7, and the executor calls
+``request_sending(7)``. The sending thread draws moment 8, sends the changes, and sets ``Mirror.sent`` to a *receipt*
+with moment 8. That is later than 7, so the task may start. A result likewise waits for the receipt of its host.
 
-A host that shares the script's disk works *in place*: it has no ``prefix``, and gets no copies. To *commit* is to flush
-the fetched files, and to tell the hosts so. The *turn* is the lock ``Mirror._turn``.
+Further words of this file:
+
+* A ``Remote`` is the script's connection to one host. Its ``prefix`` is the directory of the host's copies.
+* A host that shares the script's disk works *in place*: it has no ``prefix``, and gets no copies.
+* A *batch* is the tasks of one ``map`` or ``submit``. They may need the outputs of other batches, but not of their own.
+* To *commit* is to flush the fetched files to the script's disk, and to tell the hosts that these files are safe.
+* The *turn* is the lock ``Mirror._turn``, which a thread holds to send, to begin or end a round, or to add a host.
 
 The rules of this file:
 
-* The beginning and the end of a round block their caller. Between them, the caller only asks for transfers, and later
-  reads their receipts. One thread sends, and each host has a thread that fetches, so a slow host does not delay the
-  results of other hosts.
+* One thread sends. Each host has its own thread that fetches, so a slow host does not delay the results of other hosts.
 * One transfer serves all requests that were made before it began.
-* A host that joins during a round first hands over the files that it has left, and gets the script's files. Only then
-  does it get a task.
+* A host that joins during a round first hands over the files that it still has from an earlier connection, and gets the
+  script's files. Only then does it get a task.
 * To avoid deadlocks, a thread takes the turn before the locks of hosts, and only the holder of the turn takes the locks
   of several hosts.
 """
@@ -50,14 +59,21 @@ from .sending import Failures, Sender
 
 log = logging.getLogger("rpcnet.client")
 _ATTEMPTS = 3
+"""How often a transfer is tried if files change while they are copied."""
 _COMMIT_AFTER = 5.0
-"""Seconds, as for the journal of ext4. No result waits for a flush, because its host keeps the files until then."""
+"""Seconds from a fetch to its commit, as for the journal of ext4.
+
+No result waits for the commit, because the host keeps its copies of the files until then.
+"""
 _IN_USE = (Cause.CHANGED, Cause.HELD, Cause.LOCKED)
-"""These failures are tolerated during a round: a task that needs such a file would race on one machine too."""
+"""The failures that mean that a file is in use on either side.
+
+A sending during a round tolerates them, because a task that needs such a file would have a race on one machine too.
+"""
 
 
 class Mirror:
-    """The script's side. Its methods return problems as texts, which the executor raises.
+    """The script's side of ``mirror=``. Its methods return *problems*: error texts, which the executor raises.
 
     Args:
         project: the script's project.
@@ -67,15 +83,16 @@ class Mirror:
     def __init__(self, project: Project, *, retries: bool) -> None:
         self.project = project
         self.ledger = Ledger(project)
+        """Records what has come back from the hosts. ``ledger.now()`` draws a new moment."""
         self.remotes: Mapping[str, Remote] = {}
-        """By host. It is replaced rather than changed."""
+        """The latest connection to each host. The dict is replaced rather than changed, so any thread may read it."""
         self.sent = Receipt()
         """The tasks that were submitted before its moment may start, or must fail with its problem."""
         self.is_in_round = False
         self.on_receipt: Callable[[], object] = bool
         """Is called, from any thread, when a receipt may have changed. By default it does nothing."""
         self.stop_sending = threading.Event()
-        """Interrupts the beginning of a round."""
+        """The executor sets this to interrupt the sending in :meth:`begin_round`."""
         self._retries = retries
         self._sender = Sender(project, self.ledger)
         self._reminders = Reminders(project.directory)
@@ -85,21 +102,25 @@ class Mirror:
         """Set while the end of a round waits for the turn. It interrupts a sending, which no task needs any more."""
         self._closing = threading.Event()
         self._sending = Errand("rpcnet mirror", self._send_on_request)
+        """The thread that sends during a round."""
         self._fetching: dict[Remote, Errand] = {}
+        """The thread that fetches from each host during a round."""
         self._outputs_until = 0
         """The submitted tasks need the outputs that were fetched before this moment."""
         self._batches = 0
-        """How many batches of tasks have begun. A ``submit`` counts as one batch."""
-        # That number at the latest sending, and at the beginning of the round.
+        """How many batches of tasks have begun."""
         self._batches_at_sending = 0
+        """The value of ``_batches`` at the latest sending."""
         self._batches_at_round = 0
+        """The value of ``_batches`` when the current round began."""
         self._crashed_at: dict[str, int] = {}
         """The moment of the latest crash of a worker process, by host."""
         self._joining: set[Link] = set()
+        """The links of the hosts that are inside :meth:`join`, so that :meth:`abandon` can close them too."""
         self._taking_part: set[Remote] = set()
         """The hosts of this round, including lost ones."""
         self._unasked: set[Remote] = set()
-        """The hosts that may have changes although no round is going on."""
+        """The hosts that may have unfetched changes between rounds: new hosts, and hosts with a failed transfer."""
         self._settled: list[Remote] = []
         """The hosts whose files were all back when the mirror was closed."""
         self._postponed: list[str] = []
@@ -121,14 +142,16 @@ class Mirror:
     def slot_of(self, host: str) -> str:
         """Return the name of the cache directory in which a host has last had its copies; empty if there is none."""
         remote = self.remotes.get(host)
+        # A prefix has the form `CACHE/SLOT/tree`.
         return remote.prefix.split("/")[-2] if remote is not None and remote.prefix else ""
 
     def join(self, host: str, link: Link) -> list[str]:
-        """Prepare a host, which must get no task before this returns, and none if there are problems."""
+        """Add a host, and return the problems. The host must get no task until then, and none after a problem."""
         remote = Remote(host, link, self.project)
         self._joining.add(link)
         try:
-            # Most files travel without the turn, so that the other hosts go on. A second pass brings the rest.
+            # The first pass copies most files without the turn, so that it does not hold up the other hosts. The second
+            # pass, with the turn, copies what has changed meanwhile.
             if problems := self._catch_up(remote, self._closing):
                 return problems
             with self._turn:
@@ -143,9 +166,10 @@ class Mirror:
         """During a round, fetch what a joining host has left, and send it the script's files. Return the problems."""
         if not (self.is_in_round and remote.prefix) or stop.is_set():
             return []
-        self._collect([remote], Look(is_early=False), expects_leftovers=True)  # The end of the round tries again.
+        # Files that fail to come back are no problem yet, because the end of the round tries again.
+        self._collect([remote], Look(is_early=False), expects_leftovers=True)
         problems = self._commit([remote])
-        # A batch that has begun during this round may need what running tasks have created in place.
+        # The new files of tasks that run in place are usually held back, but a batch that began later may need them.
         in_place = HostsInPlace(self._in_place(), is_for_new_batch=self._batches > self._batches_at_round)
         try:
             failures = _attempts(functools.partial(self._sender.catch_up, remote, stop, in_place))
@@ -173,7 +197,7 @@ class Mirror:
             self._enlist(remote)
 
     def _enlist(self, remote: Remote) -> None:
-        """Let a host take part in the current round."""
+        """Let a host take part in the current round, and leave a note for later runs in case this run is killed."""
         self._taking_part.add(remote)
         if remote.prefix:
             self._reminders.add(remote)
@@ -200,16 +224,19 @@ class Mirror:
 
     @contextlib.contextmanager
     def _all_hosts(self) -> Iterator[list[Remote]]:
-        """Hold the turn and the locks of all hosts, and yield the connected hosts."""
+        """Hold the turn and the locks of all hosts, and yield the connected hosts. Then empty the left-out hosts."""
         with self._turn, contextlib.ExitStack() as locks:
-            for remote in self.remotes.values():  # The thread of a lost one may still be writing.
+            for remote in self.remotes.values():  # also the lost hosts, whose threads may still be writing files
                 locks.enter_context(remote.lock)
             remotes = self._connected()
             yield remotes
             for_each([remote for remote in remotes if remote.is_left_out], self._free)
 
     def open(self) -> list[str]:
-        """Take what earlier runs have left, before the script decides what it still has to compute."""
+        """Start the mirror, and fetch the outputs that earlier runs have left on the hosts. Return the problems.
+
+        This happens before any task is submitted, because a script may skip the tasks whose outputs exist.
+        """
         self._sending.start()
         with self._all_hosts() as remotes:
             problems = self._fetch_all(remotes, expects_leftovers=True) + self._commit(remotes)
@@ -230,12 +257,14 @@ class Mirror:
                 if problems:
                     return problems
             else:
-                # If a cache was cleaned meanwhile, the next tasks would lack those files, and seem to delete them.
+                # Somebody may have cleaned a host's cache since the last round. Ask now, so that the missing files are
+                # sent again. Otherwise the next tasks would lack those files, and would seem to have deleted them.
                 self._collect(self._receivers(), Look(is_early=True), expects_leftovers=self._retries)
             moment = self.ledger.now()
             self._batches_at_round = self._batches_at_sending = self._batches
             if problems := self._send_all():
-                self._unasked.update(remotes)  # A change of a host may be in the way.
+                # A host refuses to overwrite a change of its own, so the next attempt must fetch first.
+                self._unasked.update(remotes)
                 return problems
             for remote in remotes:
                 self._enlist(remote)
@@ -244,6 +273,7 @@ class Mirror:
             return []
 
     def _send_all(self) -> list[str]:
+        """Scan the script's files, send each host what it lacks, and return the problems."""
         if not (receivers := self._receivers()):
             return []
         try:
@@ -254,7 +284,7 @@ class Mirror:
         return self._not_sent(failures, ())
 
     def end_round(self) -> list[str]:
-        """Fetch the remaining changes of all hosts."""
+        """Fetch the remaining changes of all hosts, and return the problems."""
         self._ending.set()
         with self._all_hosts() as remotes:
             self._ending.clear()
@@ -264,6 +294,7 @@ class Mirror:
                 if remote.link.is_closed:
                     problems += self._left_behind(remote)
             self._taking_part.clear()
+            # The next round scans and sends everything, so forget which outputs were held back.
             self._sender.outputs_in_place.release(self.ledger.now())
             return problems
 
@@ -281,15 +312,15 @@ class Mirror:
                     self._unasked.add(remote)
                 elif remote.prefix:
                     self._reminders.remove(remote)
-        if self.ledger.has_released:
+        if self.ledger.has_released:  # Old versions wait to be deleted, which needs a flush of the new versions.
             problems += self._commit(remotes)
         self.ledger.end_round()
         conflicts = self._postponed
         self._postponed = []
-        return list(dict.fromkeys(conflicts + problems))
+        return list(dict.fromkeys(conflicts + problems))  # without duplicates
 
     def _left_behind(self, remote: Remote) -> list[str]:
-        """Report the files of a lost host that may belong to delivered results."""
+        """Warn of the files that were still open on a lost host. Return a problem if it had disputed files."""
         where = f"They are in {remote.place}, until the next run with that host fetches them"
         if names := list(map(self.project.shown, remote.open_files)):
             log.warning("%s was cut off with files that were still open. %s:%s", remote.host, where, listed(names))
@@ -298,7 +329,7 @@ class Mirror:
         return []
 
     def close(self) -> list[str]:
-        """Fetch for the last time."""
+        """Stop the threads, fetch and commit for the last time, and return the problems."""
         self._stop_threads()
         self._ending.set()
         with self._all_hosts() as remotes, contextlib.ExitStack() as parts:
@@ -321,7 +352,7 @@ class Mirror:
             errand.stop()
 
     def late_writes(self) -> list[str]:
-        """After the hosts have ended: report what their processes have written since the last fetch."""
+        """Return a problem for each host whose processes have written after the last fetch. Call it when all ended."""
         return [
             f"{on_one_line(name)} was still written when the workers ended, and is complete only in {remote.place}. "
             "The next run fetches it; close each file before its task returns"
@@ -329,7 +360,7 @@ class Mirror:
             if (name := remote.link.take_last_words())
         ]
 
-    # --- while tasks run: out
+    # --- while tasks run: sending
 
     def note_submission(self, outputs_until: int, *, begins_batch: bool) -> int:
         """Record a submission of tasks, and return its moment.
@@ -344,7 +375,7 @@ class Mirror:
         return self.ledger.now()
 
     def note_outputs_in_place(self, stamps: Mapping[str, str]) -> None:
-        """Note what a chunk has written in the script's directory, which the rest of its batch does not need."""
+        """Note the outputs that tasks have written in place, by name. They are not sent until a later batch begins."""
         self._sender.outputs_in_place.add(stamps, self.ledger.now())
 
     def request_sending(self, moment: int) -> None:
@@ -352,6 +383,7 @@ class Mirror:
         self._sending.request(moment)
 
     def _send_on_request(self, moment: int) -> None:
+        """In the sending thread: send, unless the receipt already covers the requested moment."""
         with self._turn:
             try:
                 if self.is_in_round and self.sent.moment < moment:
@@ -392,7 +424,7 @@ class Mirror:
         self._warn_of_use(failures)
         self.sent = Receipt(moment, "\n".join(self._not_sent(failures, _IN_USE)))
 
-    # --- while tasks run: back
+    # --- while tasks run: fetching
 
     def request_fetch(self, remote: Remote, moment: int) -> None:
         """Ask for a fetch, after which the receipt of a host is later than the moment, unless the host is lost."""
@@ -400,36 +432,47 @@ class Mirror:
             errand.request(moment)
 
     def note_crash(self, host: str) -> None:
-        """Note that a worker process has died, whose finished tasks have results."""
+        """Note that a worker process has died after finishing some tasks, so the next fetch must include their files.
+
+        A host holds back the files of running tasks, and the dead process could not announce that its tasks had ended.
+        """
         self._crashed_at[host] = self.ledger.now()
 
     def _fetch_on_request(self, remote: Remote, moment: int) -> None:
+        """In the thread of a host: fetch, unless its receipt already covers the requested moment."""
         try:
             if remote.receipt.moment < moment:
                 self.fetch_early(remote)
-        except Exception as error:  # as above
+        except Exception as error:  # such as MemoryError; no result may wait forever
             log.exception("the mirror has failed")
             remote.receipt = Receipt(self.ledger.now(), f"the mirror has failed: {error!r}")
         self.on_receipt()
 
     def fetch_early(self, remote: Remote) -> None:
-        """Take the closed files of a host that nobody disputes, and renew its receipt."""
+        """Fetch from a host while tasks run, and renew its receipt.
+
+        Files that are still open stay on the host. So do *disputed* files, of which another machine has a conflicting
+        version; the end of the round decides about those.
+        """
         moment = self.ledger.now()
         failed = self._collect_early(remote)
         disputed = remote.disputed
         if disputed - remote.confirmed_disputes:
-            # A new conflict may be with a task that was lost on another host. The executor repeats such a task by
-            # itself, so the retry's files may come before the news of that loss. Ask the other hosts, and decide again.
+            # There is a new conflict. The script's version may be half a file from a task that was lost on another
+            # host, and this host may have run the retry. The script only learns of that loss when it asks the other
+            # host. So ask all other hosts, and then decide again.
             for_each([other for other in self._connected() if other is not remote], self._collect_early)
             failed = self._collect_early(remote)
+        # Do not ask the other hosts again for the conflicts that have remained.
         remote.confirmed_disputes = disputed & remote.disputed
         if failed is not None:
-            changing = self._lines(failed, tolerated=set(Cause) - {Cause.CHANGED})  # for example a progress file
+            # A file that changes all the time, such as a progress file, must not make the result fail.
+            changing = self._lines(failed, tolerated=set(Cause) - {Cause.CHANGED})
             if changing:
                 log.info("files that running tasks keep changing will come back later:%s", listed(changing))
             receipt = Receipt(moment, "\n".join(self._not_fetched(remote, failed, [Cause.CHANGED])))
             with remote.lock:
-                remote.receipt = max(remote.receipt, receipt)
+                remote.receipt = max(remote.receipt, receipt)  # Another thread may have given a later receipt.
 
     def _collect_early(self, remote: Remote) -> dict[str, Failure] | None:
         """Fetch from one host during a round. Return the failed files; None if the host or the round is gone."""
@@ -440,6 +483,7 @@ class Mirror:
             return self._collect([remote], look, expects_leftovers=self._retries).get(remote)
 
     def _commit_if_due(self, remote: Remote) -> None:
+        """In the thread of a host, about once a second: commit if a fetched file has waited for ``_COMMIT_AFTER``."""
         since = remote.uncommitted_since
         if since is not None and time.monotonic() >= since + _COMMIT_AFTER:
             with remote.lock:
@@ -449,16 +493,18 @@ class Mirror:
     # --- at any time, with the locks of the hosts
 
     def _collect(self, remotes: Sequence[Remote], look: Look, *, expects_leftovers: bool) -> Failures:
-        """Fetch, and return the failures of each host that was not lost."""
+        """Run a ``Collection``, and return the failures of each host that was not lost. Conflicts are postponed."""
 
         def collect() -> Failures:
             if any(remote.link.is_closed and not remote.prefix for remote in self._taking_part.copy()):
+                # A host that worked in place is lost, so any file on the script's disk may be half written.
                 self.ledger.in_place = Origin.INTERRUPTED
             collection = Collection(self.project, self.ledger, look, expects_leftovers=expects_leftovers)
             conflicts = collection.run(remotes)
             self._postponed.extend(conflicts)
             if collection.kept:
-                self._commit(remotes)  # The next sending replaces those versions on their hosts.
+                # The next sending overwrites the losing versions on their hosts, so flush the only other copies first.
+                self._commit(remotes)
             return collection.failed
 
         return _attempts(collect)
@@ -490,6 +536,7 @@ class Mirror:
             log.warning("files that are in use have not gone out, so tasks see older versions:%s", listed(lines))
 
     def _not_sent(self, failures: Failures, tolerated: Sequence[Cause]) -> list[str]:
+        """Return one problem for each host that has not received some files, ignoring the tolerated causes."""
         return [
             f"files cannot be copied to {remote.place}:{listed(lines)}"
             for remote, failed in failures.items()
@@ -497,6 +544,7 @@ class Mirror:
         ]
 
     def _not_fetched(self, remote: Remote, failed: Mapping[str, Failure], tolerated: Sequence[Cause]) -> list[str]:
+        """Return a list with one problem if some files of a host have not come back, ignoring the tolerated causes."""
         lines = self._lines(failed, tolerated)
         return [f"files have not come back from {remote.place}:{listed(lines)}"] if lines else []
 
@@ -516,8 +564,10 @@ def _attempts(transfer: Callable[[], Failures]) -> Failures:
 
 
 def _hosts_with(failures: Failures, cause: Cause) -> list[Remote]:
+    """Return the hosts on which at least one file has failed with the given cause."""
     return [remote for remote, failed in failures.items() if any(failure.cause is cause for failure in failed.values())]
 
 
 def _unlisted(error: OSError) -> str:
+    """Return the problem for an error in scanning the script's own files."""
     return f"the script's files cannot be mirrored: {failure_of(error).text}"

@@ -1,8 +1,10 @@
 """Sends the script's changed files to the hosts.
 
-A host needs a file if the file's *stamp*, a summary of its ``stat``, differs from the stamp in the host's *base*: the
-last version that the host has exchanged with the script. An *output* is a file that a task has written, and that has
-come back from its host. A *moment* is a number that orders submissions, results and transfers.
+The *script* is the user's program, and a *host* is another machine that runs its tasks on copies of its files. A *name*
+is the path of a file on the script's machine. A host needs a file if the file's *stamp*, a summary of its ``stat``,
+differs from the stamp in the host's *base*: the last version that the host has exchanged with the script. An *output*
+is a file that a task has written, and that has come back from its host. A *moment* is a number that orders submissions,
+results and transfers.
 
 The rules of this file:
 
@@ -63,15 +65,19 @@ class Sender:
             self._feed.close()
 
     def _look(self, remotes: Sequence[Remote], *, scans: bool) -> Sight:
+        """Find the script's files that may have changed: from inotify's events, or all files if ``scans`` is true."""
         if self._feed is None:
             self._feed = Feed()
-        # Writes through a memory map have no events.
+        # Writes through a memory map cause no events, so always examine the files that the script has open.
         mapped = filter(self._project.mirrors, map(self._project.without_alias, system.files_open_for_writing("self")))
         with Tree(self._project) as tree:
             return self._feed.look(tree, functools.partial(_digests, remotes), also=mapped, scans=scans)
 
     def send_all(self, remotes: Sequence[Remote], stop: threading.Event) -> Failures:
-        """Make some hosts equal to the script while no task runs. The caller holds their locks."""
+        """Make some hosts equal to the script while no task runs. The caller holds their locks.
+
+        Like the other methods, this returns why some files have failed, and gives up when ``stop`` is set.
+        """
         sight = self._look(remotes, scans=True)
         if others := [self._project.shown(name) for name, stamp in sight.stamps.items() if stamp is OTHER]:
             raise OSError(_OTHERS + listed(others))
@@ -94,7 +100,7 @@ class Sender:
             tree.renew(stamps, functools.partial(_digests, [remote]))
         sight = Sight({name: stamp for name, stamp in stamps.items() if stamp is not OTHER})
         differences = _differences(sight, remote.bases)
-        remote.unchecked.update(differences)
+        remote.unchecked.update(differences)  # The next sending checks these names again, whatever happens here.
         differences = _without(differences, in_place.scratch_files(differences, remote))
         with Progress("sending files") as progress:
             return {remote: _Transfer(self._project, progress, stop, is_early=False).update(remote, differences)}
@@ -112,8 +118,8 @@ class Sender:
         outputs += self.outputs_in_place.release(outputs_until)
         names: dict[Remote, set[str]] = {}  # the candidates of each host
         for remote in remotes:
-            # Take the unchecked names before the look, because only those are certain to be in watched directories. Pop
-            # them one by one, because another thread may add names meanwhile.
+            # Take the names that must be checked even without an event. Do so before the look, because only then are
+            # their directories certain to be watched afterwards. Pop them singly, because other threads add names.
             unchecked = {remote.unchecked.pop() for _ in range(len(remote.unchecked))}
             names[remote] = unchecked.union(outputs)
         failures: Failures = {}
@@ -130,6 +136,7 @@ class Sender:
         # If this look fails, the next look scans everything, and so finds the popped names again.
         sight = self._look(remotes, scans=False)
         for remote in remotes:
+            # After a full scan, all bases are iterated, while another thread may change them.
             bases = remote.bases.copy() if sight.names is None else remote.bases
             names[remote].update(_differences(sight, bases))
         _skip_births(names, in_place)
@@ -143,7 +150,8 @@ class Sender:
         with Tree(self._project) as tree:
             differences = _examined(tree, remote, names)
             needed = {name: stamp for name, stamp in differences.items() if not self._can_wait(remote, name, stamp)}
-            # Even if they are outputs, a file needs its directories, and a directory only goes after its files.
+            # Two kinds of outputs cannot wait after all: the directories above a file that is sent, and the deleted
+            # contents of a directory that is removed.
             parents = {parent for name, stamp in needed.items() if stamp is not None for parent in parents_of(name)}
             mirrored_parents = [name for name in parents if self._project.mirrors(name, is_directory=True)]
             leaving = [name for name, base in _removed(needed, remote.bases).items() if base.digest == DIRECTORY]
@@ -153,12 +161,12 @@ class Sender:
         """Return whether a difference need not be sent now. If it must be checked again later, note that."""
         if name in remote.disputed:
             remote.unchecked.add(name)
-            return True  # The host would refuse it.
+            return True  # The host has a conflicting version, and would refuse the script's.
         if self._ledger.is_arriving(name):
             remote.unchecked.add(name)
             return True  # An output has just got its name, but its result has not been delivered yet.
         if self.outputs_in_place.hold(name, stamp):
-            return True
+            return True  # A task has written it in place, and no later task needs it yet.
         # An unchanged output waits until a task may need it.
         return self._ledger.is_unforwarded(name) and self._ledger.fetched(name, stamp) is not None
 
@@ -186,7 +194,7 @@ class _Transfer:
         return failed
 
     def _send_ends(self, remote: Remote, tree: Tree, stamps: Mapping[str, Stamp]) -> dict[str, Stamp]:
-        """Send the ends of the files that have only grown, and return the others."""
+        """Send just the new end of each file that has only grown, like a log. Return the stamps of the other files."""
         others = dict(stamps)
         for name, stamp in stamps.items():
             if not self._stop.is_set() and self._ends.send(remote, tree, name, stamp):
@@ -203,7 +211,7 @@ class _Transfer:
             if mode is None:  # the content must follow
                 digest = send_file(remote.link, tree, name, stamp, self._count)
             elif stamp.is_file:
-                digest = remote.bases[name].digest
+                digest = remote.bases[name].digest  # The content is unchanged.
             else:
                 digest = tree.digest(name, stamp)
             bases[name] = Base(digest, stamp)
@@ -217,21 +225,22 @@ class _Transfer:
         if not stamp.is_file:
             return Entry(name, stamp, stamp.directory_mode)
         if base is not None and base.stamp.size == stamp.size and not self._stop.is_set():
-            with contextlib.suppress(OSError):  # sending it reports that
+            with contextlib.suppress(OSError):  # The error is reported when the file is sent.
                 if tree.digest(name, stamp) == base.digest:
                     return Entry(name, stamp, tree.mode(name))
         return Entry(name, stamp, None)
 
     def _count(self, size: int) -> None:
+        """Count the bytes of a block that is sent, or interrupt the transfer."""
         if self._stop.is_set():
             raise OSError("the transfer was interrupted")
         self._progress.count(size)
 
 
 def _skip_births(names: Mapping[Remote, set[str]], in_place: HostsInPlace) -> None:
-    """Postpone the files that running tasks have just created in place, without examining them.
+    """Remove from each host's candidates the *births*: the files that running tasks have just created in place.
 
-    A long task may have created thousands, and examining them would delay every sending.
+    This only saves time. A long task may have created thousands, and examining them would delay every sending.
     """
     if all(len(candidates) < _FEW_NAMES for candidates in names.values()):
         return

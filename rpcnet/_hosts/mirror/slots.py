@@ -1,6 +1,7 @@
 """The *slots* in a host's cache: directories that keep the mirrored files between runs, to save sending them again.
 
-A *keeper* is the program that serves one script on a host. Besides the files, a slot has a few small marker files.
+A *host* runs tasks for the user's *script*, and a *keeper* is the program that serves one script there. An *output* is
+a file that a task has written. Besides the mirrored files, a slot has a few small marker files.
 
 The rules of this file:
 
@@ -11,9 +12,10 @@ The rules of this file:
 * A slot has the file ``unfetched`` until a keeper has seen that all its outputs are back. Such slots are taken first,
   so that those outputs are fetched.
 * A slot is *delivering* while a script gets each result together with its files. If the host is lost then, and returns
-  to the same script, any file that is left belongs to a task that has failed or has run again. Any other run must
-  fetch such files. So the file ``delivering`` only counts if it contains the modification time of the file ``used``,
-  which each keeper touches.
+  to the same script, any file that is left belongs to a task that has failed or has run again. So such a file must not
+  count as an output. For any other run of the script, it is an output that must be fetched.
+* The file ``delivering`` marks that state. It contains the modification time of the file ``used``, which each keeper
+  touches, so the mark expires when another keeper uses the slot.
 """
 
 from __future__ import annotations

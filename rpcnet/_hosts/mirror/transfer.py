@@ -21,7 +21,7 @@ from .tree import Tree
 
 _FAILED = "!"
 Count = Callable[[int], object]
-"""Gets the size of each block. It may raise ``OSError`` to give up the file."""
+"""Gets the size of each block. It may raise ``OSError`` to give up the file. The default, ``bool``, does nothing."""
 
 
 def is_digest(end: str) -> bool:
@@ -65,7 +65,7 @@ class Arrival:
             raise Refused(Failure(Cause.__members__.get(cause, Cause.OTHER), text))
 
     def blocks(self, on_complete: Callable[[str], object] = bool) -> Iterator[memoryview]:
-        """Yield the content, and pass on its digest. Raise ``OSError`` unless it is whole."""
+        """Yield the content, and then call ``on_complete`` with its digest. Raise ``OSError`` unless it is whole."""
         digest = xxh3_128()
         while block := self._next():
             digest.update(block)
@@ -76,6 +76,7 @@ class Arrival:
         on_complete(self.digest)
 
     def skip(self) -> None:
+        """Read and discard the rest of the file, so that the link is at the next file."""
         while self._next():
             pass
 

@@ -10,6 +10,7 @@ The rules of this file:
   directory is opened from its parent, without following links.
 * A file is written as a *draft*, which gets its name when it is complete, unless the file is only appended to. A name
   is only changed if it still has the expected stamp.
+* A virtual environment is not mirrored, unless ``mirror=`` lists it.
 * If a file grows while it is read, like a log, only the length in its stamp is read.
 * A write through a memory map only changes the stamp if the page was clean. So an open file is flushed before it is
   read. A tmpfs has no clean pages, so there the contents are compared, and the files that have changed are touched.
@@ -61,7 +62,7 @@ class Attributes(NamedTuple):
     modified: int
     mode: int
     is_mode_chosen: bool = True
-    """Otherwise the umask applies to a new file, and one that is replaced keeps its mode."""
+    """Whether a user or a task has set the mode. If not, a new file obeys the umask, and an old file keeps its mode."""
 
 
 class Old(NamedTuple):
@@ -73,12 +74,16 @@ class Old(NamedTuple):
 
 
 class Tree:
-    """The files of a project below a prefix, for one thread. Leaving its block closes the directory last used."""
+    """The files of a project below a prefix, for one thread.
+
+    It keeps the directory open that it has used last, so use it in a ``with`` block.
+    """
 
     def __init__(self, project: Project, prefix: str = "") -> None:
         self.project = project
         self._prefix = prefix
         self._followed = {} if prefix else project.followed
+        """The real path of each link that ``mirror=`` lists. A host has ordinary files and directories instead."""
         self._opened: tuple[str, int] | None = None
         """The path and the descriptor of the directory that was last used. ``__exit__`` closes it."""
         self._locks = RecordLocks()
@@ -127,7 +132,7 @@ class Tree:
         return descriptor
 
     def descriptor_of(self, directory: str) -> int:
-        """Return a descriptor that is valid until the next call of any method."""
+        """Return a descriptor of a directory, which is valid until the next call of any method."""
         return self._parent(f"{directory}/.")[0]
 
     # --- looking
@@ -152,13 +157,14 @@ class Tree:
         return Stamp.of(status)
 
     def _stamp_of_link(self, name: str) -> Stamp:
-        if name in self._followed:  # A scan has met it in its directory.
+        """Return the stamp of a symbolic link; ``OTHER`` if the link is not mirrored, because of where it leads."""
+        if name in self._followed:  # A listed link stands for its target.
             return Stamp.of(os.lstat(self._followed[name]))
         parent, last = self._parent(name)
         try:
             target = os.readlink(last, dir_fd=parent).removeprefix(self._prefix)
         except OSError as error:
-            if error.errno == errno.EINVAL:  # It has just been replaced.
+            if error.errno == errno.EINVAL:  # Something that is not a link has just replaced it.
                 return Stamp.of(os.lstat(last, dir_fd=parent))
             raise
         return Stamp.of_link(target) if self.project.carries_link(name, target) else OTHER
@@ -260,7 +266,7 @@ class Tree:
         return os.lstat(last, dir_fd=parent).st_mode & 0o777
 
     def is_being_written(self, name: str) -> bool:
-        """Return whether a process had a file open for writing when this was first asked of any file."""
+        """Return whether a process has a file open for writing. Each ``Tree`` lists the open files only once."""
         return self.path_of(name) in self._open_for_writing
 
     def stamp_if_closed(self, name: str) -> Stamp | None:
@@ -273,12 +279,13 @@ class Tree:
             os.close(descriptor)
         if not stamp.is_file:
             raise Refused(CHANGED)
-        if has_writer is None:
+        if has_writer is None:  # The system cannot tell from the descriptor.
             has_writer = self.is_being_written(name)
         return None if has_writer else stamp
 
     @functools.cached_property
     def _open_for_writing(self) -> dict[str, bool]:
+        """The paths that any process has open for writing, each with whether it is open for reading too."""
         return system.files_open_for_writing()
 
     # --- reading
@@ -325,13 +332,14 @@ class Tree:
         yield digest.hexdigest().encode()
 
     def digest(self, name: str, stamp: Stamp, *, may_grow: bool = True) -> str:
+        """Return the hash of a file's content, ``DIRECTORY`` for a directory, or the stamp of anything else."""
         if stamp.is_file:
             [digest] = deque(self.read(name, stamp, may_grow=may_grow), maxlen=1)  # keeps only the last item
             return digest.decode()
         return DIRECTORY if stamp.is_directory else stamp
 
     def clean_pages(self, name: str) -> None:
-        """Make the next write through a memory map change the stamp of a file."""
+        """Flush a file that may be mapped into memory, so that the next write through the map changes its stamp."""
         is_read_too = self._open_for_writing.get(self.path_of(name), False)
         if not is_read_too:
             # A writable map needs a descriptor for reading and writing. A log has none, and flushing it would delay
@@ -361,13 +369,13 @@ class Tree:
             os.close(descriptor)
 
     def write(self, name: str, blocks: Iterable[memoryview], attributes: Attributes, old: Old | None) -> Stamp:
-        """Store a file in place of another, or under a free name, and return its stamp."""
+        """Store a file, and return its stamp. ``old`` is the version to replace; None if the name must be free."""
         with self.draft_beside(name) as draft:
             self.fill(draft, name, blocks, attributes)
             return self.publish(draft, name, old)
 
     def draft_beside(self, name: str) -> Draft:
-        """Return an empty draft for a name, or for any below it. The directories above the name are created."""
+        """Return an empty draft for a name, or for any name below it. The directories above the name are created."""
         self._parent(name, creates=True)
         directory = os.path.dirname(self._prefix or self.path_of(name))
         return Draft(directory, is_on_host=bool(self._prefix))
@@ -414,7 +422,8 @@ class Tree:
                 written = os.write(descriptor, end)
             if os.fstat(descriptor).st_size != stamp.size + written:
                 raise Refused(CHANGED)  # A task has written too, so this is a conflict.
-            if written < len(end):  # as on a full disk; the part would look like the work of a task
+            if written < len(end):
+                # The disk may be full. Undo the partial write, which would look like the work of a task.
                 os.ftruncate(descriptor, stamp.size)
                 os.utime(descriptor, ns=(before.st_atime_ns, stamp.modified))
                 raise OSError("it cannot grow")
@@ -474,6 +483,7 @@ class Tree:
                 raise
 
     def _expect(self, name: str, stamp: Stamp | None) -> None:
+        """Raise ``Refused(CHANGED)`` unless a name has the given stamp. None means that the name must be free."""
         if self.stamp(name) != stamp:
             raise Refused(CHANGED)
 
@@ -496,6 +506,7 @@ class Tree:
 
 
 def _blocks(descriptor: int, size: int) -> Iterator[bytes]:
+    """Read exactly ``size`` bytes in blocks, and raise ``Refused(CHANGED)`` if the file is shorter."""
     while size:
         if not (block := os.read(descriptor, min(size, RECORD_BYTES))):
             raise Refused(CHANGED)
@@ -537,7 +548,8 @@ def _inherit_permissions(descriptor: int, old: os.stat_result) -> None:
     """Give a file the owner and the mode of the file that it replaces, as if a task had overwritten that file."""
     if sys.platform != "win32" and stat.S_ISREG(old.st_mode):
         with contextlib.suppress(OSError):
-            os.fchmod(descriptor, old.st_mode & 0o707)  # If the group cannot be set, no other gets its rights.
+            # Give the group no rights until it is the right group. The user may not be allowed to change that.
+            os.fchmod(descriptor, old.st_mode & 0o707)
             os.fchown(descriptor, -1, old.st_gid)
             os.fchmod(descriptor, old.st_mode & 0o777)
             os.fchown(descriptor, old.st_uid, -1)
