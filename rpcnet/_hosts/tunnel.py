@@ -47,8 +47,9 @@ class Pipe:
     """
 
     def __init__(self, *, is_input: bool) -> None:
-        ends = os.pipe()
-        self._descriptor, self.theirs = reversed(ends) if is_input else ends
+        reading, writing = os.pipe()
+        self._descriptor = writing if is_input else reading
+        self.theirs = reading if is_input else writing
         if sys.platform != "win32":  # pragma: no branch: for mypy
             os.set_blocking(self._descriptor, False)
         self._queued: deque[bytes | memoryview] = deque()

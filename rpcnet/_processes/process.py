@@ -37,6 +37,7 @@ import errno
 import logging
 import math
 import os
+import re
 import signal
 import sys
 from collections import Counter, defaultdict
@@ -83,6 +84,8 @@ _EXIT_TIMEOUT = 5.0
 _KILLED = -9
 """The exit code after SIGKILL."""
 _OVERDUE = "was killed, because its task did not end within task_timeout"
+_RAISED = re.compile(r"^  .*\n([\w.]+)(?=:|$)", re.MULTILINE)
+"""Finds the class of an exception below its traceback."""
 
 
 class NotStarted(RpcNetError):
@@ -787,6 +790,19 @@ class WorkerProcess:
         self._on_change(self)
         if self.stalled_since is not None and not self._claims.unclaimed:
             self._end_stall()  # The process runs, and no call waits for it.
+
+
+def why_not_started(process: WorkerProcess | None) -> str:
+    """Describe a failed start for a caller. The traceback and the text of an exception are only for the log."""
+    if process is None:
+        return "a new worker process was not started"
+    if process.is_misconfigured:
+        return f"the new {process} cannot start: {process.failure}"
+    if "\n" not in process.failure:
+        return f"the new {process} {process.failure}"
+    classes = _RAISED.findall(process.failure)
+    raised = classes[-1] if classes else "an exception"
+    return f"the new {process} has failed with {raised}, whose traceback is in the node's log"
 
 
 def cause_of_exit(code: int) -> str:

@@ -57,7 +57,6 @@ import contextlib
 import logging
 import math
 import os
-import re
 import subprocess
 import sys
 from collections import Counter
@@ -94,7 +93,7 @@ from .json_descriptions import JsonDescriptions
 from .launching import Launcher, spawn
 from .logs import log_levels
 from .placement import Placement
-from .process import Route, SentCall, State, WorkerProcess
+from .process import Route, SentCall, State, WorkerProcess, why_not_started
 from .process_socket import Message
 from .random_states import RandomStates
 from .socket_reader import SocketReader
@@ -112,8 +111,6 @@ _STABLE_AFTER = 10.0
 """A process that has been ready for this many seconds resets the backoff of restarts."""
 _MAX_FAILED_STARTS = 5
 _MAX_RECENT_CODE = 16
-_RAISED = re.compile(r"^  .*\n([\w.]+)(?=:|$)", re.MULTILINE)
-"""Finds the class of an exception below its traceback."""
 
 
 @attrs.define(eq=False)
@@ -649,8 +646,10 @@ class PoolSupervisor:
 
     def _can_stop_early(self, process: WorkerProcess) -> bool:
         """Return whether an idle spent process may stop before its successor has been started."""
-        if process.calls or process.owns_keys or not self._is_spent(process):
+        if process.calls or not self._is_spent(process):
             return False
+        if process.owns_keys:
+            return False  # Its keys would have to move to other processes until the successor is ready.
         others = [other for other in self._processes if other is not process]
         has_successor = any(other.index == process.index for other in others)
         is_last = not any(_state_of(other) == "ready" and not other.not_ready for other in others)
@@ -683,7 +682,7 @@ class PoolSupervisor:
                 # With the new arguments, a process that crashes later could not restart either.
                 self.settings._arguments = self._working_arguments  # noqa: SLF001 - as above
                 log.error("the reload of %s has stopped; the remaining processes keep running", self.settings.app)
-                self._end_reload(f"{_why_not_started(slot.last_failed)}; the old processes keep running")
+                self._end_reload(f"{why_not_started(slot.last_failed)}; the old processes keep running")
                 return
         self._working_arguments = arguments
         digests = " and ".join(f"{digest:08x}" for digest in self.code())
@@ -931,19 +930,6 @@ class PoolSupervisor:
         self._limit(process)
         if len(process.cancelled) == len(process.calls) or now >= process.kill_at:
             process.kill(f"was killed, because {reason}")
-
-
-def _why_not_started(process: WorkerProcess | None) -> str:
-    """Describe a failed start for a caller. The traceback and the text of an exception are only for the log."""
-    if process is None:
-        return "a new worker process was not started"
-    if process.is_misconfigured:
-        return f"the new {process} cannot start: {process.failure}"
-    if "\n" not in process.failure:
-        return f"the new {process} {process.failure}"
-    classes = _RAISED.findall(process.failure)
-    raised = classes[-1] if classes else "an exception"
-    return f"the new {process} has failed with {raised}, whose traceback is in the node's log"
 
 
 def _have_different_files(codes: Iterable[Code]) -> bool:

@@ -127,4 +127,5 @@ def _resident_bytes() -> int:
             return (int(sizes[b"VmRSS"]) - int(sizes.get(b"RssFile", 0))) * 1024
     import resource  # noqa: PLC0415 - Windows has no worker processes, but imports this file
 
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
+    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    return peak if sys.platform == "darwin" else peak * 1024  # macOS reports bytes, and other systems KiB

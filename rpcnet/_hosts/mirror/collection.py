@@ -321,7 +321,8 @@ class Collection:
             for host, action in actions.items():
                 if action is Action.KEEP and changes[host].digest == DIRECTORY:
                     refused_directories.add(name)
-                if not (self._look.is_early and must_wait(changes[host], action)):
+                waits_for_last_task = self._look.is_early and must_wait(changes[host], action)
+                if not waits_for_last_task:
                     self._visits[host].actions[name] = action
                 elif action is Action.KEEP:
                     self._visits[host].disputed.add(name)
@@ -356,8 +357,10 @@ class Collection:
         stamps: dict[str, Stamp | None] = {}
         for name in sorted(self._changes):
             try:
-                has_parent = stamps.get(name.rpartition("/")[0], DIRECTORY) is not None
-                stamp = tree.stamp(name, if_blocked=OTHER) if has_parent else None
+                # If the parent is already known to be missing, the name is free too, and needs no system call.
+                parent = name.rpartition("/")[0]
+                is_parent_missing = parent in stamps and stamps[parent] is None
+                stamp = None if is_parent_missing else tree.stamp(name, if_blocked=OTHER)
                 stamps[name] = OTHER if stamp is None and self._is_unwanted(tree, name) else stamp
             except OSError as error:
                 self._fail(name, error)

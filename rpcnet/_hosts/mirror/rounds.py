@@ -178,7 +178,9 @@ class Mirror:
         if _hosts_with(failures, Cause.NO_ROOM):
             self._free(remote)
         self._warn_of_use(failures)
-        return [] if stop.is_set() else problems + self._not_sent(failures, (Cause.CHANGED, Cause.LOCKED))
+        if stop.is_set():
+            return []  # The round or the mirror ends, which has interrupted the transfer.
+        return problems + self._not_sent(failures, tolerated=(Cause.CHANGED, Cause.LOCKED))
 
     def _add(self, remote: Remote) -> None:
         """Add a host in place of its earlier connection, and start the thread that fetches from it."""
@@ -281,7 +283,7 @@ class Mirror:
         except OSError as error:
             return [_unlisted(error)]
         self._leave_out_full(failures)
-        return self._not_sent(failures, ())
+        return self._not_sent(failures, tolerated=())
 
     def end_round(self) -> list[str]:
         """Fetch the remaining changes of all hosts, and return the problems."""
@@ -306,8 +308,8 @@ class Mirror:
         if any(remote.prefix for remote in remotes):
             failures = self._collect(remotes, Look(is_early=False), expects_leftovers=expects_leftovers)
             for remote, failed in failures.items():
-                remote.receipt = Receipt(moment)  # The caller has the problems.
-                problems += self._not_fetched(remote, failed, ())
+                remote.receipt = Receipt(moment)  # without a problem, because this method returns the problems
+                problems += self._not_fetched(remote, failed, tolerated=())
                 if failed:
                     self._unasked.add(remote)
                 elif remote.prefix:
@@ -422,7 +424,7 @@ class Mirror:
             return
         self._leave_out_full(failures)
         self._warn_of_use(failures)
-        self.sent = Receipt(moment, "\n".join(self._not_sent(failures, _IN_USE)))
+        self.sent = Receipt(moment, "\n".join(self._not_sent(failures, tolerated=_IN_USE)))
 
     # --- while tasks run: fetching
 
@@ -470,7 +472,7 @@ class Mirror:
             changing = self._lines(failed, tolerated=set(Cause) - {Cause.CHANGED})
             if changing:
                 log.info("files that running tasks keep changing will come back later:%s", listed(changing))
-            receipt = Receipt(moment, "\n".join(self._not_fetched(remote, failed, [Cause.CHANGED])))
+            receipt = Receipt(moment, "\n".join(self._not_fetched(remote, failed, tolerated=[Cause.CHANGED])))
             with remote.lock:
                 remote.receipt = max(remote.receipt, receipt)  # Another thread may have given a later receipt.
 
