@@ -28,21 +28,11 @@ import attrs
 
 from rpcnet._core.schemas.schema import class_names, describe_type
 from rpcnet._types.aliases import is_alias
-from rpcnet._types.annotations import (
-    Annotation,
-    describe,
-    extra_of,
-    is_secret,
-    parts,
-    root_of,
-    sent_literal,
-    strip,
-    union_members,
-    union_tags,
-)
+from rpcnet._types.annotations import describe, extra_of, is_secret, parts, root_of, union_members, union_tags
 from rpcnet._types.core_schemas import CoreSchema
 from rpcnet._types.custom_types import CUSTOM_TYPES
 from rpcnet._types.forms import Form
+from rpcnet._types.levels import Annotation, sent_literal, strip
 from rpcnet._types.pydantic_kinds import is_root_model
 from rpcnet.service import MethodDefinition, Parameter, ServiceDefinition
 

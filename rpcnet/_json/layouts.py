@@ -15,12 +15,14 @@ from typing import Any
 
 import attrs
 
-from rpcnet._types.annotations import CACHE_CLEARERS, Annotation, fields_of, is_secret, parts
+from rpcnet._types.annotation_cache import CACHE_CLEARERS
+from rpcnet._types.annotations import fields_of, is_secret, parts
 from rpcnet._types.constraints import is_field_info
 from rpcnet._types.core_schemas import CoreSchema
 from rpcnet._types.delegation import is_partly_typed
 from rpcnet._types.fields import Field
 from rpcnet._types.forms import Form
+from rpcnet._types.levels import Annotation
 
 from .libraries import (
     adapter_of,

@@ -21,12 +21,15 @@ from typing import Annotated, Any
 import attrs
 
 from rpcnet._types.aliases import QUALIFIERS, alias_value, filled, is_alias
-from rpcnet._types.annotations import CACHE_CLEARERS, Annotation, fields_of, parts, written_hints
+from rpcnet._types.annotation_cache import CACHE_CLEARERS
+from rpcnet._types.annotations import fields_of, parts
 from rpcnet._types.arrays import is_array, nested_lists, python_number
 from rpcnet._types.constraints import is_field_info
 from rpcnet._types.core_schemas import CoreSchema, is_foreign_hook, schema_parts
 from rpcnet._types.custom_types import CUSTOM_TYPES, custom_type_of
+from rpcnet._types.field_hints import written_hints
 from rpcnet._types.forms import Form
+from rpcnet._types.levels import Annotation
 from rpcnet._types.models import read_model
 from rpcnet._types.pydantic_classes import HIDES_NOTHING, validates_by_name
 from rpcnet._types.pydantic_kinds import has_validator

@@ -28,13 +28,14 @@ from rpcnet._core.codec.collisions import MAX_COLLISIONS
 from rpcnet._core.codec.conversion import Conversions, members_by_wire
 from rpcnet._core.codec.copies import copied
 from rpcnet._core.codec.scalars import Conversion, Mismatch
-from rpcnet._types.annotations import Annotation, describe, extra_of, fields_of, parts, strip, union_members, union_tags
+from rpcnet._types.annotations import describe, extra_of, fields_of, parts, union_members, union_tags
 from rpcnet._types.constraints import for_pydantic, has_input_validator
 from rpcnet._types.core_schemas import CoreSchema, gets_input
 from rpcnet._types.delegation import check_lengths
 from rpcnet._types.fields import UNSET_KEY
 from rpcnet._types.forms import Form
 from rpcnet._types.input_keys import copied_data
+from rpcnet._types.levels import Annotation, strip
 from rpcnet._types.pydantic_classes import class_parts, encoders_of, runs_code, validates_by_name
 from rpcnet._types.pydantic_kinds import has_validator, is_root_model
 from rpcnet._types.rows import is_row_class

@@ -27,11 +27,12 @@ from typing import Any
 from rpcnet._core.codec.collisions import MAX_COLLISIONS, check_elements, check_keys
 from rpcnet._core.codec.copies import copied, difference
 from rpcnet._core.codec.scalars import Mismatch
-from rpcnet._types.annotations import Annotation, describe, parts, root_of, runtime_types, sent_literal, union_tags
+from rpcnet._types.annotations import describe, parts, root_of, runtime_types, union_tags
 from rpcnet._types.core_schemas import CoreSchema, containers_in, schema_parts
 from rpcnet._types.forms import Form
 from rpcnet._types.input_keys import copied_data, has_ambiguous_keys, input_keys
 from rpcnet._types.iterables import with_lists
+from rpcnet._types.levels import Annotation, sent_literal
 from rpcnet._types.models import explain, is_typed_dict
 from rpcnet._types.pydantic_kinds import is_root_model
 from rpcnet._types.spellings import Spellings

@@ -23,11 +23,12 @@ from collections.abc import Collection, Iterator
 from types import CellType, CodeType, FunctionType
 from typing import Any
 
-from rpcnet._types.annotations import Annotation, fields_of, parts, show, strip
+from rpcnet._types.annotations import fields_of, parts
 from rpcnet._types.constraints import for_pydantic
 from rpcnet._types.core_schemas import CoreSchema, Schema, field_schemas, gets_input, input_paths, schema_parts
 from rpcnet._types.forms import Form
 from rpcnet._types.input_keys import input_keys
+from rpcnet._types.levels import Annotation, show, strip
 from rpcnet._types.pydantic_kinds import has_validator
 from rpcnet._util.introspection import signature_of
 from rpcnet.errors import ConfigError

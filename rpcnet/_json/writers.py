@@ -29,20 +29,12 @@ import attrs
 from rpcnet._core.codec.conversion import Conversions, members_by_class
 from rpcnet._core.codec.durations import duration_text
 from rpcnet._core.codec.scalars import Mismatch
-from rpcnet._types.annotations import (
-    Annotation,
-    describe,
-    extra_of,
-    is_secret,
-    parts,
-    sent_literal,
-    shared_types,
-    union_tags,
-)
+from rpcnet._types.annotations import describe, extra_of, is_secret, parts, shared_types, union_tags
 from rpcnet._types.arrays import python_number
 from rpcnet._types.custom_types import CUSTOM_TYPES
 from rpcnet._types.fields import is_default
 from rpcnet._types.forms import Form
+from rpcnet._types.levels import Annotation, sent_literal
 from rpcnet._types.models import is_typed_dict
 from rpcnet._types.pydantic_kinds import field_reader, is_root_model
 from rpcnet._types.text_types import text_type

@@ -34,12 +34,13 @@ from typing import Any, Protocol, TypeAlias, TypeVar, overload
 
 import attrs
 
-from rpcnet._types.annotations import describe, is_stream, show, strip, union_members
+from rpcnet._types.annotations import describe, union_members
 from rpcnet._types.arrays import read_array_type
 from rpcnet._types.constraints import is_field_info
 from rpcnet._types.custom_types import is_library_type, sent_as
 from rpcnet._types.fields import Unsupported, evaluate_hints
 from rpcnet._types.forms import Form
+from rpcnet._types.levels import is_stream, show, strip
 from rpcnet._util.checks import check_whole
 from rpcnet._util.introspection import signature_of
 from rpcnet.errors import ConfigError, Internal

@@ -40,8 +40,8 @@ from typing import Any
 
 import trio
 
-from rpcnet._types.annotations import is_plain_stream, is_stream
 from rpcnet._types.fields import evaluate_hints
+from rpcnet._types.levels import is_plain_stream, is_stream
 from rpcnet._util.blocks import Block
 from rpcnet._util.introspection import own_annotations
 from rpcnet._util.threads import Portal, in_asyncio_task, in_event_loop, run_in_thread, run_with_portal

@@ -25,11 +25,12 @@ from typing import Any
 
 import attrs
 
-from rpcnet._types.annotations import class_fields, describe, fields_of, show, union_members, union_tags, wire_types
+from rpcnet._types.annotations import class_fields, describe, fields_of, union_members, union_tags, wire_types
 from rpcnet._types.arrays import python_number
 from rpcnet._types.custom_types import is_message_type
 from rpcnet._types.fields import Unsupported
 from rpcnet._types.forms import Form
+from rpcnet._types.levels import show
 from rpcnet._types.pydantic_kinds import is_root_model
 from rpcnet._util.checks import is_whole_number
 from rpcnet.errors import ConfigError

@@ -30,17 +30,10 @@ from typing import Any, NamedTuple
 
 import attrs
 
-from rpcnet._types.annotations import (
-    Unsupported,
-    check_annotation,
-    class_fields,
-    is_plain_stream,
-    is_stream,
-    show,
-    strip,
-)
+from rpcnet._types.annotations import check_annotation, class_fields
 from rpcnet._types.constraints import is_dependency, is_field_info, with_constraints
-from rpcnet._types.fields import evaluate_hints, read_fields
+from rpcnet._types.fields import Unsupported, evaluate_hints, read_fields
+from rpcnet._types.levels import is_plain_stream, is_stream, show, strip
 from rpcnet._util.introspection import own_annotations, signature_of
 from rpcnet.errors import ApplicationError, ConfigError
 from rpcnet.selectors import Selector

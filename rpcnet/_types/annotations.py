@@ -50,7 +50,7 @@ import attrs
 from rpcnet.errors import ConfigError
 
 from .aliases import filled, without_alias
-from .annotation_cache import CACHE_CLEARERS, cached_by_identity, forget_annotations
+from .annotation_cache import cached_by_identity, forget_annotations
 from .arrays import TypedArray, read_array_type
 from .constraints import Constraint, with_constraints
 from .custom_types import CUSTOM_TYPES, is_library_scalar, is_library_type, is_message_type
@@ -68,15 +68,11 @@ from .field_hints import constrained_fields, written_hints
 from .fields import Field, Unsupported, read_fields
 from .forms import Form
 from .levels import (
-    COLLECTIONS,
-    LEAF_TYPES,
     PLAIN_TYPES,
     STREAM_IS_NO_VALUE,
     Annotation,
-    collection_maker,
     describe_single_type,
     has_fields,
-    is_plain_stream,
     is_stream,
     long_tag,
     replacement_advice,
@@ -87,39 +83,6 @@ from .levels import (
 from .models import is_typed_dict, model_of, read_model
 from .pydantic_kinds import is_pydantic_dataclass, is_pydantic_model, is_root_model
 from .text_types import text_type
-
-__all__ = [
-    "CACHE_CLEARERS",
-    "COLLECTIONS",
-    "LEAF_TYPES",
-    "PLAIN_TYPES",
-    "Annotation",
-    "Form",
-    "Forwarded",
-    "Unsupported",
-    "check_annotation",
-    "class_fields",
-    "collection_maker",
-    "describe",
-    "extra_of",
-    "fields_of",
-    "forget_annotations",
-    "is_basic",
-    "is_plain_stream",
-    "is_secret",
-    "is_stream",
-    "parts",
-    "root_of",
-    "runtime_types",
-    "sent_literal",
-    "shared_types",
-    "show",
-    "strip",
-    "union_members",
-    "union_tags",
-    "wire_types",
-    "written_hints",
-]
 
 _LITERAL_TYPES = (*PLAIN_TYPES, enum.Enum)
 _KEY_FORMS = (Form.ANY, Form.PLAIN, Form.LEAF, Form.ENUM, Form.LITERAL)

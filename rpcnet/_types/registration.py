@@ -19,9 +19,11 @@ import attrs
 
 from rpcnet.errors import ConfigError
 
-from .annotations import check_annotation, forget_annotations, is_basic, is_stream, show
+from .annotation_cache import forget_annotations
+from .annotations import check_annotation, is_basic
 from .constraints import with_constraints
 from .custom_types import CUSTOM_TYPES, CustomType, is_library_type
+from .levels import is_stream, show
 
 T = TypeVar("T")
 _origins: dict[type, tuple[str, str | None, str | None]] = {}

@@ -11,7 +11,7 @@ import attrs
 
 from rpcnet._core.codec.method_codec import MethodCodec, compile_method, compile_service
 from rpcnet._net.quic.engines import _installed_codec
-from rpcnet._types.annotations import strip
+from rpcnet._types.levels import strip
 from rpcnet.errors import ApplicationError
 from rpcnet.service import MethodDefinition, Parameter, Shape, definition_of, rpc, service
 

@@ -17,7 +17,7 @@ from rpcnet._core.codec.method_codec import MethodCodec
 from rpcnet._core.schemas.compatibility import differences
 from rpcnet._core.schemas.contracts import schema_hash
 from rpcnet._core.schemas.schema import describe_method
-from rpcnet._types.annotations import show
+from rpcnet._types.levels import show
 from rpcnet.errors import Internal, InvalidArgument
 
 

@@ -20,7 +20,7 @@ from typing import Any
 import cbor2
 
 from rpcnet._core.codec import plans
-from rpcnet._types.annotations import Annotation
+from rpcnet._types.levels import Annotation
 
 from .cbor import reader
 from .scalars import Conversion

@@ -23,8 +23,9 @@ import contextlib
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from rpcnet._types.annotations import Annotation, fields_of
+from rpcnet._types.annotations import fields_of
 from rpcnet._types.fields import EXTRA_KEY, UNSET_KEY, Field, Model
+from rpcnet._types.levels import Annotation
 from rpcnet._types.models import explain, is_typed_dict, model_of, same_classes
 from rpcnet._types.pydantic_kinds import is_root_model
 from rpcnet._types.rows import is_row_class, row_problem

@@ -31,17 +31,12 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
 from rpcnet._types.annotations import (
-    COLLECTIONS,
-    Annotation,
     Forwarded,
-    collection_maker,
     describe,
     extra_of,
     is_secret,
     parts,
     runtime_types,
-    show,
-    strip,
     union_members,
     union_tags,
     wire_types,
@@ -51,6 +46,7 @@ from rpcnet._types.constraints import constraints_of
 from rpcnet._types.custom_types import CUSTOM_TYPES, is_library_scalar
 from rpcnet._types.fields import UNSET_KEY
 from rpcnet._types.forms import Form
+from rpcnet._types.levels import COLLECTIONS, Annotation, collection_maker, show, strip
 from rpcnet._types.models import same_classes
 
 from .bulky import Bulky, checkpoint, paced

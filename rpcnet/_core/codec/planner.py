@@ -33,16 +33,11 @@ import cbor2
 
 from rpcnet._core.codec import plans
 from rpcnet._types.annotations import (
-    LEAF_TYPES,
-    PLAIN_TYPES,
-    Annotation,
     describe,
     fields_of,
     parts,
     runtime_types,
-    sent_literal,
     shared_types,
-    strip,
     union_members,
     union_tags,
     wire_types,
@@ -53,6 +48,7 @@ from rpcnet._types.custom_types import CUSTOM_TYPES, is_message_type
 from rpcnet._types.fields import Field, Model, caches_hash, is_default, read_fields
 from rpcnet._types.flags import has_own_missing
 from rpcnet._types.forms import Form
+from rpcnet._types.levels import LEAF_TYPES, PLAIN_TYPES, Annotation, sent_literal, strip
 from rpcnet._types.models import is_model, is_typed_dict, model_of, same_classes
 from rpcnet._types.pydantic_classes import has_iterators, validator_of
 from rpcnet._types.pydantic_kinds import is_root_model

@@ -23,9 +23,9 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from rpcnet._types.annotations import COLLECTIONS
 from rpcnet._types.arrays import is_array
 from rpcnet._types.custom_types import CustomType, custom_type_of
+from rpcnet._types.levels import COLLECTIONS
 from rpcnet._types.models import is_model
 
 from .buffer_copies import LONG_BUFFER, own_copy, shared_copy

@@ -35,7 +35,6 @@ from typing import Any, cast
 
 import attrs
 
-from rpcnet._types.annotations import PLAIN_TYPES, Annotation, sent_literal, show
 from rpcnet._types.arrays import (
     EncodedArray,
     TypedArray,
@@ -50,6 +49,7 @@ from rpcnet._types.constraints import Constraint
 from rpcnet._types.custom_types import is_message_type
 from rpcnet._types.fields import UNSET_KEY
 from rpcnet._types.flags import bound_combinations
+from rpcnet._types.levels import PLAIN_TYPES, Annotation, sent_literal, show
 from rpcnet._types.models import explain
 from rpcnet._types.text_types import TextType, text_type
 from rpcnet._types.time_zones import read_zoned

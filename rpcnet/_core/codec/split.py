@@ -34,9 +34,10 @@ from typing import Any, cast
 import attrs
 
 from rpcnet._core.codec import plans
-from rpcnet._types.annotations import Annotation, describe, fields_of
+from rpcnet._types.annotations import describe, fields_of
 from rpcnet._types.fields import UNSET_KEY
 from rpcnet._types.forms import Form
+from rpcnet._types.levels import Annotation
 from rpcnet._types.pydantic_kinds import is_root_model
 
 from .array_plans import read_packed

@@ -36,8 +36,6 @@ from rpcnet._core.codec.conversion import Conversions
 from rpcnet._core.codec.scalars import Conversion, Mismatch, is_closed_flag
 from rpcnet._services.keys import KeyRule
 from rpcnet._types.annotations import (
-    LEAF_TYPES,
-    Annotation,
     class_fields,
     describe,
     extra_of,
@@ -46,7 +44,6 @@ from rpcnet._types.annotations import (
     older_annotation,
     parts,
     root_of,
-    sent_literal,
     shared_types,
     union_tags,
     wire_types,
@@ -55,6 +52,7 @@ from rpcnet._types.arrays import ALL_ELEMENTS, ArrayType
 from rpcnet._types.custom_types import CUSTOM_TYPES
 from rpcnet._types.fields import Field
 from rpcnet._types.forms import Form
+from rpcnet._types.levels import LEAF_TYPES, Annotation, sent_literal
 from rpcnet._types.pydantic_kinds import is_root_model
 from rpcnet.service import MethodDefinition, Parameter, Requirement, ServiceDefinition
 

@@ -31,20 +31,12 @@ from random import Random
 from typing import TYPE_CHECKING, Any, cast
 
 from rpcnet._core.codec.copies import copied
-from rpcnet._types.annotations import (
-    COLLECTIONS,
-    Annotation,
-    collection_maker,
-    describe,
-    fields_of,
-    runtime_types,
-    shared_types,
-    union_members,
-)
+from rpcnet._types.annotations import describe, fields_of, runtime_types, shared_types, union_members
 from rpcnet._types.arrays import ELEMENTS, ArrayType, TypedArray, make_array, pack_array
 from rpcnet._types.constraints import Constraint, constraints_of
 from rpcnet._types.custom_types import CUSTOM_TYPES, is_message_type
 from rpcnet._types.forms import Form
+from rpcnet._types.levels import COLLECTIONS, Annotation, collection_maker
 from rpcnet._types.models import read_model
 from rpcnet._types.text_types import TextType, text_type
 from rpcnet.errors import ConfigError

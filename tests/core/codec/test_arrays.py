@@ -27,8 +27,9 @@ from rpcnet._core.schemas.cddl import to_cddl
 from rpcnet._core.schemas.compatibility import differences
 from rpcnet._core.schemas.schema import describe_method, read_description
 from rpcnet._services.keys import key_text
-from rpcnet._types.annotations import Forwarded, check_annotation, show
+from rpcnet._types.annotations import Forwarded, check_annotation
 from rpcnet._types.arrays import pack_array
+from rpcnet._types.levels import show
 from rpcnet.errors import ConfigError, InvalidArgument, ResourceExhausted
 
 np = pytest.importorskip("numpy")

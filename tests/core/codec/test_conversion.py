@@ -32,7 +32,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rpcnet._core.codec.method_codec import MethodCodec
-from rpcnet._types.annotations import check_annotation, show
+from rpcnet._types.annotations import check_annotation
+from rpcnet._types.levels import show
 from rpcnet.errors import Internal, InvalidArgument
 
 PLAIN_SCALARS: list[tuple[Any, st.SearchStrategy[Any]]] = [

@@ -27,7 +27,8 @@ from _versions import (
 from rpcnet._core.schemas.compatibility import differences
 from rpcnet._core.schemas.contracts import schema_hash
 from rpcnet._core.schemas.schema import describe_method
-from rpcnet._types.annotations import check_annotation, show
+from rpcnet._types.annotations import check_annotation
+from rpcnet._types.levels import show
 from rpcnet.errors import ConfigError, InvalidArgument
 
 msgspec = pytest.importorskip("msgspec")

@@ -18,7 +18,7 @@ from _versions import TABLE, generic, version
 from rpcnet._core.codec.method_codec import MethodCodec
 from rpcnet._core.schemas.cddl import to_cddl
 from rpcnet._core.schemas.schema import describe_method, describe_service
-from rpcnet._types.annotations import show
+from rpcnet._types.levels import show
 from rpcnet.errors import ApplicationError
 from rpcnet.service import definition_of, rpc, service
 

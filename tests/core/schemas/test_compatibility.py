@@ -30,7 +30,8 @@ from rpcnet._core.codec.method_codec import compile_method
 from rpcnet._core.schemas.compatibility import MAX_PROBLEMS, differences
 from rpcnet._core.schemas.contracts import schema_hash
 from rpcnet._core.schemas.schema import describe_method
-from rpcnet._types.annotations import check_annotation, show
+from rpcnet._types.annotations import check_annotation
+from rpcnet._types.levels import show
 from rpcnet.errors import ApplicationError, ConfigError, InvalidArgument
 from rpcnet.service import MethodDefinition, Parameter, Shape
 

@@ -33,7 +33,8 @@ from rpcnet._core.codec.method_codec import compile_service
 from rpcnet._core.schemas.cddl import to_cddl
 from rpcnet._core.schemas.compatibility import Changes, changes, differences
 from rpcnet._core.schemas.schema import describe_method, describe_service
-from rpcnet._types.annotations import check_annotation, forget_annotations
+from rpcnet._types.annotation_cache import forget_annotations
+from rpcnet._types.annotations import check_annotation
 from rpcnet._types.constraints import with_constraints
 from rpcnet.errors import ConfigError, InvalidArgument
 from rpcnet.service import Kind, definition_of, implementation_of, rpc, service
