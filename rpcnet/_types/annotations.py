@@ -9,7 +9,8 @@ questions about an annotation, and they get the answers from this module. For ``
     parts(list[Job | None])       the list, the union, Job, the types of its fields, and None
 
 The file has three sections: unions, the fields of classes, and the walk through all levels. They call each other
-recursively, which is why they share a file. ``levels.py`` describes the annotations that need no recursion.
+recursively, which is why they share a file. ``levels.py`` defines :class:`Annotation`, and describes the annotations
+that need no recursion. A *part* of an annotation is the annotation itself, or any type inside it.
 
 The rules of this file:
 
@@ -23,11 +24,8 @@ The rules of this file:
   As a key or in a set, ``Any`` means one of the ``PLAIN_TYPES``.
 * A stream is not a value: it can only be a whole parameter or the whole result, and its items are values. In a field,
   an ``Iterable`` means a ``Sequence``.
-* pydantic classes and typed dicts may have fields that rpcnet cannot convert. An *opaque* member of a union, such as a
-  function, is left out. A *delegated* field is sent as the JSON data that pydantic writes. See ``delegation.py``.
-* Nodes of different rpcnet versions call each other. So a field keeps its *released encoding*, the form in which
-  released versions send it, even where this version could send more. A *recent* type is a type that 0.4.0 could not
-  send: a class of another library (a data frame, a numpy scalar, a protobuf message), or an array of text.
+* A class may have fields that rpcnet cannot convert, or that it must send as older versions did. Such a field is sent
+  with another annotation than its class declares. The section on the fields of classes begins with the details.
 * Results are cached until ``register_type`` is called, because a registration changes what annotations mean.
 """
 
@@ -303,6 +301,22 @@ def runtime_types(annotation: Any) -> tuple[type, ...]:
 
 
 # --- the fields of classes
+#
+# There are two reasons why a field may be sent with another annotation than its class declares.
+#
+# 1. rpcnet cannot convert a part of the annotation. Users often cannot change a class, for example one from an SDK, so
+#    one exotic field should not make it unusable. There are two remedies, which `delegation.py` implements:
+#    * The field is *narrowed*: the exotic members of its unions are left out, so `str | Callable` is sent as `str`.
+#      A type is *opaque* if not even pydantic can serialize it, like that function.
+#    * In a pydantic class, the field is *delegated*: it is sent as the JSON data that pydantic writes for it.
+#
+# 2. Nodes of different rpcnet versions call each other. If a released version narrows or delegates a field, this
+#    version must do the same, even if it has since learned to convert the field. That is the *released encoding*.
+#    It concerns the *recent* types, which 0.4.0 could not send. These are arrays of text, and the *library types*:
+#    data frames and the like, the scalars of numpy and pandas, and protobuf messages.
+#
+# In the functions below, `rest` is what `without_opaque` leaves of an annotation after it has removed some types from
+# the unions. If it has removed nothing, `rest` is the same object. If nothing is left, `rest` is `OPAQUE`.
 
 _FIELDS: weakref.WeakKeyDictionary[type, dict[str, Field]] = weakref.WeakKeyDictionary()
 """The cache of :func:`class_fields`."""
@@ -340,7 +354,7 @@ def fields_of(described: Annotation) -> Mapping[str, Field]:
 
 
 _adapting: ContextVar[tuple[Annotation, ...]] = ContextVar("rpcnet classes that are being read", default=())
-"""The classes for which :func:`fields_of` is running, outermost first."""
+"""The typed dicts and pydantic classes for which :func:`fields_of` is running. It ends a recursion in ``root_of``."""
 
 
 def _filled(annotation: Any, owner: Annotation) -> Any:
@@ -364,7 +378,7 @@ def _adapted(owner: Annotation, field: Field) -> Field:
             return delegated(owner.type, field)
         return _with_released_unions(field)
 
-    # See whether the field can be sent without the opaque members of its unions.
+    # rpcnet cannot convert the whole field. See what is left without the opaque members of its unions.
     try:
         rest = without_opaque(field.annotation, _or_unusable(field, _is_opaque))
     except Unsupported:
@@ -405,31 +419,33 @@ def _without_recent(annotation: Any) -> Any:
 
 
 def _partial_if_recent(field: Field) -> Field:
-    """Mark a field as partial if it has a recent type in a union.
+    """Set ``Field.is_partial`` for a field of a plain class if it has a recent type in a union, beside other types.
 
-    A pydantic class that contains the field's class then still delegates that class, which is the released encoding.
+    0.4.0 narrows such a field. If a pydantic class contains the plain class, 0.4.0 therefore delegates the plain class
+    as a whole. The flag makes this version do the same; see :func:`_has_converter`.
     """
     rest = _without_recent(field.annotation)
     return field if rest is field.annotation or rest is OPAQUE else attrs.evolve(field, is_partial=True)
 
 
 def older_annotation(owner: Annotation, field: Field) -> Any:
-    """Return the annotation with which 0.4.0 sends a field that has recent types.
+    """Return the annotation with which 0.4.0 sends a field that has recent types. Schemas list it for older peers.
 
     The result is None if 0.4.0 sends the field as this version does, or cannot send the field at all. ``Any`` means
     that 0.4.0 delegates the field to pydantic.
     """
     rest = _without_recent(field.annotation)
     if rest is OPAQUE:
+        # For 0.4.0, the whole field is opaque. It treats that as `_key_without_opaque` and `_pydantic_field` do.
         if field.is_optional and is_typed_dict(owner.type):
             return type(None)
         return Any if field.is_optional and _is_pydantic(owner) else None
     if _is_pydantic(owner):
-        classes = (part for part in _outside_models(rest) if part.form is Form.CLASS and not _is_pydantic(part))
-        for part in classes:
+        plain_classes = (part for part in _outside_models(rest) if part.form is Form.CLASS and not _is_pydantic(part))
+        for part in plain_classes:
             for inner in fields_of(part).values():
                 if _without_recent(inner.annotation) is OPAQUE and not older_annotation(part, inner):
-                    return Any  # 0.4.0 cannot convert this inner class.
+                    return Any  # 0.4.0 cannot send a field of this inner class, so it delegates the outer field.
         if rest is not field.annotation and serializes_field(owner.type, field.name):
             return Any
     return None if rest is field.annotation else rest
@@ -468,7 +484,10 @@ def _has_message_beside_other_type(annotation: Any) -> bool:
 
 
 def _with_released_unions(field: Field) -> Field:
-    """Return a field without those members of its unions that released versions leave out, such as data frames."""
+    """Narrow a field that has library types in its unions, if released versions send it without those types.
+
+    Each of the three steps removes some types on trial, and keeps the result if a released version does the same.
+    """
 
     def count_tags(annotation: Any) -> int:
         """Count the members that are sent with a tag, apart from the classes of other libraries."""
@@ -478,15 +497,17 @@ def _with_released_unions(field: Field) -> Field:
     with contextlib.suppress(ConfigError, Unsupported):
         rest = without_opaque(field.annotation, is_message_type)
         if rest is not field.annotation and rest is not OPAQUE and _has_message_beside_other_type(field.annotation):
-            # 0.9.0 sends only the other types. Messages would change the contract, and how the field's JSON is read.
+            # `str | Message` becomes `str`. 0.9.0 sends only the other types, and adding the message would change the
+            # contract, and how the field's JSON is read.
             field = _narrowed(field, rest)
         rest = without_opaque(field.annotation, lambda part: is_library_scalar(part) or is_message_type(part))
         if rest is not field.annotation and rest is not OPAQUE and _without_recent(rest) is not rest:
-            # 0.5.0 sends the frames of such a field, but not its scalars or protobuf messages.
+            # `DataFrame | np.float64` becomes `DataFrame`. 0.5.0 sends frames, but not scalars or protobuf messages.
             field = _narrowed(field, rest)
         rest = without_opaque(field.annotation, is_library_type)
         if rest not in (field.annotation, OPAQUE, type(None)) and count_tags(rest) < count_tags(field.annotation):
-            # Because of the library's class, the other members would get tags, which changes how they are sent.
+            # `bool | np.bool_` becomes `bool`. With the library type, the other members would need tags, which would
+            # change how they are sent.
             return _narrowed(field, rest)
     return field
 
@@ -497,9 +518,9 @@ def _narrowed(field: Field, annotation: Any) -> Field:
 
 
 def _with_known_members(field: Field) -> Field:
-    """Return a field without those members of its unions that rpcnet cannot send.
+    """Narrow a field of a plain class or a typed dict to those members of its unions that rpcnet can send.
 
-    The members stay if nothing but None would be left.
+    If nothing would be left, or only None, the members stay, so that :func:`check_annotation` reports them.
     """
     try:
         rest = without_opaque(field.annotation, _or_unusable(field, _is_unknown))
@@ -514,10 +535,11 @@ def _with_known_members(field: Field) -> Field:
 def _is_nominal(owner: Annotation, field: Field) -> bool:
     """Return whether a field of a pydantic class may hold other types than its annotation names.
 
-    That can happen if the application has replaced the field's schema. A ``date`` may then hold the text "2030".
+    That can happen if the application has replaced the field's schema. A ``date`` may then hold the text "2030". Only
+    the types of ``Form.LEAF``, such as dates, are suspected of this.
     """
     if field.declared is not None:
-        return False
+        return False  # The field is narrowed or delegated already.
     written = owner.type.__pydantic_fields__[field.name].rebuild_annotation()
     if not has_own_schema(written) or not _has_converter(field.annotation):
         return False
@@ -530,8 +552,9 @@ def _is_nominal(owner: Annotation, field: Field) -> bool:
 def _or_unusable(field: Field, is_left_out: Callable[[Any], bool]) -> Callable[[Any], bool]:
     """Extend ``is_left_out``, which says which members of a field's unions are not sent.
 
-    If the field cannot be sent with its library scalars and protobuf messages, the returned function leaves these
-    types out too, as 0.5.0 did.
+    A library scalar or a protobuf message can make a field unusable, for example if it cannot be told apart from
+    another member of its union. 0.5.0 left these types out, and could send the field. So the predicate selects them
+    too, if the field cannot be sent as it is.
     """
 
     def is_unusable(annotation: Any) -> bool:
@@ -552,7 +575,7 @@ def _is_opaque(annotation: Any) -> bool:
 
 
 def _is_unknown(annotation: Any) -> bool:
-    """Return whether an annotation is a class without fields that rpcnet cannot send.
+    """Return whether rpcnet has no conversion for a class. A class with fields never counts, whatever its fields are.
 
     Raises:
         Unsupported: rpcnet has advice on what to write instead, which the user should see.
@@ -570,7 +593,10 @@ def _is_unknown(annotation: Any) -> bool:
 
 
 def _has_converter(annotation: Any) -> bool:
-    """Return whether rpcnet can convert all of an annotation by itself. pydantic classes in it are not examined."""
+    """Return whether rpcnet can convert all of an annotation, without narrowing it and without pydantic's help.
+
+    pydantic classes inside the annotation are not examined, because they can delegate their own fields.
+    """
     try:
         outer_parts = _outside_models(annotation)
     except ConfigError:
@@ -581,7 +607,10 @@ def _has_converter(annotation: Any) -> bool:
 
 @cached_by_identity
 def extra_of(described: Annotation) -> Any:
-    """Return the annotation of the values that a class accepts besides its declared fields; None if it accepts none."""
+    """Return the annotation of a class's *extra fields*, which it accepts without declaring them; None if it has none.
+
+    If rpcnet cannot convert the extra fields, the result is ``Any`` if they are delegated, and otherwise ``NoneType``.
+    """
     model = read_model(described.type)
     if model is None or model.extra is None:
         return None
@@ -589,20 +618,20 @@ def extra_of(described: Annotation) -> Any:
     with contextlib.suppress(ConfigError, Unsupported):
         # This raises if the annotation cannot be sent.
         list(_walk("", written, {}, with_extra=False))
-        if not model.is_validated:
+        if not model.is_validated:  # No library checks the constraints of this class, so rpcnet does.
             return with_constraints(written, described.class_name, converts=False, default=attrs.NOTHING) or written
         if _has_converter(written):
             return written
     is_delegated = model.is_validated and not has_costly_extra(described.type)
-    return Any if is_delegated else type(None)  # With None, objects without extra fields can still be sent.
+    return Any if is_delegated else type(None)  # With NoneType, objects without extra fields can still be sent.
 
 
 def class_fields(cls: type) -> Mapping[str, Field]:
     """Return the fields of a class that are sent.
 
     These are all fields that the constructor takes. Attrs classes and dataclasses may have further fields, about which
-    :func:`_may_travel` decides. The fields are read once, when the class is first used. By then, all names in its
-    module are defined, and the fields stay known if the class gets the name of another module later.
+    :func:`_is_sent_anyway` decides. Their annotations are as declared; :func:`fields_of` adjusts them. The fields are
+    read once, when the class is first used, because all names in its module are defined by then.
 
     Raises:
         Unsupported: an annotation is missing or contains an undefined name, or an object cannot be created from its
@@ -610,12 +639,12 @@ def class_fields(cls: type) -> Mapping[str, Field]:
     """
     fields = _FIELDS.get(cls)
     model = read_model(cls)
-    if model is not None:
+    if model is not None:  # The class is neither an attrs class nor a plain dataclass.
         return model.fields
     if fields is None:
         declared = read_fields(cls)
         model_of(cls, declared)  # This raises if the receiver could not create objects.
-        # `_may_travel` comes back to this function for a class that contains itself, and must find preliminary fields.
+        # For a class that contains itself, `_is_sent_anyway` comes back here, and must find preliminary fields.
         _FIELDS[cls] = {name: field for name, field in declared.items() if field.argument is not None}
         fields = _FIELDS[cls] = {
             name: field for name, field in declared.items() if field.argument is not None or _may_travel(cls, field)
@@ -646,9 +675,10 @@ def _may_travel(cls: type, field: Field) -> bool:
 
 
 def is_basic(annotation: Any) -> bool:
-    """Return whether released versions support an annotation too.
+    """Return whether an annotation is supported, and needs none of the features that later versions of rpcnet added.
 
-    Programs may have registered the other types with ``register_type``, or may rely on their not being sent.
+    The loop below lists those features, such as the recent types. For a type that needs one, existing programs may have
+    registered a conversion with ``register_type``, or may rely on a field of that type not being sent.
     """
     try:
         for _, written, part in _walk("", annotation, {}, with_extra=False):

@@ -8,12 +8,12 @@ or ``EmailStr``. When a service is declared, :func:`with_constraints` rewrites e
 The rules of this file:
 
 * The constraints on one type become a single :class:`Constraint`, and all other metadata is removed. The codec only
-  looks for ``Constraint`` objects. So it leaves the fields of pydantic and msgspec classes, which are not rewritten, to
-  their own library.
+  checks ``Constraint`` objects.
+* The fields of pydantic and msgspec classes are not rewritten, because their own library checks them.
 * pydantic or msgspec does the checking, at the receiver. Neither is imported unless an annotation has constraints.
 * A constraint on a union applies to each member except None.
-* An argument has not been validated before, so the handler gets what the validators return, as in FastAPI. Results and
-  the fields of objects are only checked, and arrive as they were sent.
+* A validator may return another value than it got, for example a stripped string. For an argument, the handler gets
+  that value, as in FastAPI. Results and the fields of objects are only checked, and arrive as they were sent.
 * Metadata that describes how to parse JSON, such as ``Base64Bytes``, is ignored, because values arrive in their own
   types.
 """
@@ -84,9 +84,12 @@ class _Skip(enum.Enum):
 
     NONE = enum.auto()
     WITH_MODE = enum.auto()
-    """The constraints on the members of a union with a ``union_mode``, with a warning. Programs rely on this."""
+    """Leaves out the constraints on the members of a union that has pydantic's ``union_mode``, and logs a warning.
+
+    Released versions accept such an alias, so it must not become an error.
+    """
     BESIDE_ANY = enum.auto()
-    """The constraints in a union with ``Any``. Nothing is lost, because ``Any`` accepts what other members refuse."""
+    """Leaves out the constraints in a union with ``Any``. Nothing is lost, because ``Any`` accepts every value."""
 
 
 def constraints_of(annotation: Any) -> list[Constraint]:
@@ -140,7 +143,8 @@ def with_constraints(
         converts: whether a value is replaced by what its validators return.
         default: the default of the parameter or field. It is accepted even if it breaks the constraints, because
             senders cannot always leave it out.
-        beside_any: whether constraints in a union with ``Any`` also make an alias that contains itself invalid.
+        beside_any: whether the constraints in a union with ``Any`` must be kept. Otherwise they are left out if that
+            makes an alias that contains itself acceptable; see ``_Skip``.
 
     Raises:
         Unsupported: an alias is invalid, or has constraints and contains itself.
@@ -166,7 +170,10 @@ def _union(members: Iterable[Any]) -> Any:
 
 
 def _or_default(annotation: Any, default: Any) -> Any:
-    """Return an annotation whose constraint also accepts a default."""
+    """Return an annotation whose constraint also accepts a default, such as 0 in ``limit: PositiveInt = 0``.
+
+    That is only done for defaults of builtin and other well-known classes.
+    """
     if not constraints_of(annotation) or type(default).__module__ not in ("builtins", *_MODULES):
         return annotation
     (constraint,) = constraints_of(annotation)
@@ -200,6 +207,7 @@ def _checks(metadata: Iterable[Any], skip: _Skip) -> Iterator[Any]:
 
 
 def _is_meta(value: object) -> bool:
+    """Return whether a value is msgspec's kind of constraint, ``msgspec.Meta(...)``."""
     return "Meta" in _class_names(value, "msgspec")
 
 
@@ -242,15 +250,17 @@ class _Rewriter:
         if annotation in (None, type(None)):
             return rebuilt
         if not checks and without_pydantic(annotation) is annotation:
-            return rebuilt  # A type such as EmailStr is a constraint even without metadata, but this type is not.
+            return rebuilt  # There is no metadata, and the type is not itself a constraint, as EmailStr would be.
         constraint = self._constraint(origin or annotation, checks)
         return rebuilt if constraint is None else Annotated[_or_plain(rebuilt, annotation), constraint]
 
     def _alias(self, alias: Any, checks: tuple[Any, ...], aliases: tuple[Any, ...]) -> Any | None:
+        """Rewrite the value of an alias. The arguments are those of :meth:`rewrite`."""
         if alias in aliases or len(aliases) > MAX_NESTING:
             self._recursive.append(alias)
             return None
         value = alias_value(alias, include_extras=True)
+        # First leave out the checks around the alias, because only those inside it are a problem if it is recursive.
         rewritten = self.rewrite(value, (), (*aliases, alias))
         if rewritten is not None and alias in self._recursive:
             raise Unsupported("an alias that contains itself cannot have constraints; use a model")
@@ -274,6 +284,7 @@ class _Rewriter:
             by_type.setdefault(_plain(member), []).append(member)
         for plain, alike in by_type.items():
             # Joining keeps only the outermost constraints, which fails for `list[PositiveInt] | list[NegativeInt]`.
+            # So warn if the members still differ without their outermost constraints, unless one accepts everything.
             inside = {member.__origin__ if constraints_of(member) else member for member in alike}
             if len(alike) > 1 and plain not in alike and inside != {plain}:
                 problem = "its union has members that only differ in the constraints inside them"

@@ -20,8 +20,9 @@ this::
 
 A ``definition-ref`` stands for the part whose ``ref`` has the same value. That is how a class contains itself.
 
-Two more words are used here. A function is *foreign* if it is not pydantic's own, and so belongs to the application.
-A part is *customised* if a serializer or a setting of the application changes its JSON.
+Three more words are used here. A function is *foreign* if it is not pydantic's own, and so belongs to the application.
+A part is *customised* if a serializer or a setting of the application changes its JSON. A part *hides* something if its
+JSON leaves out or masks data, as with a ``SecretStr``. rpcnet's gateway must not show such data in its responses.
 """
 
 from __future__ import annotations

@@ -8,9 +8,10 @@ The rules of this file:
 * A type is *opaque* if its objects are not data, such as a function, a class or an open file. The classes of an SDK
   often allow an opaque type beside data, as in ``str | Callable``. So opaque members are removed from unions, and only
   a value of such a type is rejected, when it is sent.
-* In a class that is not pydantic's, the members that only pydantic could convert are removed too.
-* Any other such field of a pydantic class is *delegated*: it is sent as the JSON data that pydantic writes for it, and
-  the validator of the class reads that data. The sender checks that this round trip gives an equal value.
+* If a field of a pydantic class still has a type that rpcnet cannot convert, the field is *delegated*: it is sent as
+  the JSON data that pydantic writes for it, and the validator of the class reads that data. The sender checks that this
+  round trip gives an equal value.
+* Other classes cannot delegate. There, the members that only pydantic could convert are removed like opaque ones.
 * A peer could make some of pydantic's conversions take endless time, for example those of ``re.Pattern``. A field with
   such a type is never delegated.
 """
@@ -58,6 +59,7 @@ def is_opaque_class(cls: type) -> bool:
     if cls.__module__ in ("collections", "collections.abc"):
         return cls.__name__ == "Callable"
     has_schema = hasattr(cls, "__get_pydantic_core_schema__") or hasattr(cls, "__get_validators__")
+    # `pydantic.main` has the bare `BaseModel`, which counts as opaque although it has a schema.
     return cls.__module__ == "pydantic.main" or not (has_schema or cls is complex)
 
 
@@ -148,6 +150,7 @@ def serializes_types(cls: Any, name: str, kinds: list[type], hints: list[Any]) -
 
 
 def _has_inner_serializer(annotation: Any, aliases: tuple[Any, ...] = ()) -> bool:
+    """Return whether :func:`has_serializer` is true at any depth of an annotation. ``aliases`` ends a recursion."""
     if is_alias(annotation) and annotation not in aliases:
         return _has_inner_serializer(alias_value(annotation, include_extras=True), (*aliases, annotation))
     inner = (_has_inner_serializer(argument, aliases) for argument in typing.get_args(annotation))
@@ -247,7 +250,7 @@ def is_partly_typed(annotation: Any) -> bool:
 
 
 def with_delegates(model: Model, fields: Mapping[str, Field]) -> Model:
-    """Return a model that creates objects from the JSON data of their delegated fields."""
+    """Return a copy of a ``Model`` (see ``fields.py``) whose ``build`` takes JSON data for the delegated fields."""
     build = functools.partial(_build, model.build, fields)
     return attrs.evolve(model, fields=fields, build=build, has_code=True, can_restore=False)
 

@@ -59,7 +59,7 @@ def _constraint_changes(hint: Any, where: str, default: Any) -> dict[str, Any]:
     try:
         changes = {"annotation": rewrite(beside_any=True)}
     except Unsupported:
-        # Some constraints must be left out. The mark makes a pydantic class that contains this class delegate it,
-        # which is the released encoding.
+        # An alias that contains itself has constraints in a union with `Any`, so they must be left out. If a pydantic
+        # class contains this class, released versions let pydantic convert it. `is_partial` keeps that so.
         changes = {"annotation": rewrite(), "is_partial": True}
     return {name: value for name, value in changes.items() if value}

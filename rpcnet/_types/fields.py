@@ -100,7 +100,7 @@ class Field:
     is_partial: bool = False
     """Whether ``annotation`` lacks some of the declared members of a union, or some constraints.
 
-    A pydantic class that contains the field's class then lets pydantic convert that class.
+    If the field's class is used inside a pydantic class, pydantic then converts it instead of rpcnet.
     """
 
     @property
@@ -339,6 +339,7 @@ def own_code(cls: Any, fields: Iterable[Field]) -> OwnCode | None:
     if inspect.isabstract(cls):
         raise Unsupported("it is abstract; name the classes that implement it, as in Circle | Square")
     hook = _post_init_hook(cls)
+    # An error's `__init__` is never run as a handwritten one. If the class has its own, its fields are set directly.
     is_error = issubclass(cls, ApplicationError)
     if not is_error and (not _is_generated(cls.__init__) or hasattr(cls, "__attrs_pre_init__")):
         return OwnCode(_written_constructor(cls, fields), is_in_constructor=False)

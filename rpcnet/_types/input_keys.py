@@ -2,8 +2,10 @@
 
 rpcnet accepts a field by its name. pydantic can be told to do the same, but a validator that looks for the alias then
 misses the field, and its check is skipped. So ``spellings.py`` validates the data with either kind of key, and this
-file produces that data. With ``size: int = Field(alias="Size")`` and ``x: int = Field(validation_alias=AliasPath("at",
-0))``, for example::
+file produces that data::
+
+    size: int = Field(alias="Size")
+    x: int = Field(validation_alias=AliasPath("at", 0))
 
     {"size": 3, "x": 1}    becomes    {"Size": 3, "at": [1]}
 
@@ -228,7 +230,9 @@ class _Shape:
         self._keys = {name: {path[0] for path in paths} for name, paths in self._paths.items()}
         """For each field: the keys with which its paths begin."""
         self._known = set().union(*self._keys.values())
+        """All keys that belong to a field."""
         self._aliases = {key for name, keys in self._keys.items() for key in keys - {name}}
+        """All keys that belong to a field with another name."""
         self._targets = {name: paths[0] for name, paths in self._paths.items() if paths[0] != [name]}
         """For each key that ``rename`` moves: the path to which its value goes."""
         # Paths with a negative index are moved to the end, so that they are filled when their lists are complete.
@@ -253,9 +257,8 @@ class _Shape:
         elif owner.get("custom_init"):
             parameters = signature_of(owner["cls"].__init__).parameters
             if not config.get("validate_by_name"):
-                self._accepted = (
-                    set()
-                )  # `__init__` starts a validation of its own, which rpcnet's options do not reach.
+                # `__init__` starts a validation of its own, which rpcnet's options do not reach.
+                self._accepted = set()
             self._targets = {name: path for name, path in self._targets.items() if name not in parameters}
 
     def fit(self, data: Mapping[Any, Any]) -> tuple[bool, int, int]:
@@ -271,9 +274,10 @@ class _Shape:
         return may_be_valid, len(self._known.intersection(data)), len(data.keys() - self._targets.keys())
 
     def watched(self, data: dict[Any, Any], *, watch: Callable[..., str], names: bool) -> dict[Any, Any]:
-        """Return a dict in which ``watch`` has replaced the names that have an alias, or without ``names`` the aliases.
+        """Return a dict in which some keys are replaced by what ``watch`` returns; see ``InputKeys.with_both``.
 
-        A key that is both a name and an alias is never replaced.
+        With ``names``, these keys are the names of the fields that have an alias. Otherwise they are the aliases. A key
+        that is both a name and an alias is never replaced.
         """
         fields_by_key: dict[str, list[str]] = {}
         for name, keys in self._keys.items():
@@ -356,6 +360,7 @@ def _allows(field: Schema, keys: set[Any], data: Mapping[Any, Any]) -> bool:
     Only two things are checked: a required field must be present, and a ``Literal`` must have one of its values.
     """
     has_default = field["schema"]["type"] == "default"
+    # A default wraps the schema of the field's type. Only the schema of a Literal has "expected".
     literal_values = (field["schema"] if has_default else field)["schema"].get("expected")
     if present_keys := keys.intersection(data):
         return literal_values is None or any(data[key] in literal_values for key in present_keys)

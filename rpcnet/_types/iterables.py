@@ -45,7 +45,8 @@ def has_raw_iterator(value: Any, *, has_serializer: bool = True) -> bool:
     """Return whether a value contains a raw iterator, at any depth.
 
     ``has_serializer`` says whether a serializer of the application may apply to the value. In that case, only Python's
-    own iterators count, such as generators: the serializer may write a file or a database cursor without reading it.
+    own iterators count, such as generators. A file or a database cursor is an iterator too, but the serializer may
+    represent it in some way that does not iterate.
     """
     waiting = [value]
     seen: dict[int, object] = {}  # There may be cycles, which a serializer does not follow.
@@ -96,6 +97,7 @@ def _inside(value: Any) -> Iterable[Any]:
 
 
 def _bytes_of(value: Any) -> int:
+    """Return the memory that a value takes, including everything inside it."""
     return sys.getsizeof(value) + (0 if type(value) in _SCALARS else sum(map(_bytes_of, _inside(value))))
 
 
@@ -139,7 +141,7 @@ class _Lister:
         """Return the replacement for one of pydantic's iterators."""
         if self._errors:
             return iterator  # The value cannot be sent anyway, so this iterator is not used up.
-        if iterator.index:
+        if iterator.index:  # pydantic counts the items that have been read.
             raise ValueError(f"an Iterable in {name!r:.40} has already been read; {_LIST_REMEDY}")
         try:
             return [self.listed(item, name, is_item=True) for item in iterator]

@@ -4,8 +4,8 @@ One *level* of ``dict[str, list[int]]`` is "a dict, with the arguments ``str`` a
 holds that description. This file has the checks that a single level allows, and raises ``Unsupported`` with the rule
 that an annotation breaks.
 
-``annotations.py`` builds on this file: it adds unions, fields, and the walk through all levels. Other modules import
-these names from there.
+``annotations.py`` builds on this file: it adds unions, fields, and the walk through all levels. Its ``describe`` is the
+function that other modules call to get an :class:`Annotation`.
 """
 
 from __future__ import annotations
@@ -213,7 +213,7 @@ def _describe_class(cls: type) -> Annotation:
     )
 
 
-@functools.cache  # constraints are compared by identity
+@functools.cache  # Constraints are compared by identity, so each call must return the same objects.
 def _unspecified(parameter: Any) -> Any:
     """Return what a type variable stands for if no type is given, with its constraints ready for use."""
     annotation = unspecified(parameter)
@@ -248,6 +248,7 @@ def has_fields(cls: type) -> bool:
 
 
 def _describe_generic(cls: Any, arguments: tuple[Any, ...]) -> Annotation:
+    """Describe a generic class with fields, such as ``Page[int]``, given ``Page`` and its type arguments."""
     if hasattr(cls, "__struct_fields__"):
         raise Unsupported("generic msgspec structs cannot be sent; use a dataclass")
     if not all(isinstance(parameter, typing.TypeVar) for parameter in cls.__parameters__):
@@ -299,7 +300,8 @@ def _describe_tuple(annotation: Any) -> Annotation:
 def long_tag(annotation: Any) -> str:
     """Return the tag for a member of a union whose plain name is ambiguous, such as ``dict[str, int]``.
 
-    Both sides must compute the same tag, so it depends neither on the order of members nor on the version of Python.
+    The *tag* is the name that is sent with a value, to say which member of the union it is. Both sides must compute the
+    same tag, so it depends neither on the order of members nor on the version of Python.
     """
     origin = typing.get_origin(annotation)
     arguments = typing.get_args(annotation)

@@ -142,7 +142,8 @@ def _typed_dict(cls: Any) -> Model:
                 raise ValueError(f"it has no key {key!r:.40}, which would be lost")
         return value
 
-    # An "open" typed dict also accepts keys that it does not declare.
+    # An "open" typed dict also accepts keys that it does not declare. Between these two functions, those keys are in a
+    # dict under `EXTRA_KEY`. None of them may be the alias of a declared key; see `reject_repeated`.
     def open_content(value: dict[str, Any]) -> dict[str, Any]:
         others = {key: inner for key, inner in value.items() if key not in fields}
         reject_repeated(aliases, others)

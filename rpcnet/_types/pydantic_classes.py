@@ -4,6 +4,15 @@ The result for each class is a ``Model`` (see ``fields.py``): the sender calls i
 ``build``. The difficulty is that a validator expects raw input, whereas rpcnet sends the values that an object has
 stored after validation. The rules below make the receiver's object equal to the sender's anyway.
 
+Some words of this file:
+
+* An *extra* field is one that the class does not declare, but accepts because of ``extra="allow"``.
+* A *delegated* field has a type that only pydantic can convert, so it arrives as JSON data; see ``delegation.py``. The
+  parameter ``as_json`` has the names of these fields.
+* A field *hides* data if pydantic's JSON leaves it out or masks it, as with ``exclude=True`` or a ``SecretStr``.
+  rpcnet's gateway must not show such data in its responses.
+* ``infos`` are the ``FieldInfo`` objects of a class, by the names of its fields.
+
 The rules of this file:
 
 * Fields are sent by name, with the values that the object has. Some types take other input than they store
@@ -11,10 +20,12 @@ The rules of this file:
 * A validator that sees the raw input may look for names or for aliases; see ``spellings.py``.
 * pydantic does not validate defaults, so they may be invalid. A field that has its default is therefore not given to
   the validator.
-* A model remembers which fields were *set*, as ``exclude_unset`` shows. A field that was never set stays unset. It is
-  only sent if the receiver could not know its value, because a factory created it or it was modified in place.
-* Validators see such a field as set, since it is in their input. The receiver only marks it as unset afterwards if the
-  validators also accept the model without it. Otherwise a peer could use the mark to get around them.
+* A model remembers which fields were *set*, as ``exclude_unset`` shows. A field that was never set should be unset at
+  the receiver too, so it is usually not sent. But if a factory created its value, or the value was modified in place,
+  the receiver cannot know it. The field is then sent, and its name is listed under ``UNSET_KEY``.
+* To validators, a listed field looks set, because it is in their input. So the receiver only marks the field as unset
+  if they also accept the model without it. Otherwise a peer could pass a check that demands the field, and the handler
+  would still see it as unset.
 * pydantic stores an ``Iterable`` as an iterator that can be read once. Both sides replace it by a list, in place; see
   ``iterables.py``.
 """
@@ -48,6 +59,7 @@ from .validator_runs import ABSENT, differences, isolated, outcome
 logger = logging.getLogger("rpcnet.rpc")
 
 HIDES_NOTHING = "before 2.13, pydantic hides nothing inside an Iterable; upgrade it, or annotate a list"
+"""Why the gateway refuses to write an object that has both an ``Iterable`` and hidden data."""
 _Adapter = Callable[[Any], Any]
 """Converts the value of a field. It returns a value that needs no conversion as it is."""
 _Fields = dict[str, Any]
@@ -116,7 +128,8 @@ def aliases_of(infos: Iterable[Any]) -> frozenset[str]:
 def reject_repeated(aliases: frozenset[str], extra: _Fields) -> None:
     """Raise ``ValueError`` if an extra field has one of these aliases as its key.
 
-    The declared field with that alias may hide its value in JSON, but the extra field would show the value.
+    Such an extra field usually repeats the declared field. If that hides its value in JSON, the extra field would still
+    show the value. An extra field that is None shows nothing, and is allowed.
     """
     if taken := [alias for alias in aliases.intersection(extra) if extra[alias] is not None]:
         raise ValueError(f"its extra field {min(taken)!r} is the alias of a field, and would not be hidden; remove it")
@@ -140,7 +153,7 @@ def read_pydantic_dataclass(cls: Any, plain: Model, as_json: Sequence[str] = ())
     encoders = encoders_of(cls, as_json)
     enum_members = _adapters(infos, _member) if cls.__pydantic_config__.get("use_enum_values") else {}
     is_lazy = has_iterators(cls)
-    by_alias = bool(as_json) and _accepts_aliases(infos)
+    by_alias = bool(as_json) and _accepts_aliases(infos)  # The JSON data of a delegated field may have aliases.
     has_code = bool(encoders) or is_lazy or runs_code(cls)
 
     def construct(arguments: _Fields, **options: Any) -> Any:
@@ -153,6 +166,7 @@ def read_pydantic_dataclass(cls: Any, plain: Model, as_json: Sequence[str] = ())
     validate = _named_validator(cls, construct, by_alias=by_alias) if by_name else construct
 
     def build(values: _Fields) -> Any:
+        # Pass the fields that the constructor takes, except for defaults. Before 2.11, pydantic needs their aliases.
         arguments = {
             name if by_name else argument: value
             for name, value in _adapted(values, encoders).items()
@@ -215,6 +229,7 @@ class _Models:
         self._by_alias = bool(as_json) and _accepts_aliases(infos)
         """Whether pydantic is told to read aliases too, which the JSON data of a delegated field may have."""
         self._alias_keys = frozenset(key for info in infos.values() for key in _alias_keys(info))
+        """The keys with which the aliases of all fields begin."""
         self._read_aliases = self._alias_keys if self._by_alias or cls.__pydantic_custom_init__ else frozenset()
         """The aliases that pydantic would read as fields if they were in the input."""
         self._names_by_alias = {
@@ -254,6 +269,7 @@ class _Models:
                 if name in set_names or name not in self._optional:
                     values[name] = stored[name]
                 elif stored[name] is not field.default and not is_default(stored[name], field.default):
+                    # The field was never set, but the receiver cannot know its value.
                     values[name] = stored[name]
                     unset.append(name)
             elif field.may_be_absent:
@@ -270,6 +286,8 @@ class _Models:
         """Return the object with these fields, as ``content`` has returned them."""
         if UNSET_KEY not in values:
             return self._validated(values)
+
+        # Some fields were sent although they were never set. They are validated with the others, and then unmarked.
         inputs = values.copy()
         unset = {name: values[name] for name in inputs.pop(UNSET_KEY) if name in values and name in self._optional}
         for name, value in unset.items():
@@ -278,11 +296,12 @@ class _Models:
         try:
             instance = self._validated(inputs)
         except ValueError:
-            # Defaults may be invalid. They are accepted if the class creates the same ones itself.
+            # An unset field may have an invalid default. That is accepted if the class creates the same value itself.
             instance = self._without(unset, inputs)
             if instance is None or not all(is_default(value, vars(instance)[name]) for name, value in unset.items()):
                 raise
         else:
+            # If the class's code has seen unset fields in its input, check that it does not depend on them.
             if self._sees_unset and not inputs.keys().isdisjoint(unset) and self._without(unset, inputs) is None:
                 return instance  # The validators demand these fields, so they stay marked as set.
         instance.__pydantic_fields_set__.difference_update(unset)
@@ -296,6 +315,7 @@ class _Models:
             return None
 
     def _validated(self, values: _Fields) -> Any:
+        """Turn fields into input for the validator, and return the object that it creates."""
         inputs: Any = _adapted(values, self._encoders) if self.has_code else values
         if self._is_root:
             inputs = inputs["root"]
@@ -317,8 +337,9 @@ class _Models:
         if self._alias_keys.isdisjoint(extra) or _keys_of(self._cls) is None:
             return self._validate(inputs)
 
-        # The fields are about to be renamed to their aliases, and need those keys. So the clashing extra fields are
-        # only added after the validation, which is not acceptable if they have a type to check.
+        # Some extra fields have the key of an alias, and `spellings.py` needs those keys for the declared fields. So
+        # these extra fields bypass the validation, and are added afterwards. If they have a type, it would not be
+        # checked, so they are refused.
         if _extra_annotation(self._cls) is not Any:
             reject_repeated(self._alias_keys, extra)
         repeated = {key: inputs.pop(key) for key in extra if key in self._alias_keys}
@@ -329,6 +350,7 @@ class _Models:
 
 
 def _field(name: str, info: Any, *, is_root: bool) -> Field:
+    """Describe a field of a model. Only a field with a fixed default may be left out of a message."""
     argument = info.validation_alias if isinstance(info.validation_alias, str) else name
     if is_root or info.is_required():
         return Field(name, info.annotation, argument, attrs.NOTHING)
@@ -340,17 +362,18 @@ def _field(name: str, info: Any, *, is_root: bool) -> Field:
 def _named_validator(cls: Any, validate: Callable[..., Any], *, by_alias: bool) -> Callable[..., Any]:
     """Wrap the validator of a class, so that it takes a dict with the names of fields."""
     keys = _keys_of(cls)
-    if keys is None:
+    if keys is None:  # No code of the application could notice that it gets names instead of aliases.
         return functools.partial(validate, by_name=True, by_alias=by_alias)
     parts = class_parts(cls)
     takes_names = not has_ambiguous_keys(parts) and all(map(_takes_names, parts))
     works_on_objects = any(map(_gets_objects, parts))
 
     def with_keys(inputs: Any) -> Any:
-        run = isolated(validate, inputs) if works_on_objects else validate  # Copies are expensive.
+        # The input may be validated several times. If validators can modify the objects in it, each run needs copies.
+        run = isolated(validate, inputs) if works_on_objects else validate
         if takes_names:
-            # The constructor takes names too. As in a call of the constructor, one run is enough if it keeps every
-            # value.
+            # The class accepts names, so its validators should know them. One run is enough if it keeps every value,
+            # that is, if the result only differs from the input by additional fields.
             result = outcome(run, copied_data(inputs), by_name=True)
             if all(difference.first is ABSENT for difference in differences(inputs, result)):
                 return result
@@ -418,6 +441,10 @@ def _reject_imports(cls: Any) -> None:
 
 
 # --- values that differ between the object, the validator and the message
+#
+# An *adapter* converts the value of a field. There are two kinds. The sender uses `_member` to turn the stored value of
+# an enum into its member. The receiver uses `_encoder` to turn a stored value into input again, for example bytes into
+# Base64. Both only know a single type, and `field_adapters` extends them to containers and unions of that type.
 
 
 def _adapted(values: _Fields, adapters: Mapping[str, _Adapter]) -> _Fields:

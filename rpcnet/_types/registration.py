@@ -4,8 +4,8 @@ The rules of this file:
 
 * Only an annotation selects a conversion, never the data. The name of the class is not sent, except as the tag of a
   union's member, and a value that is annotated with ``Any`` never uses a conversion.
-* A class that rpcnet converts completely cannot be registered. Other classes must be registered before a service uses
-  them.
+* A class that rpcnet can send by itself, with all its fields, cannot be registered. Other classes must be registered
+  before a service uses them.
 * A registration may replace rpcnet's own conversion of a data frame or a protobuf message. It may only replace another
   registration if both have the same ``sent_as``, and functions from the same modules, as when a notebook cell reruns.
 """

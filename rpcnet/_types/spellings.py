@@ -12,26 +12,28 @@ validator that sees the raw input may have been written for either::
             data.pop("isAdmin", None)  # Given {"is_admin": True}, this check silently does nothing.
             return data
 
-A validator that misses its key skips a check, or loses the value. So :class:`Spellings` validates the data twice, and
-works out which result the validators meant. In the example, only the run with aliases removes the field, and so its
-result is returned. ``pydantic_classes.py`` and ``_json/readers.py`` use this for classes with such validators.
+A validator that misses its key skips a check, or loses the value. So :class:`Spellings` validates the data in both
+*spellings*: once with all names, and once with all aliases (``input_keys.py`` renames the keys). Each validation is a
+*run*, and its *outcome* is an object or an exception. Usually both runs give the same object, and that is the result.
 
-The words of this file:
+If they do not, two *probes* find out which keys the validators look for. In a probe, each field is present under both
+keys. pydantic is told to read one spelling. The keys of the other spelling are *watched* (``*``): they record when they
+are looked up, which only a validator has a reason to do. For the example::
 
-* A *spelling* is a choice of keys for the data: all names, or all aliases. ``input_keys.py`` renames the keys.
-* A *run* is one validation, in one spelling. Its *outcome* is an object or an exception.
-* A *probe* is a further run, in which each field is present under both keys. pydantic is told to read one spelling, and
-  the keys of the other spelling record every lookup. That shows which keys the validators *ask* for.
+    run with aliases          {"isAdmin": True}                       User()
+    run with names            {"is_admin": True}                      User(is_admin=True)
+    probe, watching names     {"is_admin"*: True, "isAdmin": True}    no lookup
+    probe, watching aliases   {"isAdmin"*: True, "is_admin": True}    a validator *asks* for "isAdmin"
+
+The validator asks for the alias, so the run with aliases is right about this field, and ``User()`` is returned.
+``pydantic_classes.py`` and ``_json/readers.py`` use this file for classes with such validators.
 
 The rules of this file:
 
-* If both runs succeed with the same data, that is the result. Otherwise two probes follow, one for each spelling.
-* An error in one run refuses the data, unless the run has failed only because validators missed their spelling.
-* Each difference between the two results is evidence for one run; ``_Judge`` decides for which. If some differences
-  need one run and some the other, no result is correct, and the data is refused.
-* A probe cannot see that a validator matches keys with a regular expression, or searches a serialized copy. If such a
-  validator drops a field in one run, it either removes that field on purpose, or it only allows the keys of the other
-  spelling. It counts as a removal if the validator keeps another key of the same spelling, or a made-up key.
+* An error in either run refuses the data, because it may come from a check. The exception is a run that has failed only
+  because the validators did not find the keys that they know.
+* For each place at which the two results differ, ``_Judge`` decides which run is right. One run must be right about
+  all of them. Otherwise either result might have skipped a check, and the data is refused.
 """
 
 from __future__ import annotations
@@ -59,7 +61,7 @@ from .validator_runs import (
 _KEY_ERRORS = {"missing", "extra_forbidden", "unexpected_keyword_argument"}
 """The errors of pydantic that are about keys rather than values."""
 _MADE_UP = "made_Up"
-"""A key that no allowlist of names or of aliases admits."""
+"""A key that is neither a name nor an alias. With its underscore and its capital, it does not even look like one."""
 
 
 class _WatchedKey(str):  # noqa: SLOT000 - a subclass of str cannot have slots
@@ -141,7 +143,7 @@ class _Probe:
 
 
 class _Run(NamedTuple):
-    """What the runs and the probes have shown about one spelling."""
+    """A run in one spelling, together with what the probes have shown about that spelling."""
 
     outcome: Any
     """The object or the exception from the run in this spelling."""
@@ -150,10 +152,14 @@ class _Run(NamedTuple):
     asked: set[str]
     """The fields for which the validators need this spelling.
 
-    They either look up the key of this spelling, or spoil the other key, for example by converting it to lower case.
+    The validators either look up the field's key in this spelling, or *spoil* its other key: they convert it, for
+    example to lower case, so that pydantic no longer recognizes it.
     """
     repeated: set[str]
-    """The fields whose key in this spelling is looked up more than once, and therefore not only by pydantic."""
+    """The fields whose key in this spelling is looked up more than once.
+
+    This replaces ``asked`` where pydantic itself accounts for one lookup; see ``Spellings._reads_both``.
+    """
 
     @property
     def result(self) -> Any:
@@ -168,7 +174,8 @@ class Spellings:
         keys: renames the keys in data for the value's schema.
         validate: pydantic's function for that schema.
         data: the input, which is not modified.
-        is_by_name: whether the data has only names, and values of the annotated types.
+        is_by_name: whether the data has only names, and values of the annotated types, as in a call from another node.
+            Otherwise it is JSON data, whose keys may be names or aliases.
     """
 
     def __init__(self, keys: InputKeys, validate: Callable[..., Any], data: Any, *, is_by_name: bool) -> None:
@@ -176,7 +183,9 @@ class Spellings:
         self._validate = validate
         self._is_by_name = is_by_name
         self._aliased = keys.renamed(data, is_by_name=is_by_name, keeps_names=False)
+        """The input for the run with aliases."""
         self._named = keys.renamed(data, is_by_name=True, keeps_names=True) if is_by_name else data
+        """The input for the run with names. JSON data keeps the keys that the caller has sent."""
         self._reads_both = keys.takes_names and (keys.has_custom_init or (keys.has_wrap and _is_old_pydantic()))
         """Whether pydantic itself reads both spellings in a probe, so that a single lookup proves nothing.
 
@@ -185,19 +194,22 @@ class Spellings:
 
     @functools.cached_property
     def _strays(self) -> set[str]:
-        """The names of aliased fields that remain in the aliased data, because they are in no dict of their class.
+        """The *stray* names: names of fields with an alias that are still keys in the input for the run with aliases.
 
-        If a validator moves such a key into the dict of its class, the key gets past any check of the alias.
+        A key is only renamed in a dict that belongs to the field's class. If a validator moves a key there from
+        elsewhere, for example out of a wrapper, the key is still a name, and gets past any check of the alias.
         """
         return self._names_in(self._aliased)
 
     def validated(self, *, prefers_names: bool = False) -> Any:
         """Return the validated object, or raise the error that refuses the data.
 
-        With ``prefers_names``, a value that the run with names delivers unchanged must stay unchanged.
+        Args:
+            prefers_names: whether the class is configured to accept names. A value that the run with names delivers
+                unchanged then stays unchanged, as it would in a call of the constructor.
         """
         if self._aliased == self._named:
-            return self.with_aliases()
+            return self.with_aliases()  # No field with an alias was sent.
         aliased_outcome = outcome(self.with_aliases)
         named_outcome = outcome(self._validate, copied_data(self._named), by_name=True)
         aliases_failed = _failed(aliased_outcome)
@@ -205,9 +217,12 @@ class Spellings:
         if not aliases_failed and not names_failed and not differing_paths(aliased_outcome, named_outcome):
             return aliased_outcome
 
+        # The runs disagree, or have failed. Find out which keys the validators ask for.
         aliases, names = self._probed(aliased_outcome, named_outcome)
         if not aliases_failed and not names.asked and not self._keys.takes_names and self._ignores(names, aliases):
             return aliased_outcome  # The class and its validators only know aliases, as is usual with FastAPI.
+
+        # A failed run refuses the data, unless it has only failed because of its spelling.
         if aliases_failed and names_failed:
             # Report the error from the spelling that the validators know.
             raise named_outcome if names.asked and not aliases.asked else aliased_outcome
@@ -221,7 +236,8 @@ class Spellings:
 
     def with_aliases(self) -> Any:
         """Return the object from a single run, with the keys that validators get in FastAPI."""
-        # pydantic may also read names, in case a validator adds one, unless a name could come from the data.
+        # A validator may add a field under its name, so pydantic should read names too. That is only safe if no name
+        # can come from the caller's data, because it would get past a check of the alias.
         may_add_names = self._is_by_name and not self._strays
         return self._validate(copied_data(self._aliased), by_name=may_add_names or None)
 
@@ -242,9 +258,12 @@ class Spellings:
 
     def _excuse_aliases(self, aliases: _Run, names: _Run) -> None:
         """Refuse the data, unless the run with aliases has failed only because the validators need names."""
+        # The probe gave the validators both keys. If it has failed too, the value itself is invalid.
         has_invalid_value = error_types(aliases.probed) - _KEY_ERRORS
         if has_invalid_value and not names.asked:
             raise aliases.outcome
+        # A missing or unexpected key only comes from the spelling if validators ask for names. With a stray name, the
+        # run with names could have got past a check.
         has_wrong_keys = error_types(aliases.outcome) & _KEY_ERRORS
         if has_wrong_keys and (self._strays or not names.asked):
             raise aliases.outcome
@@ -256,7 +275,8 @@ class Spellings:
 
     def _excuse_names(self, aliases: _Run, names: _Run) -> None:
         """Refuse the data, unless the run with names has failed only because the validators need aliases."""
-        # Validators that also refuse a made-up key do not check a name: they refuse every key but the aliases.
+        # Validators may refuse every key but the aliases, which is no check of a particular name. They do if a made-up
+        # key among the aliases causes the same error as the names did in the probe.
         data = self._keys.with_keys(self._aliased, lambda shape, it: it | {"made_up": 0} if shape.fields else it)
         errors = error_types(outcome(self._validate, copied_data(data))) - _KEY_ERRORS
         _excuse(names, aliases, knows_keys=bool(errors & error_types(aliases.probed)))
@@ -267,17 +287,19 @@ class Spellings:
         Validators may still find names in a way that probes miss. So the run with names must show no sign of a check.
         """
         if _failed(names.outcome):
-            # If a second run with aliases fails too, repetition is the cause: a token may only be valid once.
+            # The run with names may have failed just because it was the second run: a token may only be valid once.
+            # That is the case if another run with aliases fails too.
             return _failed(outcome(self.with_aliases))
         judge = self._judge(aliases, names)
         for difference in differences(aliases.outcome, names.outcome, judge.sent):
             field = difference.field
+            # A difference is only suspicious if no lookup of the field's alias explains it.
             if difference.was_sent and field in judge.respelled and field not in aliases.asked:
                 needed = judge.needed_for(difference)
                 is_lost = difference.first is ABSENT  # The run with aliases lacks the field.
                 if is_lost and _is_old_pydantic() and field in self._keys.ambiguous_names:
-                    # It only seems so. The run with names has read one key for two fields, which probes cannot show
-                    # in pydantic 2.11.
+                    # Nothing is lost. The name is also another field's alias, and the run with names has read that one
+                    # key for both fields. In pydantic 2.11, probes cannot show this.
                     is_lost = False
                 if needed is names or (needed is None and is_lost):
                     return False
@@ -292,6 +314,7 @@ class Spellings:
         if _failed(mixed):
             return
         for difference in differences(mixed, named_outcome, self._keys.by_names(self._named)):
+            # Only the mixed run has changed the value that was sent.
             if difference.field == field and difference.was_sent and difference.changes() == (True, False):
                 raise _refusal(field)
 
@@ -314,6 +337,7 @@ class Spellings:
 
     def _is_intact(self, result: Any, fields: set[str]) -> bool:
         """Return whether an object has every value that was sent, and has the values of these fields unchanged."""
+        # In each difference, `first` is the value that was sent, and `second` is the value in the object.
         changes = (change for change in differences(self._named, result) if change.first is not ABSENT)
         return not any(change.second is ABSENT or change.field in fields for change in changes)
 
@@ -325,10 +349,11 @@ class Spellings:
         """Return the object from the run that is right about every difference; refuse the data if neither run is."""
         candidates = [run for run in (aliases, names) if not _failed(run.outcome)]
         if _failed(aliases.result) or _failed(names.result):
-            return candidates[0].outcome  # There is nothing to compare it with.
+            return candidates[0].outcome  # One spelling has no result, not even from its probe, to compare with.
         # The places that differ even between two runs in one spelling, such as a hash with a random salt.
         unstable = functools.cache(lambda: differing_paths(aliases.result, outcome(self.with_aliases)))
         judge = self._judge(aliases, names)
+        # Each difference may rule out a candidate. Its `first` is from the aliases, and its `second` from the names.
         for difference in differences(aliases.result, names.result, judge.sent):
             if difference.is_extra and (_failed(aliases.outcome) or _failed(names.outcome)):
                 continue  # One of the results is from a probe, which does not have the right extra fields.
@@ -347,16 +372,17 @@ class Spellings:
 
 
 class _Judge:
-    """Decides for a difference between the two results in which run the validators have seen the value.
+    """Decides which run is right about a difference: the run in which the validators have seen the value.
 
     Every pair in this class has first the entry for the run with aliases, and then the entry for the run with names.
+    That includes ``Difference.first`` and ``Difference.second``.
 
     Args:
         runs: the two runs.
         sent: the data that was sent, with each field under its name.
         respelled: the names of the sent fields that have an alias, and whose key therefore differs between the runs.
-        keeps_unknown_keys: ``Spellings._keeps_unknown_keys``.
-        reads_both: ``Spellings._reads_both``.
+        keeps_unknown_keys: takes a field, and returns whether the validators keep a made-up key beside that field.
+        reads_both: whether pydantic itself looks up the keys of both spellings in a probe.
     """
 
     def __init__(
@@ -376,22 +402,24 @@ class _Judge:
         self._unconfirmed = [
             {path for either in runs for path in differing_paths(run.result, either.probed)} for run in runs
         ]
-        """For each run: where its result differs from a probe, in which validators had every key that they wanted."""
+        """For each run: the paths at which its result differs from the outcome of either probe."""
         self._lost = functools.cache(
             lambda index: {change.path for change in differences(sent, runs[index].result) if change.second is ABSENT}
         )
         """Takes the index of a run, and returns the paths of the values that were sent but are not in its result."""
         self._missed = [_missed_paths(run, sent) for run in runs]
+        """For each run: the paths at which its result is the effect of a key that validators did not find."""
 
     def needed_for(self, difference: Difference) -> _Run | None:
         """Return the run that is right about a difference; None if that is not evident."""
         # A "derived" field has the same key in both runs, so validators must have computed it from other fields.
         is_derived = difference.field not in self.respelled
+        # A probe is no evidence for an extra field, which it ignores, or for a field of which pydantic reads both keys.
         can_confirm = not difference.is_extra and (is_derived or not self._reads_both)
         enclosing_paths = [difference.path[:length] for length in range(len(difference.path) + 1)]
 
         # There are four kinds of evidence for a run, from the strongest to the weakest.
-        # 1. Both probes agree with the run.
+        # 1. Both probes, in which validators had every key that they wanted, agree with the run.
         is_confirmed = [can_confirm and paths.isdisjoint(enclosing_paths) for paths in self._unconfirmed]
         # 2. The validators ask for the field in the run's spelling. For a derived field, any field counts.
         was_asked = [bool(run.asked) if is_derived else difference.field in run.asked for run in self._runs]
@@ -402,8 +430,12 @@ class _Judge:
 
         if difference.was_sent and not is_derived and not any(is_confirmed):
             dropping_run = self._drops_unseen(difference)
-            if dropping_run is not None:  # See the last rule at the top of the file.
+            if dropping_run is not None:
+                # A validator has dropped the field without a lookup, for example with a regular expression. If it keeps
+                # other keys, it removes this field on purpose. If not, it may just not know the spelling.
                 return dropping_run if self._keeps_others(dropping_run, difference) else None
+
+        # The strongest evidence that speaks for only one of the runs decides.
         aliases, names = self._runs
         for for_aliases, for_names in (is_confirmed, was_asked, has_seen, has_changed):
             if for_aliases != for_names:
@@ -432,7 +464,10 @@ class _Judge:
 
 
 def _missed_paths(run: _Run, sent: Any) -> set[tuple[Any, ...]]:
-    """Return where a run has changed or added a value only because validators missed the key of the other spelling."""
+    """Return where a run has changed or added a value only because validators missed the key of the other spelling.
+
+    The probe shows what happens if they have that key: it lacks the added value, or has the value that was sent.
+    """
     paths = set()
     for difference in differences(run.result, run.probed, sent):
         if difference.second is ABSENT or difference.changes()[0]:
@@ -443,13 +478,16 @@ def _missed_paths(run: _Run, sent: Any) -> set[tuple[Any, ...]]:
 def _excuse(failed: _Run, succeeded: _Run, *, knows_keys: bool) -> None:
     """Raise an error, unless a run has failed only because the validators missed the other spelling.
 
-    ``knows_keys`` says whether the validators seem to have a list of all keys of the spelling that succeeded.
+    Args:
+        failed: the run that has raised an error.
+        succeeded: the run in the other spelling.
+        knows_keys: whether the validators seem to have a list of the allowed keys, in the spelling that succeeded.
     """
     if knows_keys and not failed.asked:
-        return  # They may refuse every other key. The probes then fail too, and prove nothing.
+        return  # The validators may refuse every key that is not on their list. The probes then prove nothing.
     if not error_types(succeeded.probed) <= _KEY_ERRORS:
-        # The good spelling fails too once validators see both keys, so they really reject a value. An error such as
-        # KeyError would not tell the caller why.
+        # The successful spelling fails too once validators see both keys, so they really reject a value. If the failed
+        # run has only raised something like KeyError, the error of the probe tells the caller more.
         raise succeeded.probed if isinstance(failed.outcome, LOOKUP_ERRORS) else failed.outcome
     if failed.asked and _failed(failed.probed):
         # The validators know the spelling that has failed, and having both keys does not help.

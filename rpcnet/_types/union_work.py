@@ -10,13 +10,15 @@ pydantic validates a value against every member of a union, and continues with a
 Data that is nested 40 levels deep fits into a few hundred bytes, and has its innermost dict validated 2**40 times. The
 validator cannot be interrupted, so :func:`with_work_limit` counts its work in advance.
 
-A *step* is the validation of one value, or of ``_STEP_CHARACTERS`` of a text, with one schema. The *distinct* steps are
-those that remain if no step were repeated. Their number grows only with the size of the data.
+A *step* is the validation of one value with one schema, which is a part of pydantic's core schema (see
+``core_schemas.py``). A long text takes further steps. The *distinct* steps count each such pair of value and schema
+only once, however often pydantic repeats it. So their number grows only with the size of the data.
 
 The rules of this file:
 
 * The steps are counted in linear time, and only for schemas that have such a union.
-* The limit is on the ratio of all steps to the distinct ones, so large data is not refused for its size.
+* The limit is on how often the average step is repeated, so large data is not refused for its size. Small data may
+  repeat more, because each message has an allowance of *free steps*.
 * A quick estimate from the keys of the data (``_Branches``) accepts most data. Only the exact count (``_StepCounter``),
   which is slow, can refuse data.
 * Both assume that pydantic tries every member, and that validators of the application keep the shape of the data.
@@ -55,6 +57,7 @@ _SCALARS = frozenset((int, float, bool, type(None)))
 _EVERY_KEY = object()
 """The key in a count of readers for the schemas that read all keys or items, as the schema of a list does."""
 _STEP_CHARACTERS = 256
+"""Validating a text takes one more step for this many characters."""
 _SEQUENCES = (list, tuple, set, frozenset, collections.deque)
 _CONTAINERS = (dict, *_SEQUENCES)
 _CLASSES = ("model", "dataclass")
@@ -127,6 +130,7 @@ class _Branches:
         self._refs_in = functools.cache(lambda ref: _refs(inside(ref)))
         """Returns the definitions to which a definition refers directly."""
         self._readers_of: Callable[[type], Any] = functools.lru_cache(maxsize=1024)(self._most_readers)
+        """:meth:`_most_readers` with a cache."""
         self.refs = {ref for ref in _refs(parts) if any(self._branches(part, ref) for part in inside(ref))}
         """The definitions that contain a union that branches. If there is none, the schema is harmless."""
 
@@ -150,6 +154,7 @@ class _Branches:
                 own_steps += len(inner) // _STEP_CHARACTERS
             elif kind not in _SCALARS and self._readers_of(kind):
                 inner_steps, inner_distinct = self.estimate(inner)
+                # Each reader of the key validates the whole inner value again.
                 steps += inner_steps * readers_by_key.get(key, other_readers)
                 distinct += inner_distinct
         return steps + own_steps * most_readers, distinct + own_steps * most_readers
@@ -179,7 +184,7 @@ class _Branches:
             most |= self._readers(place, kind, self.refs)  # `|` keeps the maximum for each key.
         if not most and not issubclass(kind, _CONTAINERS):
             return None
-        others = most.pop(_EVERY_KEY, 0)
+        others = most.pop(_EVERY_KEY, 0)  # These readers also read the keys that fields name.
         readers = {key: count + others for key, count in most.items()}
         return readers, others or 1, max(readers.values(), default=others or 1)
 
@@ -232,11 +237,15 @@ class _Branches:
 
 
 def _refs(parts: Sequence[Schema]) -> set[str]:
+    """Return the definitions to which these parts refer."""
     return {part["schema_ref"] for part in parts if part["type"] == "definition-ref"}
 
 
 def _tried(schema: Schema, kind: type, named: Mapping[str, Schema]) -> Iterator[Schema]:
-    """Yield the members of a union that pydantic tries for a type of value. An object of a member's class ends that."""
+    """Yield the members of a union that pydantic tries for a type of value.
+
+    If the value is an object of a member's class, and that member accepts it unchecked, no later member is tried.
+    """
     for member in member_schemas(schema):
         yield member
         resolved = named.get(member.get("schema_ref", ""), member)

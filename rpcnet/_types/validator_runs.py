@@ -97,7 +97,8 @@ def isolated(validate: Callable[..., Any], data: Any) -> Callable[..., Any]:
 def _cloned(value: Any, copies: dict[int, Any]) -> Any:
     """Copy objects and their fields. Unlike ``deepcopy``, leave private attributes alone: they may hold resources.
 
-    ``copies`` has a pair of original and copy for each object that has been copied, by the id of the original.
+    ``copies`` has a pair of original and copy for each object that has been copied, by the id of the original. An
+    object that is in there already is replaced by that copy.
     """
     kind = type(value)
     if kind in (str, int, float, bool) or value is None:
@@ -149,7 +150,11 @@ def differing_paths(first: Any, second: Any) -> set[tuple[Any, ...]]:
 
 
 def _has_changed(value: Any, other: Any, sent: Any) -> bool:
-    """Return whether a validator has produced ``value`` from ``sent``, given the different value of the other run."""
+    """Return whether a validator has changed the ``sent`` value in one run, whose result has ``value``.
+
+    Comparing the two is not enough, because parsing changes a value too. So the change only counts if the value was
+    removed, or if the other run shows that it can arrive intact. ``other`` is the different value from that run.
+    """
     if type(value) is type(other) is type(sent) is str and _folded(value) != _folded(sent) == _folded(other):
         return True  # The other run has at most normalized the text.
     was_removed = value is ABSENT and sent is not ABSENT
@@ -194,7 +199,8 @@ def differences(
 
     keys = {**first_parts, **second_parts}.keys()
     sent_parts = _with_keys_like(keys, sent) if type(sent) is dict else _parts(sent)
-    # If the sent data has keys that no result has, a value that seems absent may have been sent under one of those.
+    # If the sent data has keys that no result has, a validator may have renamed them. It is then unknown whether a key
+    # that the sent data lacks was really not sent.
     is_complete = sent is ABSENT or (sent_parts is not None and sent_parts.keys() <= keys)
     not_found = ABSENT if is_complete else _UNKNOWN
     for key in keys:

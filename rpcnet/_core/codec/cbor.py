@@ -6,6 +6,8 @@ of ``conversion.py``. :class:`MessageSizer` writes, and :func:`reader` returns t
 The rules of this file:
 
 * Writing a large value stops soon after it exceeds the limit, and so does the packing before it.
+* A *bulky* message has so many values that it is converted in a thread. There, cbor2 reads and writes through Python
+  functions, so that the event loop gets the GIL in between; see ``bulky.py``.
 * A declared length never allocates more memory than the bytes fill, and nesting depth is limited while reading.
 * The only tags accepted are the tags of integers beyond 64 bits, up to ``MAX_INTEGER_BYTES``, and on request the tags
   of arrays (see ``typed_arrays.py``). Items of indefinite length and maps with duplicate keys are rejected.
@@ -203,6 +205,7 @@ class MessageSizer:
             parts = _write_with_arrays(packed, self.max_bytes if is_measured else sys.maxsize)
         pieces, _ = parts.content
         has_arrays = len(pieces) > 1
+        # Joining the pieces copies the arrays. That is only avoided for a long message with few values.
         is_copied = may_change or not has_arrays or len(parts) <= LONG_MESSAGE or self.tally.count >= LARGE
         # A message that is too large is not copied, because the caller only looks at its length.
         return bytes(parts) if is_copied and len(parts) <= self.max_bytes else cast(bytes, parts)
@@ -244,7 +247,8 @@ class MessageSizer:
 
         Raises:
             TooLarge: these elements alone exceed the limit.
-            Bulky: they take more than ``BULKY_PART_BYTES``, and this sizer has a ``max_count``.
+            Bulky: they take more than ``BULKY_PART_BYTES``, and this sizer packs in the event loop, which is the case
+                if it has a ``max_count``.
         """
         size = self.size_of(packed)
         most = self.max_bytes if self.max_count == sys.maxsize else min(self.max_bytes, BULKY_PART_BYTES)
@@ -350,7 +354,7 @@ def reader(
         expected = trailer if trailer is not None and data.endswith(trailer.end) else None
         function = functools.partial(_load_stream, trailer=expected, **load.keywords) if is_paced or expected else load
         decode = functools.partial(function, data, **options)
-        if other_keys and _LONG_MAP.search(data):
+        if other_keys and _LONG_MAP.search(data):  # The message may have a long map, whose keys could collide.
             if may_repeat:  # Most maps only have text keys, which need no check. So first try to allow no others.
                 with contextlib.suppress(cbor2.CBORDecodeError):
                     return decode(strict_hashable_types=True)
@@ -358,6 +362,7 @@ def reader(
         return decode()
 
     def read(body: bytes | bytearray | ReceivedParts | Spliced) -> Any:
+        # A long message may have one of several classes, which avoid copies; see `typed_arrays.py`.
         if type(body) is ReceivedParts:
             string = None if buffers else body.only_string()
             if string is not None:

@@ -9,7 +9,7 @@ The rules of this file:
 * The sender rejects objects of subclasses, because their additional fields would be lost.
 * Unknown fields are ignored, and fields with defaults may be missing, so classes can grow while old and new nodes talk.
 * A pydantic model remembers which fields were set. If it sends fields that were never set, it lists their names under
-  one more key, ``UNSET_KEY``.
+  one more key, ``UNSET_KEY``, so that the receiver can mark them as unset again.
 * An *open* class accepts *extra* fields, which it does not declare. They are sent after the declared fields, and the
   receiver keeps all unknown fields as extra fields.
 * A field for which rpcnet has no converter is *delegated*: it is sent as the JSON data that pydantic writes for it. See
@@ -95,7 +95,7 @@ def _packer(
 ) -> Callable[[Any], dict[str, Any]]:
     """Return the function that packs an object. It runs for every object, so all decisions are prepared here."""
     is_dict = is_typed_dict(cls)
-    same = same_classes(cls)
+    same = same_classes(cls)  # For the generic pydantic model `Page[int]`, this has `Page`.
     is_validated = model.is_validated
     has_content = is_dict or is_validated  # Whether the fields are read with `model.content`, and not with getattr.
     not_set = KeyError if has_content else AttributeError
@@ -104,7 +104,7 @@ def _packer(
         for field, conversion in members
         if field.argument is not None and not field.delegate
     ]
-    derived = [(field.name, conversion.pack) for field, conversion in members if field.argument is None]
+    derived = [(field.name, conversion.pack) for field, conversion in members if field.argument is None]  # init=False
     finish = _finisher(members, rebuilder)
     coerce = rebuilder.coerced if model.knows_unset else None
 
@@ -129,14 +129,14 @@ def _packer(
                 except not_set:
                     raise Mismatch("is not set", f".{name}") from None
 
-        # Any other field is left out if its value does not match, and the receiver's class then sets it.
+        # The class computes the other fields. If such a value does not match, the receiver's class is left to set it.
         for name, pack_field in derived:
             with contextlib.suppress(Mismatch, AttributeError, KeyError):
                 packed[name] = pack_field(content[name] if has_content else getattr(value, name))
         if extra is not None and EXTRA_KEY in content:
             packed[EXTRA_KEY] = _pack_extra(content[EXTRA_KEY], extra, model.fields)
 
-        # Check that the library's validation at the receiver will give an equal object.
+        # For pydantic and msgspec: add the delegated fields, and check that the receiver will get an equal object.
         if is_validated:
             if model.knows_unset and UNSET_KEY in content:
                 packed[UNSET_KEY] = content[UNSET_KEY]
@@ -162,6 +162,7 @@ def _repack(name: str, content: dict[str, Any], packed: dict[str, Any], coerce: 
 
 
 def _pack_extra(values: dict[str, Any], extra: Conversion, fields: Mapping[str, Field]) -> Any:
+    """Pack the dict of an object's extra fields. They are sent beside the declared fields, and need other names."""
     try:
         packed = extra.pack(values)
     except Mismatch as mismatch:
@@ -182,6 +183,7 @@ def _finisher(members: _Members, rebuilder: Rebuilder) -> Callable[[Any, dict[st
     order = [*(field.name for field, _ in members), UNSET_KEY]
 
     def attempt(value: Any, content: dict[str, Any], packed: dict[str, Any], *, exclude_unset: bool) -> None:
+        """Add the JSON data of the delegated fields to ``packed``, and check the round trip."""
         dumped = {}
         for name, dump, pack in delegated:
             if name in content:

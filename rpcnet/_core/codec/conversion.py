@@ -5,14 +5,20 @@ annotation. :class:`Conversions` compiles an annotation once into a ``Conversion
 
     list[Job]    [Job(name="a", due=date(2030, 1, 2))]    <->    [{"name": "a", "due": "2030-01-02"}]
 
+A conversion also has the set ``exact``, the types whose values are packed data already. For example, the conversion of
+``int`` has ``{int}``, so a ``list[int]`` can be checked without a call for each element. Each ``unpack`` function takes
+a second argument, which it ignores.
+
 This file has the containers and unions. Single values are in ``scalars.py``, and classes in ``classes.py``.
 
 The rules of this file:
 
 * Packed data consists of None, bool, int, float, str, bytes, list, dict and arrays. An object becomes a dict with the
   names of its fields, and a set becomes a list.
-* The members of a union are sent as they are if their CBOR types differ. Otherwise they are sent as ``[tag, value]``,
-  where the *tag* is the name of the member.
+* The value of a union is sent as it is if CBOR's own types show the member, as for ``int | str``. Otherwise it is sent
+  as ``[tag, value]``, where the *tag* is the name of the member. So ``date | str`` gives ``["date", "2030-01-02"]``.
+* An object of a subclass of a container is sent as that container. ``without_state`` rejects it if it has attributes of
+  its own, which would be lost.
 * A value with very many elements is *bulky*: packing it would block the event loop. So packing counts the elements in
   ``sizer.tally``, and raises ``Bulky`` before the count exceeds ``sizer.max_count``. The value is then packed again in
   a thread, by conversions with ``sizer.is_for_bulky``; see ``bulky.py``.
@@ -107,7 +113,7 @@ class Conversions:
         return self._made[described]
 
     def hashable(self, annotation: Any) -> Conversion:
-        """Return the conversion of a dict's keys or a set's elements."""
+        """Return the conversion of a dict's keys or a set's elements. There, ``Any`` only allows scalars."""
         if describe(annotation).form is not Form.ANY:
             return self.of(annotation)
         return functools.reduce(constrained, constraints_of(annotation), ANY_SCALAR)
@@ -143,9 +149,9 @@ class Conversions:
             case Form.LITERAL:
                 return literal_conversion(described)
             case Form.CLASS:
-                extra = extra_of(described)
-                others = None if extra is None else _dict(dict, SCALARS[str], self.of(extra), self.sizer)
-                return class_conversion(described, self.of, others, self._copier, lists_unset=self.lists_unset)
+                extra = extra_of(described)  # The annotation of the fields that the class accepts but does not declare.
+                of_extra = None if extra is None else _dict(dict, SCALARS[str], self.of(extra), self.sizer)
+                return class_conversion(described, self.of, of_extra, self._copier, lists_unset=self.lists_unset)
             case Form.CUSTOM:
                 return custom_conversion(described.type, self.of(described.arguments[0]), self.sizer)
             case Form.LIST:
@@ -160,6 +166,7 @@ class Conversions:
             case Form.DICT:
                 key, value = described.arguments
                 conversion = _dict(described.type, self.hashable(key), self.of(value), self.sizer)
+                # The path in an error message quotes keys, which must not happen if they are secret.
                 return (
                     concealed(conversion, "a dict with secret keys") if any(map(is_secret, parts(key))) else conversion
                 )
@@ -186,6 +193,7 @@ def _elements(values: Collection[Any]) -> Iterable[Any]:
 
 
 def _pack_each(values: Collection[Any], element: Conversion, sizer: MessageSizer) -> list[Any]:
+    """Return a list with the packed elements of a container, and add them to ``sizer.tally``."""
     packed: list[Any] = []
     pack = element.pack
     if sizer.tally.count + len(values) > sizer.max_count:
@@ -216,6 +224,7 @@ def _pack_long(values: Iterable[Any], packed: list[Any], pack: Pack, sizer: Mess
 
 
 def _unpack_each(values: list[Any], element: Conversion) -> list[Any]:
+    """Return a list with the unpacked elements. It may be ``values`` itself, which then may have been modified."""
     if len(values) > MEASURED:
         return _unpack_long(values, element)
     if element.exact.issuperset(map(type, values)):
@@ -280,6 +289,7 @@ def _check_hashes(keys: list[Any], key: Conversion, check: Callable[[list[int]],
     if len(keys) <= MAX_COLLISIONS or _STRINGS.issuperset(map(type, _elements(keys))):
         return keys
     hashes = list(map(hash, _elements(keys)))
+    # Keys with equal hashes are compared with each other, so objects and tuples have a limit on those too.
     if not key.exact.issuperset(map(type, _elements(keys))) and _most_alike(hashes) > MAX_COLLISIONS:
         raise Mismatch(f"more than {MAX_COLLISIONS} of its keys or elements have the same hash")
     try:
@@ -290,21 +300,26 @@ def _check_hashes(keys: list[Any], key: Conversion, check: Callable[[list[int]],
 
 
 def _most_alike(hashes: list[int]) -> int:
-    """Return how often the most common hash occurs. They are counted as text, or the Counter would collide too."""
+    """Return how often the most common hash occurs.
+
+    The hashes are counted as strings. As numbers, they would collide in the Counter just as in the real container.
+    """
     return max(collections.Counter(map(hex, _elements(hashes))).values())
 
 
 def _set(kind: Any, element: Conversion, sizer: MessageSizer) -> Conversion:
+    """Return the conversion of a ``set`` or a ``frozenset``, which is sent as a list."""
+
     def pack(value: Any) -> Any:
         if not isinstance(value, kind):
             raise Mismatch.of(kind.__name__, value)
         packed = _pack_each(without_state(kind, value), element, sizer)
         if len(packed) > HUGE:
-            return packed
+            return packed  # Sorting would hold the GIL for too long.
         try:
-            packed.sort()  # If the elements are ordered, equal sets then give equal bytes in every process.
+            packed.sort()  # Equal sets then give equal bytes in every process.
         except TypeError:
-            return packed
+            return packed  # The elements have no order.
         return packed
 
     def unpack(value: Any, _: Any) -> Any:
@@ -323,6 +338,8 @@ def _set(kind: Any, element: Conversion, sizer: MessageSizer) -> Conversion:
 
 
 def _variadic_tuple(element: Conversion, sizer: MessageSizer) -> Conversion:
+    """Return the conversion of a tuple of any length, such as ``tuple[int, ...]``."""
+
     def pack(value: Any) -> Any:
         if not isinstance(value, tuple):
             raise Mismatch.of("tuple", value)
@@ -337,6 +354,8 @@ def _variadic_tuple(element: Conversion, sizer: MessageSizer) -> Conversion:
 
 
 def _tuple(elements: list[Conversion]) -> Conversion:
+    """Return the conversion of a tuple of fixed length, given the conversion for each position."""
+
     def check(value: Any, kind: Any) -> None:
         if not isinstance(value, kind):
             raise Mismatch.of("tuple", value)
@@ -373,6 +392,7 @@ def _is_exact(mapping: Mapping[Any, Any], key: Conversion, value: Conversion) ->
 
 
 def _unpack_items(mapping: dict[Any, Any], key: Conversion, value: Conversion) -> dict[Any, Any]:
+    """Return a new dict with unpacked keys and values. The keys of a long dict are checked before it is filled."""
     if len(mapping) <= MAX_COLLISIONS:
         return {_key(key.unpack, name, None): _at(name, value.unpack, inner, None) for name, inner in mapping.items()}
     keys = _check_hashes([_key(key.unpack, name, None) for name in mapping], key, check_keys)
@@ -381,6 +401,8 @@ def _unpack_items(mapping: dict[Any, Any], key: Conversion, value: Conversion) -
 
 
 def _dict(kind: Any, key: Conversion, value: Conversion, sizer: MessageSizer) -> Conversion:
+    """Return the conversion of a mapping of the class ``kind``, given the conversions of its keys and its values."""
+
     def pack(mapping: Any) -> Any:
         if not isinstance(mapping, kind):
             raise Mismatch.of(kind.__name__, mapping)
@@ -407,7 +429,8 @@ def _dict(kind: Any, key: Conversion, value: Conversion, sizer: MessageSizer) ->
     def unpack(mapping: Any, _: Any) -> Any:
         if type(mapping) is not dict:
             raise Mismatch.of(kind.__name__, mapping)
-        if UNSET_KEY in mapping:  # The sender may have a pydantic model where the receiver has a dict.
+        if UNSET_KEY in mapping:
+            # The sender may have a pydantic model where the receiver has a dict. A model adds this key to its fields.
             drop_unset_key(mapping)
         if _is_exact(mapping, key, value):
             return mapping
@@ -454,9 +477,11 @@ def _union(described: Annotation, members: Mapping[Any, Conversion]) -> Conversi
     name = show(described.type)
     exact = frozenset[type]() if tags else frozenset(kind for member in members.values() for kind in member.exact)
     if tags:
+        # `_tagged_pack` selects the member by the value's class. `overlapping_pack` takes over if that is ambiguous.
         pack = overlapping_pack(members, tags, _tagged_pack(name, members, tags))
         return Conversion(exact, pack, _tagged_unpack(name, members, tags))
 
+    # Without tags, the receiver finds the member from the type of the packed value.
     by_wire = {kind: members[annotation] for kind, annotation in members_by_wire(members).items()}
 
     def unpack(value: Any, _: Any) -> Any:
@@ -477,7 +502,7 @@ def members_by_wire(members: Collection[Any]) -> dict[type, Any]:
         by_wire[int] = float
     if float in by_wire and is_library_scalar(by_wire[float]):
         by_wire.setdefault(int, by_wire[float])
-    # Long bytes may arrive as a memoryview, and text as a ZonedText.
+    # Long bytes may arrive as a memoryview, and the text of a datetime with a time zone as a ZonedText.
     if bytes in by_wire:
         by_wire[memoryview] = by_wire[bytes]
     if str in by_wire:
@@ -491,7 +516,8 @@ def members_by_class(members: Collection[Any]) -> dict[type, Any]:
     if float in members and int not in by_class:
         by_class[int] = float
 
-    # A scalar of numpy or pandas also takes the builtin that it is sent as, unless another member has a claim to it.
+    # A member such as `np.float64` also takes the builtin that it is sent as, here `float`. It does not if another
+    # member is that builtin, or if two such scalars are sent as the same builtin.
     scalars = [(CUSTOM_TYPES[member].sent_as, member) for member in members if is_library_scalar(member)]
     builtins = [builtin for builtin, _ in scalars]
     standing_in = {builtin: member for builtin, member in scalars if builtins.count(builtin) == 1}
@@ -517,7 +543,7 @@ def _chooser(name: str, members: Mapping[Any, Conversion]) -> Callable[[Any], An
             for base in type(value).__mro__:
                 if base in by_class:
                     return by_class[base]
-        if (number := python_number(value)) is not value:
+        if (number := python_number(value)) is not value:  # A number of numpy counts as the equal builtin.
             return choose(number)
         raise Mismatch.of(name, value)
 
@@ -525,6 +551,7 @@ def _chooser(name: str, members: Mapping[Any, Conversion]) -> Callable[[Any], An
 
 
 def _tagged_pack(name: str, members: Mapping[Any, Conversion], tags: Mapping[Any, str]) -> Pack:
+    """Return the ``pack`` function of a union with tags. None is sent without a tag."""
     choose = _chooser(name, members)
 
     def pack(value: Any) -> Any:

@@ -300,7 +300,10 @@ def _mapping_difference(first: Mapping[Any, Any], second: Mapping[Any, Any]) -> 
 
 
 def _are_equal(first: Any, second: Any) -> bool:
-    """Compare two values that have neither fields nor elements. Unlike with ``==``, a NaN equals a NaN."""
+    """Compare two values that have neither fields nor elements.
+
+    Unlike with ``==``, a NaN equals a NaN, and two objects without an ``__eq__`` are equal if they have the same state.
+    """
     try:
         if is_array(first) or is_array(second):
             return is_array(first) and is_array(second) and _are_equal_arrays(first, second)

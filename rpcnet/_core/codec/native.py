@@ -122,7 +122,9 @@ class Native:
     """The native codecs for one kind of message."""
 
     writer: Codec = DECLINING
+    """Encodes whole values."""
     reader: Codec = DECLINING
+    """Decodes a body."""
     packed: Codec = DECLINING
     """Writes plain data that the Python codec has packed, and in which the pieces are encoded already."""
     finishing: Sequence[Conversion] = ()

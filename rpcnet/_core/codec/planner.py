@@ -126,6 +126,7 @@ class Planner:
             case Form.ARRAY:
                 return array_plan(described, array_conversion(described))
             case Form.ENUM if issubclass(kind, enum.Flag) and not has_own_missing(kind):
+                # A flag also has the combinations of its members, which a list of choices would not cover.
                 return self._leaf(kind)
             case Form.ENUM:
                 return plans.Choice([(member, cbor2.dumps(member.value)) for member in kind])
@@ -148,7 +149,7 @@ class Planner:
                 return plans.Tuple([self.of(argument) for argument in arguments])
             case Form.DICT if kind in (dict, collections.abc.Mapping):
                 return plans.Dict(self._hashable(arguments[0]), self.of(arguments[1]))
-            case Form.UNION if not shared_types(arguments):
+            case Form.UNION if not shared_types(arguments):  # The class of a value must be enough to select its member.
                 return union_plan(described, lambda member, _: self.of(member))
             case Form.CLASS if not is_root_model(kind):
                 return self._class(described)
@@ -194,7 +195,7 @@ class Planner:
         if not model.is_validated:
             can_read = _has_plain_attributes(cls, model.fields)
             if has_code:
-                return plans.Attributes(can_read)
+                return plans.Attributes(can_read)  # The native codec can send such objects, but not receive them.
             return plans.Attributes(can_read, model.build, _blank(cls, model.fields), _constructor(cls, model.fields))
 
         # The classes of pydantic and msgspec are validated at the sender too, so code rules out both directions.
@@ -208,7 +209,7 @@ class Planner:
 
         # msgspec structs and pydantic dataclasses remain.
         can_read = _has_plain_attributes(cls, model.fields)
-        if validation is Validation.TYPES:
+        if validation is Validation.TYPES:  # Validation would only check the types, which the native codec does anyway.
             constructor = _constructor(cls, model.fields)
             return plans.Attributes(can_read, lambda values: cls(**values), constructor=constructor)
         if any(map(_runs_code, (part for field in model.fields.values() for part in parts(field.annotation)))):
@@ -236,7 +237,7 @@ def in_sent_order(fields: Mapping[str, Field]) -> list[Field]:
 
 
 def copying_plan(annotations: Iterable[Any]) -> plans.Copying:
-    """Return the plan with which the native copier goes through the values of some annotations."""
+    """Return the plan for the *native copier*, the engine's fast version of ``copies.py``, for some annotations."""
     inside = dict.fromkeys(part for annotation in annotations for part in parts(annotation))
     classes = dict.fromkeys(cls for part in inside if part.form is Form.CLASS for cls in _classes_of(part))
     enums = dict.fromkeys(part.type for part in inside if part.form is Form.ENUM and _is_plain_enum(part.type))
@@ -272,6 +273,7 @@ def _layout(cls: Any) -> plans.Layout | None:
 
 
 def _checked(inner: Plan, constraint: Constraint) -> Plan:
+    """Add a constraint to a plan. If checking it may run code of the application, receiving is declined."""
     return plans.Checked(inner, constraint.apply if is_pure(constraint.metadata) else None)
 
 
@@ -282,7 +284,10 @@ def _has_own_factory(field: Field) -> bool:
 
 
 def _if_missing(field: Field, *, copies_defaults: bool) -> Literal["decline", "use default", "leave out"]:
-    """Return ``plans.Field.if_missing``. ``copies_defaults`` says whether the class copies mutable defaults."""
+    """Return what the native codec does if a field was not sent. With "leave out", the class provides the value.
+
+    ``copies_defaults`` says whether the class gives each object its own copy of a mutable default, as pydantic does.
+    """
     default: Any = field.default
     if isinstance(default, attrs.Factory):  # type: ignore[arg-type]
         return "decline" if _has_own_factory(field) else "leave out"
@@ -317,6 +322,7 @@ def _has_code(cls: type, model: Model) -> bool:
 
 
 def _runs_code(part: Annotation) -> bool:
+    """Return whether a part of an annotation is a class for which :func:`_has_code` is true."""
     return part.form is Form.CLASS and _has_code(part.type, model_of(part.type, fields_of(part)))
 
 
@@ -345,6 +351,7 @@ def _blank(cls: type, fields: Mapping[str, Field]) -> type | None:
 
 
 def _direct(cls: type, model: Model) -> plans.Direct:
+    """Return what the native codec needs to create the objects of a pydantic model without validating them."""
     defaults = {name: field.default for name, field in model.fields.items()}
     return plans.Direct(cls, defaults, set(defaults))
 

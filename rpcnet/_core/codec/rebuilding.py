@@ -20,8 +20,8 @@ The rules of this file:
   hash a password, which must happen for raw input, as from a call by name.
 * So for these classes, the *sender* handles changes. It creates the object from a copy of its fields, as the receiver
   will, and rejects the call if that changes a field. The class's code never sees the caller's own objects.
-* That sender accepts a change only if it is certainly a correction. The extra run does not prove this: decoding Base64
-  a second time may give empty bytes, and a third time changes nothing more. See ``_is_correction``.
+* The sender makes an exception for a change that is certainly a correction. The extra run alone does not prove that:
+  decoding Base64 a second time may give empty bytes, which a third time leaves unchanged. See ``_is_correction``.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class Rebuilder:
         Args:
             value: the object.
             content: the fields of the object.
-            packed: the packed fields. Only their names are used, which say what is sent.
+            packed: the fields as plain data. Only their names are used here, to know which fields are sent.
             dumped: the JSON data of the delegated fields, which are the fields that pydantic converts.
         """
         # Do what the receiver will do.
@@ -91,6 +91,7 @@ class Rebuilder:
             added = {name: MISSING for name in arrived if name not in content}  # fields that validators have set
             changes = self._changes(added | sent, arrived)
             if changes:
+                # Reject the evident conversions, and then all other changes that are not certainly corrections.
                 self._reject(self._repeated(changes, arrived), _CHANGES)
                 doubtful = {name: at for name, at in changes.items() if not self._is_correction(name, sent, arrived)}
                 self._reject(doubtful, _CHANGES)
@@ -136,7 +137,7 @@ class Rebuilder:
             return True  # The field had its default, which no validator has seen.
         new = arrived.get(name, MISSING)
         if _is_same_text(sent[name], new):
-            return True
+            return True  # The validator only normalizes text.
         if isinstance(new, Sized) and len(new) == 0:
             return False  # A repeated conversion may have destroyed the value, and the test below could not tell.
         # The code computes the field from the other fields if it gets the same value without this field.
@@ -166,7 +167,7 @@ class Rebuilder:
         return instance
 
     def _repeated(self, changes: dict[str, str], now: dict[str, Any]) -> dict[str, str]:
-        """Return those changes that are conversions: the code changes these fields again if it runs on ``now``."""
+        """Return the changes that are conversions. To find them, the code runs again on ``now``, its own result."""
         try:
             again = self._content(self._build(self._copied(now, {})))
         except Exception:

@@ -17,7 +17,8 @@ The rules of this file:
   only copied where the annotation demands ``bytes``.
 * Values may be secret, so an error message names the type that arrived, but not the value. The exception is a value
   that should have been one of a list of names, such as the members of an enum.
-* Packing functions take ``(value)`` and unpacking functions ``(value, type)``. The second argument is ignored.
+* A ``pack`` function takes the value. An ``unpack`` function takes the packed value and a second argument, which every
+  conversion ignores, and for which callers pass None.
 """
 
 from __future__ import annotations
@@ -185,7 +186,7 @@ def _plain(kind: type) -> Conversion:
     def unpack(value: Any, _: Any) -> Any:
         if type(value) is kind:
             return value
-        if kind is str and type(value) is ZonedText:
+        if kind is str and type(value) is ZonedText:  # The sender has a datetime where the receiver wants text.
             return str(value)
         raise Mismatch.of(name, value)
 
@@ -423,6 +424,8 @@ def any_conversion(max_depth: int, sizer: MessageSizer, *, is_forwarded: bool) -
             return check(_as_builtin(value), depth, is_sent=is_sent) if is_subclass else other(value, is_sent=is_sent)
         if depth == 0:
             raise Mismatch(f"nests deeper than {max_depth} levels, the limit of max_depth")
+
+        # The value is a container. Count its elements, and check its keys.
         if is_sent:
             sizer.tally.count += len(value)
             if sizer.tally.count > sizer.max_count or sizer.is_for_bulky or len(value) > _LONG:
@@ -431,6 +434,7 @@ def any_conversion(max_depth: int, sizer: MessageSizer, *, is_forwarded: bool) -
             value = _with_plain_keys(value)
         if not is_sent and kind is dict and UNSET_KEY in value:
             drop_unset_key(value)
+
         # Elements rarely change. If one does, the sender copies the container, and the receiver modifies its own.
         result = value
         for step, inner in value.items() if kind is dict else enumerate(value):
@@ -469,6 +473,7 @@ def _large_plain(value: Any, sizer: MessageSizer) -> Any:
 def drop_unset_key(fields: dict[Any, Any]) -> None:
     """Remove ``UNSET_KEY`` from a dict that the sender has made from a pydantic model.
 
+    Under that key, a model lists the fields that it sends although they were never set. A plain dict has no use for it.
     If the value under that key is not a list of the dict's own keys, it is data of the application, and stays.
     """
     names = fields[UNSET_KEY]
@@ -518,6 +523,7 @@ ANY_SCALAR = Conversion(_PLAIN, _scalar, _scalar)
 
 
 def _with_plain_keys(value: dict[Any, Any]) -> dict[Any, Any]:
+    """Return a copy of a dict in which keys such as an IntEnum are builtins. Other keys than scalars are rejected."""
     converted = {_scalar(key, None, "a key of plain data"): inner for key, inner in value.items()}
     if len(converted) != len(value):
         raise Mismatch("expected plain data, got two keys with the same encoding")

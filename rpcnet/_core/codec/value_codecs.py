@@ -1,16 +1,30 @@
-"""Codecs for one kind of message: the arguments of a method, its items, its results, or one of its errors.
+"""Converts one kind of message to bytes and back: the arguments of a method, its items, its results, or an error.
+
+``method_codec.py`` creates one :class:`ValueCodec` for each kind of message that a method has. All kinds take the same
+steps, which are in that base class. The subclasses differ mainly in the error that they raise, because different people
+are to blame: invalid arguments are the caller's fault, and an invalid result is the server's.
+
+There are two implementations that write the same bytes. The *native codec* (``native.py``) is fast, but only handles
+ordinary values, and *declines* the others by returning ``NotImplemented``. The *Python codec* handles everything, in
+two steps, between which the value is *packed data*: plain lists, dicts and scalars::
+
+    value  --pack-->  packed data  --write-->  body  --read-->  packed data  --unpack-->  value
+        conversion.py             cbor.py           cbor.py                conversion.py
 
 The rules of this file:
 
-* All kinds take the same steps, which are in :class:`ValueCodec`. Its subclasses say who is to blame if one fails.
-* A message is one CBOR item. The zones of datetimes follow as another one; see ``zones.py``.
-* Limits are checked first: the length of the body before decoding, then those of ``cbor.py`` during decoding.
-* The native codec gets each message first, except declared errors; see ``native.py``. What it declines is converted by
-  ``conversion.py`` and cbor2, or by both codecs together; see ``split.py``.
-* Encoding stops early at a bulky value, and starts again with a second codec, whose conversions suit a thread. With
-  ``may_block=False`` it raises ``Bulky`` instead, and the caller tries again in a thread. See ``bulky.py``.
-* Decoding hashes and compares objects of the application, so it can raise anything. That means invalid data.
-* Running out of memory is ``ResourceExhausted``: it says nothing about the data.
+* The native codec gets each message first, except for declared errors. If it declines, the Python codec takes over.
+  Even then, the native codec may convert the ordinary parts of the message, its *pieces*; see ``split.py``.
+* A body is one CBOR item. If it has datetimes with time zones, a second item lists the zones; see ``zones.py``.
+* A long body may be an object of another class than ``bytes``, which avoids copies; see ``typed_arrays.py``.
+* The length of a body is checked before it is decoded. ``cbor.py`` checks the other limits while it reads.
+* A *bulky* value has so many elements that encoding it would block the event loop; see ``bulky.py``. Encoding stops
+  early at such a value, and starts again with a second codec, which is made for threads. With ``may_block=False``, it
+  raises ``Bulky`` instead, and the caller tries again in a thread.
+* Conversions run code of the application, such as ``__hash__``, which can raise any exception. While decoding, such an
+  exception is reported as invalid data.
+* Running out of memory says nothing about the data, so it is reported as ``ResourceExhausted``. Only the codec of
+  declared errors makes no such difference.
 """
 
 from __future__ import annotations
@@ -58,19 +72,19 @@ class Method:
     max_values: int
     """How many values a body may have."""
     has_buffers: bool
-    """Whether its values may keep the memory of a long body."""
+    """Whether its annotations have arrays or buffers, which can use the memory of a long body instead of a copy."""
     has_work_limit: bool
-    """Whether its values have a union for which pydantic may take exponential time."""
+    """Whether its values have a union for which pydantic may take exponential time; see ``_types/union_work.py``."""
 
 
 class ValueCodec(ABC):
     """Converts the messages of one kind to bytes and back.
 
     Args:
-        method: the method that they belong to.
-        native: gets each message first.
-        conversion: converts what that declines.
-        for_bulky: returns the codec that encodes bulky messages of this kind.
+        method: the method that the messages belong to.
+        native: the native codecs for these messages.
+        conversion: packs and unpacks the messages that the native codec declines.
+        for_bulky: returns the second codec, which encodes the bulky messages of this kind.
     """
 
     def __init__(
@@ -84,6 +98,7 @@ class ValueCodec(ABC):
         self._sizer = method.sizer
         self._max_bytes = method.max_bytes
         if method.has_work_limit:
+            # All objects in a message share one limit, or a peer could use up the limit once for each object.
             self.decode = with_shared_limit(self.decode)  # type: ignore[method-assign, assignment]
 
     def encode(self, value: object, may_block: bool = True, may_change: bool = True) -> bytes:  # noqa: FBT001, FBT002 - keyword-only parameters make every call slower
@@ -97,11 +112,14 @@ class ValueCodec(ABC):
         body: bytes = self._native.writer.encode(value, may_block)
         if body is not NotImplemented:
             return body
+
+        # The Python codec takes over. It counts what it packs, to notice a bulky or oversized message early.
         self._sizer.tally.count = self._sizer.encoded_bytes.count = 0
         zoned = latest_zoned()
         packed = value
         try:
             packed = value if type(value) in self._conversion.exact else self._conversion.pack(value)
+            # The native codec may still be able to write the packed data. It returns the bytes and a count.
             written = self._native.packed.encode_piece(packed)
             body = self._write(packed, may_change=may_change) if written is NotImplemented else written[0]
             if latest_zoned() is not zoned:
@@ -131,10 +149,11 @@ class ValueCodec(ABC):
         native = self._native
         value = native.reader.decode(body) if type(body) is bytes and size <= BULKY_BYTES else self._decode_long(body)
         if value is not NotImplemented and not native.finishing:
-            return value
+            return value  # The native codec has done all the work.
         try:
             if value is not NotImplemented:
                 return self._finish(value)
+            # The native codec has declined, so the Python codec reads and unpacks.
             value = self._method.read(body)
             return value if type(value) in self._conversion.exact else self._conversion.unpack(value, None)
         except Exception as error:  # noqa: BLE001 - see the rules of this file
@@ -142,15 +161,19 @@ class ValueCodec(ABC):
         raise failure.pop()  # a variable would form a cycle with the traceback, and keep the body
 
     def _decode_long(self, body: bytes) -> Any:
-        """Try the native codec on a body that is long or in parts, unless arrays or buffers could keep its memory."""
+        """Try the native codec on a body that is long, or is not ``bytes``; ``NotImplemented`` if it declines.
+
+        A method with arrays or buffers is left to the Python codec, which lets them use the memory of the body.
+        """
         reader = DECLINING if self._method.has_buffers else self._native.reader
         return decode_long(reader, body, self._method.max_values)
 
     def _finish(self, packed: Any) -> Any:
-        """Convert packed data with pieces."""
+        """Unpack the packed data that the native codec has read, in which only the pieces are finished values."""
         return self._native.finishing[0].unpack(packed, None)
 
     def _write(self, packed: Any, *, may_change: bool) -> bytes:
+        """Write packed data as CBOR, with the Python codec."""
         return self._sizer.encode(packed, may_change=may_change)
 
     @abstractmethod
@@ -166,6 +189,7 @@ class ValueCodec(ABC):
         """Return the error for a body that cannot be decoded."""
 
     def _over_limit(self, subject: str, size: int | None, *, never_ran: bool = False) -> RpcNetError:
+        """Return the usual error for a message that is too large. ``subject`` includes the verb: "result has"."""
         shown = f"more than {self._max_bytes}" if size is None else size
         message = f"{self._name}: the {subject} {shown} bytes, at most {self._max_bytes} are allowed"
         return ResourceExhausted(f"{message}; {size_advice(self._max_bytes)}", never_ran=never_ran)
@@ -182,7 +206,7 @@ class ValueCodec(ABC):
 
 
 def _problem(error: BaseException, verb: str) -> str:
-    """Return what follows the name of a value in the message for an error of its conversion."""
+    """Return the end of an error message, which follows the name of the value: ``.size: expected int, got str``."""
     return f"{error.path}: {error.problem}" if isinstance(error, Mismatch) else f": cannot be {verb}: {reason(error)}"
 
 
@@ -209,7 +233,7 @@ class ResultCodec(ValueCodec):
 
 
 class RequestCodec(ValueCodec):
-    """For the items of the request stream."""
+    """The codec of the items of a request stream. Invalid items raise ``InvalidArgument`` on both sides."""
 
     def _too_large(self, size: int | None) -> Exception:
         return self._over_limit(f"item of {self._method.definition.requests_name!r} has", size)
@@ -227,7 +251,10 @@ class RequestCodec(ValueCodec):
 
 
 class ErrorCodec(ValueCodec):
-    """For the fields of one declared error, and of its subclasses. All its failures are ``TypeError``."""
+    """The codec of the fields of one error class that the method declares. All its failures are ``TypeError``.
+
+    An error of a subclass is sent as the declared class.
+    """
 
     def __init__(
         self,
@@ -262,7 +289,10 @@ def _as(declared: type[ApplicationError], error: ApplicationError) -> Applicatio
 
 
 class ArgumentsCodec(ValueCodec):
-    """For the arguments, which are sent from a tuple and arrive as a list. Its errors name the parameter."""
+    """The codec of the arguments of a call. It encodes a tuple, and decodes a list.
+
+    Its errors name the parameter. They also say that the call never ran, because the handler has not been called.
+    """
 
     def __init__(
         self, method: Method, native: Native, parameters: Sequence[Conversion], for_bulky: Callable[[], ValueCodec]
@@ -284,6 +314,7 @@ class ArgumentsCodec(ValueCodec):
         ]
 
     def _write(self, packed: Any, *, may_change: bool) -> bytes:
+        """Write the list of arguments. ``may_change`` is ignored: a caller may always modify its arrays later."""
         if len(packed) > 1 and self._sizer.tally.count >= LARGE:
             return self._write_each(packed)
         found: bytes | Parts = self._sizer.encode(packed[0] if len(packed) == 1 else packed, may_change=False)
@@ -293,6 +324,7 @@ class ArgumentsCodec(ValueCodec):
         return _ONE + found if len(packed) == 1 else found
 
     def _write_each(self, packed: Any) -> bytes:
+        """Write arguments with many values one by one, so that ``shared_parts.py`` need not search for their ends."""
         written: list[bytes] = []
         for each in packed:
             if sum(map(len, written)) > self._max_bytes:
@@ -304,9 +336,10 @@ class ArgumentsCodec(ValueCodec):
         return with_shared_parts(body, lambda index: self._size_of(packed[index]))
 
     def _size_of(self, packed: Any) -> int:
+        """Return the encoded size of one argument. A wrong answer is harmless: it only prevents some sharing."""
         try:
             return self._sizer.size_of(packed)
-        except (TooLarge, RuntimeError, *CBOR_ERRORS):  # another thread has changed it since it was written
+        except (TooLarge, RuntimeError, *CBOR_ERRORS):  # Another thread has changed the argument since it was written.
             return 0
 
     def _finish(self, packed: Any) -> Any:
@@ -321,6 +354,7 @@ class ArgumentsCodec(ValueCodec):
         ]
 
     def _convert(self, index: int, function: Callable[..., Any], *arguments: Any) -> Any:
+        """Call the ``pack`` or ``unpack`` function of the parameter at ``index``, and name the parameter in errors."""
         name = self._names[index]
         try:
             return function(*arguments)
@@ -329,11 +363,12 @@ class ArgumentsCodec(ValueCodec):
         except RecursionError:
             raise self.invalid(f"{name}: {CYCLE}") from None
         except (Bulky, TooLarge):
-            raise
-        except Exception as error:  # noqa: BLE001 - see the rules of this file
+            raise  # These concern the whole message, and `encode` handles them.
+        except Exception as error:  # noqa: BLE001 - code of the application can raise anything
             raise self.invalid(name + _problem(error, "converted")) from None
 
     def _wrong_count(self, values: object) -> InvalidArgument:
+        """Return the error for a request that is not a list, or that has too many or too few arguments."""
         if not isinstance(values, list):
             return self.invalid(f"the arguments cannot be read: expected a list, got {type(values).__name__}")
         if len(values) > len(self._names):
