@@ -45,9 +45,10 @@ class Strays:
 
     def _warn(self, host: str, access: Access) -> None:
         warned = self._warned.setdefault((access.use is Use.WRITE, access.area), set())
-        is_covered = is_within(access.name, warned - {self._project.directory})
-        if is_covered or len(warned) >= _MAX_WARNINGS:
+        if len(warned) >= _MAX_WARNINGS:
             return
+        if is_within(access.name, warned - {self._project.directory}):
+            return  # An earlier warning covers this file.
         problem = self._problem(host, access)
         if problem and self._subject(access) not in warned:
             warned.add(self._subject(access))
