@@ -341,13 +341,15 @@ def fields_of(described: Annotation) -> Mapping[str, Field]:
         return {name: _with_known_members(_partial_if_recent(field)) for name, field in fields.items()}
     token = _adapting.set((*_adapting.get(), described))
     try:
-        fields = {name: _adapted(described, field) for name, field in fields.items()}
         if is_typed_dict(described.type):
+            fields = {name: _key_without_opaque(field) for name, field in fields.items()}
             return {name: _with_known_members(field) for name, field in fields.items()}
-        # Only a class that has a delegated field anyway gets further ones. Other classes keep their released encoding.
+        fields = {name: _pydantic_field(described, field) for name, field in fields.items()}
+        # A field that may hold other types than it declares is better left to pydantic. That would change the released
+        # encoding of a class without delegated fields, so only a class that has one anyway gets further ones.
         if any(field.delegate for field in fields.values()):
-            nominal = (field for field in fields.values() if _is_nominal(described, field))
-            fields |= {field.name: delegated(described.type, field) for field in nominal}
+            doubtful = (field for field in fields.values() if _may_hold_other_types(described, field))
+            fields |= {field.name: delegated(described.type, field) for field in doubtful}
         return fields
     finally:
         _adapting.reset(token)
@@ -367,30 +369,44 @@ def _is_pydantic(described: Annotation) -> bool:
     return described.form is Form.CLASS and (is_pydantic_model(cls) or is_pydantic_dataclass(cls))
 
 
-def _adapted(owner: Annotation, field: Field) -> Field:
-    """Return a field of a typed dict or of a pydantic class as it is sent.
+def _key_without_opaque(field: Field) -> Field:
+    """Return a field of a typed dict without the opaque members of its unions.
 
     A field that cannot be sent is returned unchanged, so that :func:`check_annotation` reports it.
     """
-    is_dict = is_typed_dict(owner.type)
-    if not is_dict and _has_converter(field.annotation):
+    try:
+        rest = without_opaque(field.annotation, _also_unusable_types(field, _is_opaque))
+    except Unsupported:
+        return field
+    if rest is OPAQUE and field.is_optional:
+        rest = type(None)  # The dict can still be sent as long as it has no value for this key.
+    if rest is OPAQUE or rest is field.annotation:
+        return field
+    return _with_released_unions(attrs.evolve(field, annotation=rest, declared=field.annotation))
+
+
+def _pydantic_field(owner: Annotation, field: Field) -> Field:
+    """Return a field of the pydantic class ``owner`` as it is sent: as declared, narrowed, or delegated.
+
+    A field that cannot be sent is returned unchanged, so that :func:`check_annotation` reports it.
+    """
+    if _has_converter(field.annotation):
         if _has_own_conversion(owner, field):
             return delegated(owner.type, field)
         return _with_released_unions(field)
 
     # rpcnet cannot convert the whole field. See what is left without the opaque members of its unions.
     try:
-        rest = without_opaque(field.annotation, _or_unusable(field, _is_opaque))
+        rest = without_opaque(field.annotation, _also_unusable_types(field, _is_opaque))
     except Unsupported:
         return field
-    if is_dict or not serializes_field(owner.type, field.name):
-        if rest is OPAQUE and is_dict and field.is_optional:
-            rest = type(None)  # The dict can still be sent as long as it has no value for this key.
-        has_lost_members = rest is not OPAQUE and rest is not field.annotation
-        if has_lost_members and (is_dict or _has_converter(rest)):
-            return _with_released_unions(attrs.evolve(field, annotation=rest, declared=field.annotation))
-        if is_dict or (rest is OPAQUE and not field.is_optional):
-            return field
+    if serializes_field(owner.type, field.name):
+        return delegated(owner.type, field)  # The class's own serializer may be able to write any member.
+    if rest is OPAQUE:
+        # No value of the field can be sent. If it has a default, objects that leave it unset can still be sent.
+        return delegated(owner.type, field) if field.is_optional else field
+    if rest is not field.annotation and _has_converter(rest):
+        return _with_released_unions(attrs.evolve(field, annotation=rest, declared=field.annotation))
     return delegated(owner.type, field)
 
 
@@ -523,7 +539,7 @@ def _with_known_members(field: Field) -> Field:
     If nothing would be left, or only None, the members stay, so that :func:`check_annotation` reports them.
     """
     try:
-        rest = without_opaque(field.annotation, _or_unusable(field, _is_unknown))
+        rest = without_opaque(field.annotation, _also_unusable_types(field, _is_unknown))
     except Unsupported:
         return field
     if rest is field.annotation or rest is OPAQUE or rest is type(None):
@@ -532,7 +548,7 @@ def _with_known_members(field: Field) -> Field:
     return _with_released_unions(known)
 
 
-def _is_nominal(owner: Annotation, field: Field) -> bool:
+def _may_hold_other_types(owner: Annotation, field: Field) -> bool:
     """Return whether a field of a pydantic class may hold other types than its annotation names.
 
     That can happen if the application has replaced the field's schema. A ``date`` may then hold the text "2030". Only
@@ -549,8 +565,8 @@ def _is_nominal(owner: Annotation, field: Field) -> bool:
     return has_text and not any(map(is_secret, field_parts))
 
 
-def _or_unusable(field: Field, is_left_out: Callable[[Any], bool]) -> Callable[[Any], bool]:
-    """Extend ``is_left_out``, which says which members of a field's unions are not sent.
+def _also_unusable_types(field: Field, is_left_out: Callable[[Any], bool]) -> Callable[[Any], bool]:
+    """Return a predicate for ``without_opaque`` that selects what ``is_left_out`` selects, and possibly more.
 
     A library scalar or a protobuf message can make a field unusable, for example if it cannot be told apart from
     another member of its union. 0.5.0 left these types out, and could send the field. So the predicate selects them
@@ -647,14 +663,14 @@ def class_fields(cls: type) -> Mapping[str, Field]:
         # For a class that contains itself, `_is_sent_anyway` comes back here, and must find preliminary fields.
         _FIELDS[cls] = {name: field for name, field in declared.items() if field.argument is not None}
         fields = _FIELDS[cls] = {
-            name: field for name, field in declared.items() if field.argument is not None or _may_travel(cls, field)
+            name: field for name, field in declared.items() if field.argument is not None or _is_sent_anyway(cls, field)
         }
         if any(field.argument is None for field in declared.values()):
             forget_annotations()  # The caches may have stored the preliminary fields.
     return fields
 
 
-def _may_travel(cls: type, field: Field) -> bool:
+def _is_sent_anyway(cls: type, field: Field) -> bool:
     """Return whether a field is sent although the constructor does not take it.
 
     Such a field is sent if it counts in comparisons and has a precise annotation, with two exceptions. Released

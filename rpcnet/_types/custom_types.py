@@ -97,9 +97,8 @@ def library_type(name: str) -> CustomType:
     """
     library, _, short = name.rpartition(".")
     try:
-        conversion: CustomType = importlib.import_module(f"rpcnet._dataframes.{_LIBRARIES[library][short]}").TYPES[
-            short
-        ]
+        module = importlib.import_module(f"rpcnet._dataframes.{_LIBRARIES[library][short]}")
+        conversion: CustomType = module.TYPES[short]
     except (ImportError, AttributeError) as error:
         extra = library.partition(".")[0].removeprefix("py")
         raise Unsupported(f"it needs the packages of rpcnet's extra '{extra}' ({error})") from None

@@ -219,7 +219,8 @@ class Spellings:
 
         # The runs disagree, or have failed. Find out which keys the validators ask for.
         aliases, names = self._probed(aliased_outcome, named_outcome)
-        if not aliases_failed and not names.asked and not self._keys.takes_names and self._ignores(names, aliases):
+        seems_alias_only = not aliases_failed and not names.asked and not self._keys.takes_names
+        if seems_alias_only and self._can_ignore_names(aliases, names):
             return aliased_outcome  # The class and its validators only know aliases, as is usual with FastAPI.
 
         # A failed run refuses the data, unless it has only failed because of its spelling.
@@ -229,9 +230,9 @@ class Spellings:
         if aliases_failed:
             if prefers_names and self._is_intact(named_outcome, aliases.asked):
                 return named_outcome
-            self._excuse_aliases(aliases, names)
+            self._check_failure_of_aliases(aliases, names)
         elif names_failed:
-            self._excuse_names(aliases, names)
+            self._check_failure_of_names(aliases, names)
         return self._chosen(aliases, names, prefers_names=prefers_names)
 
     def with_aliases(self) -> Any:
@@ -256,7 +257,7 @@ class Spellings:
         )
         return aliases, names
 
-    def _excuse_aliases(self, aliases: _Run, names: _Run) -> None:
+    def _check_failure_of_aliases(self, aliases: _Run, names: _Run) -> None:
         """Refuse the data, unless the run with aliases has failed only because the validators need names."""
         # The probe gave the validators both keys. If it has failed too, the value itself is invalid.
         has_invalid_value = error_types(aliases.probed) - _KEY_ERRORS
@@ -267,21 +268,23 @@ class Spellings:
         has_wrong_keys = error_types(aliases.outcome) & _KEY_ERRORS
         if has_wrong_keys and (self._strays or not names.asked):
             raise aliases.outcome
-        _excuse(aliases, names, knows_keys=names.asked >= self._names_in(self._named))
+        asks_for_all_names = names.asked >= self._names_in(self._named)
+        _check_failure(aliases, names, knows_keys=asks_for_all_names)
         if self._reads_both:
             # The probes cannot tell whether it was pydantic or a validator that has looked up these aliases.
             for field in sorted(names.asked & aliases.asked):
                 self._check_alias(field, names.outcome)
 
-    def _excuse_names(self, aliases: _Run, names: _Run) -> None:
+    def _check_failure_of_names(self, aliases: _Run, names: _Run) -> None:
         """Refuse the data, unless the run with names has failed only because the validators need aliases."""
         # Validators may refuse every key but the aliases, which is no check of a particular name. They do if a made-up
         # key among the aliases causes the same error as the names did in the probe.
         data = self._keys.with_keys(self._aliased, lambda shape, it: it | {"made_up": 0} if shape.fields else it)
         errors = error_types(outcome(self._validate, copied_data(data))) - _KEY_ERRORS
-        _excuse(names, aliases, knows_keys=bool(errors & error_types(aliases.probed)))
+        refuses_unknown_keys = bool(errors & error_types(aliases.probed))
+        _check_failure(names, aliases, knows_keys=refuses_unknown_keys)
 
-    def _ignores(self, names: _Run, aliases: _Run) -> bool:
+    def _can_ignore_names(self, aliases: _Run, names: _Run) -> bool:
         """Return whether the run with names can be ignored, given that no probe has seen validators ask for a name.
 
         Validators may still find names in a way that probes miss. So the run with names must show no sign of a check.
@@ -475,8 +478,8 @@ def _missed_paths(run: _Run, sent: Any) -> set[tuple[Any, ...]]:
     return paths
 
 
-def _excuse(failed: _Run, succeeded: _Run, *, knows_keys: bool) -> None:
-    """Raise an error, unless a run has failed only because the validators missed the other spelling.
+def _check_failure(failed: _Run, succeeded: _Run, *, knows_keys: bool) -> None:
+    """Raise an error, unless a run has failed only because the validators need the other spelling.
 
     Args:
         failed: the run that has raised an error.

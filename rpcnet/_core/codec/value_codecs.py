@@ -49,13 +49,14 @@ from .shared_parts import SHARED_BYTES, join_arguments, with_shared_parts
 from .typed_arrays import Parts
 from .zones import latest_zoned, with_zones
 
-_ONE = b"\x81"
-"""The header of an array with one element. Prepending it gives the same bytes as encoding a list, in half the time."""
-_MOST = b"\x97"
-"""The header of the longest array whose length fits into the first byte."""
-_SHORT = 16 << 10
-"""Up to this many bytes, an invalid body is read several times to find the error."""
-_ERRORS = (Mismatch, *CBOR_ERRORS)
+_LIST_OF_ONE = b"\x81"
+"""The first byte of a CBOR list with one element. Prepending it takes half the time of encoding such a list."""
+_LIST_OF_23 = b"\x97"
+"""The first byte of the longest CBOR list whose length fits into that byte."""
+_MAX_SEARCHED_BYTES = 16 << 10
+"""An invalid request up to this size is read several times, to find out which argument is invalid."""
+_ENCODING_ERRORS = (Mismatch, *CBOR_ERRORS)
+"""What packing and writing raise for a value that cannot be sent."""
 
 
 @attrs.frozen(kw_only=True)
@@ -115,37 +116,37 @@ class ValueCodec(ABC):
 
         # The Python codec takes over. It counts what it packs, to notice a bulky or oversized message early.
         self._sizer.tally.count = self._sizer.encoded_bytes.count = 0
-        zoned = latest_zoned()
+        zoned_before = latest_zoned()
         packed = value
         try:
             packed = value if type(value) in self._conversion.exact else self._conversion.pack(value)
             # The native codec may still be able to write the packed data. It returns the bytes and a count.
             written = self._native.packed.encode_piece(packed)
             body = self._write(packed, may_change=may_change) if written is NotImplemented else written[0]
-            if latest_zoned() is not zoned:
+            if latest_zoned() is not zoned_before:  # Packing has met a datetime with a time zone.
                 body = with_zones(body, packed)
         except Bulky:
             if not may_block:
                 raise
             return self._for_bulky().encode(value, may_change=may_change)
         except TooLarge:
-            raise self._too_large(None) from None
-        except _ERRORS as error:
-            raise self._unsent(error, packed) from None
+            raise self._size_error(None) from None
+        except _ENCODING_ERRORS as error:
+            raise self._encoding_error(error, packed) from None
         size = len(body)
         if size > self._max_bytes:
-            raise self._too_large(size)
-        return body if size < SHARED_BYTES else self._long(body, packed)
+            raise self._size_error(size)
+        return body if size < SHARED_BYTES else self._with_shared_parts(body, packed)
 
-    def _long(self, body: bytes, packed: Any) -> bytes:
-        """Return a long message that the Python codec has written."""
+    def _with_shared_parts(self, body: bytes, packed: Any) -> bytes:
+        """Let a long body share memory with other bodies. Only :class:`ArgumentsCodec` does that."""
         return body
 
     def decode(self, body: bytes) -> Any:
         """Decode a message, or raise the error of the subclass."""
         size = len(body)
         if size > self._max_bytes:
-            raise self._too_large(size)
+            raise self._size_error(size)
         native = self._native
         value = native.reader.decode(body) if type(body) is bytes and size <= BULKY_BYTES else self._decode_long(body)
         if value is not NotImplemented and not native.finishing:
@@ -156,9 +157,11 @@ class ValueCodec(ABC):
             # The native codec has declined, so the Python codec reads and unpacks.
             value = self._method.read(body)
             return value if type(value) in self._conversion.exact else self._conversion.unpack(value, None)
-        except Exception as error:  # noqa: BLE001 - see the rules of this file
-            failure = [self._unread(error, body)]
-        raise failure.pop()  # a variable would form a cycle with the traceback, and keep the body
+        except Exception as error:  # noqa: BLE001 - code of the application can raise anything
+            failure = [self._decoding_error(error, body)]
+        # The error is taken out of a list. In a local variable, it would form a cycle with its traceback and this
+        # frame, which would keep the body alive until the garbage collector runs.
+        raise failure.pop()
 
     def _decode_long(self, body: bytes) -> Any:
         """Try the native codec on a body that is long, or is not ``bytes``; ``NotImplemented`` if it declines.
@@ -177,15 +180,15 @@ class ValueCodec(ABC):
         return self._sizer.encode(packed, may_change=may_change)
 
     @abstractmethod
-    def _too_large(self, size: int | None) -> Exception:
+    def _size_error(self, size: int | None) -> Exception:
         """Return the error for a message that exceeds the limit; its size is None if it is not known."""
 
     @abstractmethod
-    def _unsent(self, error: BaseException, packed: Any) -> Exception:
+    def _encoding_error(self, error: BaseException, packed: Any) -> Exception:
         """Return the error for a value that cannot be encoded."""
 
     @abstractmethod
-    def _unread(self, error: Exception, body: bytes) -> Exception:
+    def _decoding_error(self, error: Exception, body: bytes) -> Exception:
         """Return the error for a body that cannot be decoded."""
 
     def _over_limit(self, subject: str, size: int | None, *, never_ran: bool = False) -> RpcNetError:
@@ -194,8 +197,8 @@ class ValueCodec(ABC):
         message = f"{self._name}: the {subject} {shown} bytes, at most {self._max_bytes} are allowed"
         return ResourceExhausted(f"{message}; {size_advice(self._max_bytes)}", never_ran=never_ran)
 
-    def _exhausted(self, what: str, error: BaseException) -> RpcNetError | None:
-        """Return the error for a message that needs too much memory; None if that is not the cause of ``error``."""
+    def _memory_error(self, what: str, error: BaseException) -> RpcNetError | None:
+        """Return the error for a message that needs too much memory; None if ``error`` has another cause."""
         if isinstance(error, TooManyValues):
             problem = f"{error} in the {what}; {size_advice(self._max_bytes)}"
         elif is_out_of_memory(error):
@@ -211,40 +214,43 @@ def _problem(error: BaseException, verb: str) -> str:
 
 
 class ResultCodec(ValueCodec):
-    """For the result, or the items of a result stream. Invalid ones are the fault of the server."""
+    """The codec of a result, or of the items of a result stream.
 
-    def _too_large(self, size: int | None) -> Exception:
+    Invalid results are the fault of the server. The server gets a ``TypeError``, and a client gets ``Internal``.
+    """
+
+    def _size_error(self, size: int | None) -> Exception:
         return self._over_limit("result has", size)
 
-    def _unsent(self, error: BaseException, packed: Any) -> Exception:
+    def _encoding_error(self, error: BaseException, packed: Any) -> Exception:
         if isinstance(error, Mismatch):
             what = "an unsupported value" if isinstance(error, UnsupportedValue) else "the wrong type"
             problem = f"{what}: result{error.path}: {error.problem}"
         else:
             problem = f"a value that cannot be sent: {reason(error)}"
-        return self._exhausted("result", error) or TypeError(f"{self._name}: returned {problem}")
+        return self._memory_error("result", error) or TypeError(f"{self._name}: returned {problem}")
 
-    def _unread(self, error: Exception, body: bytes) -> Exception:
+    def _decoding_error(self, error: Exception, body: bytes) -> Exception:
         if isinstance(error, Mismatch):
             problem = f"result{error.path}: {error.problem}"
         else:
             problem = f"the result cannot be read: {reason(error)}"
-        return self._exhausted("result", error) or Internal(f"{self._name}: {problem}")
+        return self._memory_error("result", error) or Internal(f"{self._name}: {problem}")
 
 
 class RequestCodec(ValueCodec):
     """The codec of the items of a request stream. Invalid items raise ``InvalidArgument`` on both sides."""
 
-    def _too_large(self, size: int | None) -> Exception:
+    def _size_error(self, size: int | None) -> Exception:
         return self._over_limit(f"item of {self._method.definition.requests_name!r} has", size)
 
-    def _unsent(self, error: BaseException, packed: Any) -> Exception:
+    def _encoding_error(self, error: BaseException, packed: Any) -> Exception:
         invalid = self._invalid(_problem(error, "sent"))
         invalid.is_local = True
-        return self._exhausted("item", error) or invalid
+        return self._memory_error("item", error) or invalid
 
-    def _unread(self, error: Exception, body: bytes) -> Exception:
-        return self._exhausted("item", error) or self._invalid(_problem(error, "read"))
+    def _decoding_error(self, error: Exception, body: bytes) -> Exception:
+        return self._memory_error("item", error) or self._invalid(_problem(error, "read"))
 
     def _invalid(self, problem: str) -> InvalidArgument:
         return InvalidArgument(f"{self._name}: {self._method.definition.requests_name or 'items'}{problem}")
@@ -263,24 +269,24 @@ class ErrorCodec(ValueCodec):
         conversion: Conversion,
         for_bulky: Callable[[], ValueCodec],
     ) -> None:
-        as_declared = attrs.evolve(conversion, pack=lambda error: conversion.pack(_as(declared, error)))
+        as_declared = attrs.evolve(conversion, pack=lambda error: conversion.pack(_as_base(declared, error)))
         super().__init__(method, Native(), as_declared, for_bulky)
         self._blame = f"{self._name}: raised an error that cannot be sent: {declared.__name__}"
 
-    def _too_large(self, size: int | None) -> Exception:
+    def _size_error(self, size: int | None) -> Exception:
         if size is None:
             return TypeError(f"{self._blame} has more than {self._max_bytes} bytes, the limit of max_message_bytes")
         return TypeError(f"{self._blame} has {size} bytes, at most {self._max_bytes} are allowed (max_message_bytes)")
 
-    def _unsent(self, error: BaseException, packed: Any) -> Exception:
+    def _encoding_error(self, error: BaseException, packed: Any) -> Exception:
         return TypeError(self._blame + _problem(error, "sent"))
 
-    def _unread(self, error: Exception, body: bytes) -> Exception:
+    def _decoding_error(self, error: Exception, body: bytes) -> Exception:
         return TypeError(f"{self._name}: the fields of an error do not match")
 
 
-def _as(declared: type[ApplicationError], error: ApplicationError) -> ApplicationError:
-    """Convert an error to one of its base classes."""
+def _as_base(declared: type[ApplicationError], error: ApplicationError) -> ApplicationError:
+    """Return an error as an object of the declared class, which is its own class or one of its base classes."""
     if type(error) is declared:
         return error
     base = declared.__new__(declared)
@@ -317,22 +323,25 @@ class ArgumentsCodec(ValueCodec):
         """Write the list of arguments. ``may_change`` is ignored: a caller may always modify its arrays later."""
         if len(packed) > 1 and self._sizer.tally.count >= LARGE:
             return self._write_each(packed)
-        found: bytes | Parts = self._sizer.encode(packed[0] if len(packed) == 1 else packed, may_change=False)
-        if isinstance(found, Parts):
-            found = found.captured() if len(found) <= self._max_bytes else found
-            return cast(bytes, found.after(_ONE) if len(packed) == 1 else found)
-        return _ONE + found if len(packed) == 1 else found
+        # A single argument is written alone, and the head of the list is added afterwards.
+        body: bytes | Parts = self._sizer.encode(packed[0] if len(packed) == 1 else packed, may_change=False)
+        if isinstance(body, Parts):
+            # The arrays are copied here instead of by the sizer, so that equal arrays of several calls share a copy.
+            # A body that is too large needs no copy, because `encode` is about to refuse it.
+            body = body.captured() if len(body) <= self._max_bytes else body
+            return cast(bytes, body.after(_LIST_OF_ONE) if len(packed) == 1 else body)
+        return _LIST_OF_ONE + body if len(packed) == 1 else body
 
     def _write_each(self, packed: Any) -> bytes:
         """Write arguments with many values one by one, so that ``shared_parts.py`` need not search for their ends."""
         written: list[bytes] = []
-        for each in packed:
+        for argument in packed:
             if sum(map(len, written)) > self._max_bytes:
                 raise TooLarge
-            written.append(self._sizer.encode(each))
+            written.append(self._sizer.encode(argument))
         return join_arguments(written)
 
-    def _long(self, body: bytes, packed: Any) -> bytes:
+    def _with_shared_parts(self, body: bytes, packed: Any) -> bytes:
         return with_shared_parts(body, lambda index: self._size_of(packed[index]))
 
     def _size_of(self, packed: Any) -> int:
@@ -359,7 +368,7 @@ class ArgumentsCodec(ValueCodec):
         try:
             return function(*arguments)
         except (Mismatch, MemoryError) as error:
-            raise self._exhausted("arguments", error) or self.invalid(name + _problem(error, "converted")) from None
+            raise self._memory_error("arguments", error) or self.invalid(name + _problem(error, "converted")) from None
         except RecursionError:
             raise self.invalid(f"{name}: {CYCLE}") from None
         except (Bulky, TooLarge):
@@ -375,37 +384,47 @@ class ArgumentsCodec(ValueCodec):
             return self.invalid(f"takes {len(self._names)} arguments, got {len(values)}")
         return self.invalid(f"parameter {self._names[len(values)]!r} is missing")
 
-    def _too_large(self, size: int | None) -> Exception:
+    def _size_error(self, size: int | None) -> Exception:
         subject = f"argument {self._names[0]!r} has" if len(self._names) == 1 else "arguments have"
         return self._over_limit(subject, size, never_ran=True)
 
-    def _unsent(self, error: BaseException, packed: Any) -> Exception:
-        return self._exhausted("arguments", error) or self._unwritable(packed, error)
+    def _encoding_error(self, error: BaseException, packed: Any) -> Exception:
+        return self._memory_error("arguments", error) or self._blame_unwritable_argument(packed, error)
 
-    def _unwritable(self, args: Sequence[object], error: BaseException) -> InvalidArgument:
-        """Find the argument that CBOR cannot encode: text with lone surrogates, or a list that contains itself."""
-        reasons = zip(self._names, map(self._why_unwritable, args), strict=False)
-        name, why = next(((name, why) for name, why in reasons if why is not None), ("the arguments", error))
-        return self.invalid(f"{name}: cannot be sent: {reason(why)}")
+    def _blame_unwritable_argument(self, args: Sequence[object], error: BaseException) -> InvalidArgument:
+        """Return an error that names the first packed argument that CBOR cannot write.
 
-    def _why_unwritable(self, value: object) -> BaseException | None:
+        Such an argument has, for example, text with lone surrogates, or a list that contains itself.
+        """
+        attempts = zip(self._names, map(self._writing_problem, args), strict=False)
+        failures = ((name, problem) for name, problem in attempts if problem is not None)
+        name, problem = next(failures, ("the arguments", error))
+        return self.invalid(f"{name}: cannot be sent: {reason(problem)}")
+
+    def _writing_problem(self, value: object) -> BaseException | None:
+        """Write one packed argument alone, and return the exception that this raises, if any."""
         try:
             self._sizer.encode(value)
         except CBOR_ERRORS as error:
             return error
         return None
 
-    def _unread(self, error: Exception, body: bytes) -> Exception:
-        if not isinstance(error, CBOR_ERRORS):  # `_unpack` has named the parameter
-            return error
-        return self._exhausted("arguments", error) or self._unreadable(body, error)
+    def _decoding_error(self, error: Exception, body: bytes) -> Exception:
+        if not isinstance(error, CBOR_ERRORS):
+            return error  # It comes from `_unpack`, and names the parameter already.
+        return self._memory_error("arguments", error) or self._blame_unreadable_argument(body, error)
 
-    def _unreadable(self, body: bytes, error: BaseException) -> InvalidArgument:
-        """Find the argument that cannot be decoded, by reading one more each time; only for short bodies."""
-        if len(body) <= _SHORT and _ONE <= body[:1] <= _MOST:
-            for count, name in enumerate(self._names[: body[0] & 0x1F], 1):
+    def _blame_unreadable_argument(self, body: bytes, error: BaseException) -> InvalidArgument:
+        """Return an error that names the first argument that is invalid CBOR, if the body is short enough to search.
+
+        The head of the list is replaced, so that the reader stops after one argument, then after two, and so on.
+        """
+        if len(body) <= _MAX_SEARCHED_BYTES and _LIST_OF_ONE <= body[:1] <= _LIST_OF_23:
+            # The first byte of a short list is 0x80 plus its length.
+            sent_names = self._names[: body[0] - 0x80]
+            for count, name in enumerate(sent_names, 1):
                 try:
                     self._method.read(bytes((0x80 + count,)) + body[1:])
-                except CBOR_ERRORS as why:
-                    return self.invalid(f"{name}: cannot be read: {reason(why)}")
+                except CBOR_ERRORS as problem:
+                    return self.invalid(f"{name}: cannot be read: {reason(problem)}")
         return self.invalid(f"the arguments cannot be read: {reason(error)}")
