@@ -56,7 +56,10 @@ class _HostedTask(Generic[T]):
 
     @property
     def _is_awaited(self) -> bool:
-        """Whether the Trio task still waits. A node that stops may resume it by force, and abandon the asyncio task."""
+        """Whether the Trio task still waits. A node that stops may resume it by force, and abandon the asyncio task.
+
+        That only happens after a cancellation, and shows in that the ``AsyncioWait`` of :meth:`abort` is gone.
+        """
         return self._raise_cancel is None or getattr(self._sleeper.custom_sleep_data, "on_done", None) == self._on_done
 
     def begin(self, function: Callable[[], Awaitable[T]], context: Context) -> None:
@@ -71,6 +74,7 @@ class _HostedTask(Generic[T]):
         self._raise_cancel = raise_cancel
         if self._task is not None:
             self._bridge.cancel(self._task)
+        # `abandoning.py` finds the asyncio task here, if it has to resume the Trio task by force.
         self._sleeper.custom_sleep_data = AsyncioWait(self._task, self._on_done, raise_cancel)
         return trio.lowlevel.Abort.FAILED
 
@@ -81,7 +85,7 @@ class _HostedTask(Generic[T]):
 
 
 async def _without_exit(function: Callable[[], Awaitable[T]]) -> Outcome[T]:
-    """Run a function; unlike in a task of its own, ``sys.exit()`` does not end the loop."""
+    """Run a function, and return ``SystemExit`` as an outcome. If a task raised it, asyncio would stop the loop."""
     try:
         return Value(await function())
     except SystemExit as error:
@@ -102,8 +106,8 @@ class CallerIterator(Generic[T]):
     """Iterates an asyncio iterable from Trio.
 
     A single asyncio task iterates and closes it, so that a generator may keep timeouts and task groups open across its
-    yields. Values are not fetched in advance: the task continues when ``on_yield`` has taken a value, or when the next
-    one is requested.
+    yields. Values are not fetched in advance: after handing over a value, the task waits until Trio asks for the next.
+    It only goes on immediately if ``on_yield`` has used the value itself.
 
     Args:
         loop: the loop of the iterable.
@@ -161,10 +165,11 @@ class CallerIterator(Generic[T]):
         self._task.add_done_callback(self._end)
 
     async def _iterate(self) -> None:
+        """Be the asyncio task: hand over one value for each request of Trio, and finally close the iterator."""
         iterator = aiter(self._values)
         try:
             async for value in iterator:
-                if self._is_closed:  # it has caught its cancellation
+                if self._is_closed:  # the generator has caught the cancellation from `aclose`, and has yielded again
                     break
                 try:
                     if (answer := self.on_yield(value)) is TAKEN:
@@ -180,6 +185,7 @@ class CallerIterator(Generic[T]):
             await close_iterator(iterator)
 
     def _end(self, task: asyncio.Task[None]) -> None:
+        """Tell Trio that the asyncio task has ended, and how."""
         error = CallCancelled("the asyncio task was cancelled") if task.cancelled() else task.exception()
         self._task = None
         self._ended.set()

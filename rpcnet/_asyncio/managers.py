@@ -36,12 +36,13 @@ _ENTERING = ("__aenter__", "enter_async_context")
 
 
 class TrioReader:
-    """Reads the values of a Trio iterator for asyncio."""
+    """A base class for reading the values of a Trio iterator from asyncio."""
 
     _block: BridgedBlock[Any] | None = None
     """The block that has opened the iterator, if any."""
 
     async def _read_in_trio(self, bridge: AsyncioBridge, read: Callable[[], Awaitable[T]]) -> T:
+        """Run ``read`` in Trio. If the block around the iterator has failed, raise the block's error instead."""
         if self._block is None:
             return await bridge.call(read)
         await self._block.raise_if_failed()
@@ -50,7 +51,8 @@ class TrioReader:
         except Exception as error:
             await self._block.raise_if_failed()  # The block's error says why the stream was closed.
             if isinstance(error, StreamClosed):
-                # The task that leaves the block may cancel this reader in its next statement.
+                # The task that leaves the block may cancel this reader in its next statement. Wait for that, so that
+                # the reader sees the cancellation and not this error.
                 await self._block.wait_for_exit()
             raise
 
@@ -112,6 +114,7 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
         is_stream = hasattr(type(self._value), "__anext__")
         if is_stream and isinstance(shown, TrioReader):
             shown._block = self  # noqa: SLF001 - private only for users
+        # Decide what happens if the Trio block ends on its own: the next read raises, or this task is cancelled.
         if is_stream and _is_entered_by_generator():
             self._ended = asyncio.Event()
             guest_task.on_done = self._ended.set
@@ -172,7 +175,7 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
     async def _end(self, guest_task: BridgedTask[None], error: BaseException | None) -> bool:
         """End the Trio block with the asyncio block's error. Return whether that error is suppressed."""
         if self._ended is None:
-            guest_task.on_done = bool  # from now on, the end of the Trio block must not interrupt this task
+            guest_task.on_done = bool  # does nothing: the end of the Trio block must no longer interrupt this task
         elif self._is_ending:  # a generator's stream has failed; raise the error unless a read has done so
             await guest_task.wait()
             is_abandoned = isinstance(error, GeneratorExit | asyncio.CancelledError)
@@ -197,9 +200,13 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
         return isinstance(error, Exception) and guest_task.failure is None
 
     def _explain(self, guest_task: BridgedTask[None], error: BaseException | None) -> bool:
-        """End a block that was interrupted because the Trio block has ended. Its error replaces the cancellation."""
+        """End an asyncio block that :meth:`_interrupt` has cancelled. Return whether its error is suppressed.
+
+        If the Trio block has failed, its error replaces the cancellation.
+        """
         task = asyncio.current_task()
         is_cancelled = isinstance(error, asyncio.CancelledError)
+        # `uncancel` takes back the cancellation of `_interrupt`, and returns how many others remain.
         if task is not None and task is self._task and task.uncancel() and is_cancelled:
             return False  # another cancellation was requested, too
         if guest_task.failure is not None:

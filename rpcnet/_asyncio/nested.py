@@ -1,7 +1,8 @@
 """An asyncio loop inside a Trio program, provided by trio-asyncio or by a simulation.
 
-Only this file imports trio-asyncio, and only when a service needs it: it is an extra, and importing it changes asyncio
-for the whole process.
+This is the opposite of ``guest.py``, and is used when a Trio program serves an asyncio service. Only this file imports
+trio-asyncio, and only when a service needs it: it is an optional dependency, and importing it changes asyncio for the
+whole process.
 """
 
 from __future__ import annotations
@@ -69,7 +70,8 @@ async def open_nested_loop(user: str) -> AsyncGenerator[AsyncioBridge, None]:
         raise ConfigError(f"{user} runs under asyncio{_remedy(error)}") from error
     async with trio.open_nursery() as nursery:  # outside, because asyncio tasks may need Trio while they clean up
         async with trio_asyncio.open_loop() as loop:
-            loop.set_exception_handler(asyncio.BaseEventLoop.default_exception_handler)  # its own would end the node
+            # The exception handler of trio-asyncio would raise into Trio, and so end the node.
+            loop.set_exception_handler(asyncio.BaseEventLoop.default_exception_handler)
             yield NestedLoop(loop, nursery)
         nursery.cancel_scope.cancel()
 

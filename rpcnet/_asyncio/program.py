@@ -1,4 +1,4 @@
-"""Run a Trio program as the guest of an asyncio loop, so that its asyncio services need no trio-asyncio."""
+"""Runs a Trio program inside an asyncio loop, as its *guest*, so that its asyncio services need no trio-asyncio."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Run the parts of an asyncio service for Trio: handlers of all shapes, ``__aenter__`` and ``__aexit__``.
+"""Runs the parts of an asyncio service that differ from a Trio service: its streams of results, and its lifetime.
 
 The rules of this file:
 
@@ -48,11 +48,12 @@ async def send_results(stream: CallStream, values: AsyncIterable[object], encode
                 body = encode(value, may_block=False)
             except Bulky:
                 body = await bridge.call(prepare_encoding(encode, value))
+            # Only if flow control has no room does the task cross into Trio, to wait there.
             if not stream.send_nowait(body) and not await bridge.call(stream.send, body):
-                return
-            if clock() > flush_at:
+                return  # the caller accepts no more values
+            if clock() > flush_at:  # a generator that computes without waiting must not hold its values back
                 flush_at = stream.flush(clock())
-            left -= 1 + len(body) // SMALL_BYTES
+            left -= 1 + len(body) // SMALL_BYTES  # a large value counts as several small ones
             if left <= 0:
                 left = CHUNK
                 await asyncio.sleep(0)
@@ -63,7 +64,7 @@ async def send_results(stream: CallStream, values: AsyncIterable[object], encode
 async def _close(iterator: object) -> None:
     """Close the results of a handler, within a limited time."""
     if inspect.isasyncgen(iterator) and iterator.ag_frame is None:
-        return
+        return  # the generator has already ended
     task = asyncio.current_task()
     while task is not None and task.uncancel():  # since Python 3.13, a task group would cancel the cleanup again
         pass
@@ -80,6 +81,7 @@ async def entered_in_asyncio(service: AbstractAsyncContextManager[Any]) -> Async
     failure: Exception | None = None
 
     async def stay() -> None:
+        """Be the asyncio task that enters the service, and leaves it with the error of the Trio block, if any."""
         async with service:
             note_app_context()
             entered.set()
@@ -100,4 +102,4 @@ async def entered_in_asyncio(service: AbstractAsyncContextManager[Any]) -> Async
         ending = sole_error(group)
     else:
         return
-    raise ending
+    raise ending  # outside of `except`, so that the group does not become its context

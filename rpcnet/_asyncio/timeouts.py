@@ -46,7 +46,9 @@ class _Timeout(AsyncContextDecorator):
 
     _task: asyncio.Task[Any] | None = None
     _timer: asyncio.TimerHandle | None = None
+    """Its own timer, once it is armed."""
     _group: dict[_Timeout, asyncio.Task[Any]] | None = None
+    """The group that it has joined; None if its delay is so short that it was armed immediately."""
     _is_entered = False
     has_expired: bool = False
 
@@ -54,6 +56,7 @@ class _Timeout(AsyncContextDecorator):
         self._delay = delay
 
     def _recreate_cm(self) -> _Timeout:
+        """Return a fresh block for each call of a decorated function; ``AsyncContextDecorator`` asks for it."""
         return _Timeout(self._delay)
 
     async def __aenter__(self) -> None:
@@ -67,7 +70,7 @@ class _Timeout(AsyncContextDecorator):
         self._cancelling = task.cancelling()
         self._is_entered = True
         self._until = until = loop.time() + self._delay
-        self._outer = outer = deadlines.get(task)
+        self._outer = outer = deadlines.get(task)  # the deadline of an enclosing block, which `__aexit__` restores
         deadlines[task] = until if outer is None or until < outer else outer
         if self._delay <= _ARM_AFTER:
             self.arm(task)
@@ -107,6 +110,7 @@ class _Unarmed(threading.local):
     """The timeouts that share the latest timer of this thread."""
 
     loop: asyncio.AbstractEventLoop | None = None
+    """The loop of the group that new timeouts can join; None if there is no such group."""
     group: dict[_Timeout, asyncio.Task[Any]]
 
     def begin(self, loop: asyncio.AbstractEventLoop) -> dict[_Timeout, asyncio.Task[Any]]:

@@ -1,4 +1,8 @@
-"""Wrap objects of rpcnet for asyncio: the same methods, awaited from asyncio.
+"""Wraps the objects of rpcnet for asyncio. The wrapper, a *view*, has the same methods, but asyncio tasks await them.
+
+For example, ``rpcnet.ext.asyncio.Node`` gives out the view of an ordinary node. ``await node.registry.wait_for(3)``
+then gets a view of the registry, runs ``wait_for`` in a Trio task, and returns the nodes unchanged, as data. The
+*bridge* (``bridge.py``) runs such Trio tasks.
 
 The rules of this file:
 
@@ -50,6 +54,7 @@ class View(TrioReader):
     """
 
     def __init__(self, target: Any, bridge: AsyncioBridge) -> None:
+        # The names are mangled, so that they hide no attribute of the target.
         self.__target = target
         self.__bridge = bridge
         self.__left = CHUNK
@@ -95,7 +100,7 @@ class View(TrioReader):
                 return value
             if values.is_exhausted:
                 raise StopAsyncIteration
-        return await self._read_in_trio(bridge, values.__anext__)
+        return await self._read_in_trio(bridge, values.__anext__)  # an error, a bulky value, or another iterator
 
 
 class _SizedView(View):
@@ -114,7 +119,7 @@ async def next_values(stream: AsyncIterator[Any]) -> Iterable[Any] | None:
     if isinstance(values, ReceivedValues):  # middleware may have wrapped it
         await _wait_readable(values, asyncio.get_running_loop())
         arrived = values.arrived()
-        for first in arrived:
+        for first in arrived:  # only runs if there is a value
             return itertools.chain((first,), arrived)
         if values.is_exhausted:
             return None
@@ -127,7 +132,7 @@ async def next_values(stream: AsyncIterator[Any]) -> Iterable[Any] | None:
 async def _wait_readable(values: ReceivedValues[Any], loop: asyncio.AbstractEventLoop) -> None:
     """Wait in asyncio until a value or the end has arrived. Always yields to the loop."""
     readable: asyncio.Future[None] = loop.create_future()
-    if not values.watch(functools.partial(_wake, readable)):
+    if not values.watch(functools.partial(_wake, readable)):  # there is something to read already
         await asyncio.sleep(0)
         return
     try:
@@ -142,7 +147,7 @@ def _wake(waiter: asyncio.Future[None]) -> None:
 
 
 def shown(value: Any, bridge: AsyncioBridge) -> Any:
-    """Convert a Trio object for asyncio."""
+    """Return what asyncio gets for a value from Trio: a view if the value has behaviour, and else the value itself."""
     if not _is_live(kind := type(value)):
         return value
     is_sized_iterator = hasattr(kind, "__anext__") and hasattr(kind, "__len__")
@@ -153,10 +158,10 @@ def call(bridge: AsyncioBridge, function: Any, /, *args: Any, **kwargs: Any) -> 
     """Call a method, and convert its result for asyncio."""
     if trio.lowlevel.in_trio_task() and not in_asyncio_task():
         return function(*map(_original, args), **{name: _original(value) for name, value in kwargs.items()})
-    if isinstance(function, CallableFromAsyncio):
+    if isinstance(function, CallableFromAsyncio):  # the method of a stub, which has a fast path
         return function.from_asyncio(bridge, args, kwargs)
-    if (copied := getattr(function, COPY_ARGUMENTS, None)) is not None:
-        args, kwargs = copied(args, kwargs)
+    if (copy_arguments := getattr(function, COPY_ARGUMENTS, None)) is not None:  # the method sends its arguments
+        args, kwargs = copy_arguments(args, kwargs)
     return call_in_trio(bridge, function, args, kwargs)
 
 
@@ -171,7 +176,7 @@ def call_in_trio(
         result = function(*map(passed, args), **kwargs)
     finally:
         current_bridge.reset(token)
-    if issubclass(type(result), AnyStub):  # first, because a handler may make one for each call
+    if issubclass(type(result), AnyStub):  # checked first for speed, because a handler may make a stub for each call
         return View(result, bridge)
     if inspect.iscoroutine(result):
         return _run(bridge, result)
@@ -194,7 +199,7 @@ def _original(value: Any) -> Any:
     if isinstance(value, View):
         return value._View__target  # noqa: SLF001 - private only for users
     if isinstance(value, functools.partial) and value.func is call:  # a method of a view, perhaps with arguments
-        _, method, *args = value.args
+        _, method, *args = value.args  # the first argument is the bridge
         return functools.partial(method, *args, **value.keywords) if args or value.keywords else method
     return value
 
@@ -208,7 +213,10 @@ async def _run(bridge: AsyncioBridge, coroutine: Coroutine[Any, Any, Any]) -> An
 
 
 def _is_live(kind: type) -> bool:
-    """Return whether objects of a class have behaviour, rather than being only data."""
+    """Return whether objects of a class have behaviour, rather than being only data.
+
+    That is so for the classes of rpcnet and Trio, except errors, enums, and attrs classes without async methods.
+    """
     is_ours = kind.__module__.partition(".")[0] in ("rpcnet", "trio")
     if not is_ours or issubclass(kind, (BaseException, enum.Enum, View)):
         return False

@@ -13,6 +13,13 @@ Terms:
 * A *loose* call could go to any worker. If all are full, it waits in this client until a worker *offers* a slot.
 * A *place* is where a job runs, as far as its failures are concerned: a node, or one of the node's worker processes.
 
+The workers of a call are narrowed down in steps::
+
+    `workers_of`, `_matching`, `_serving`: by service, selector, health and version
+    `_candidates`:                         without the ejected nodes
+    `_select`:                             without the full, tried and unreachable nodes; then the strategy chooses
+    `_place`:                              takes a slot on that node or on another, or queues the call
+
 The rules of this file:
 
 * The balancing strategy chooses among the workers that match the stub's selector.
@@ -161,6 +168,7 @@ class ClusterCaller(HedgingCaller):
         self._owners = Owners()
         self._spill_over = threshold_in(balancing)
         self._has_strategy = balancing is not None
+        """Whether the application has chosen the strategy."""
         self._strategy_uses_keys = getattr(balancing, "uses_keys", False)
         self._warns_of_keys = self._has_strategy and not self._strategy_uses_keys
         self._limit = policy_or_none("limit", limit, LoadLimit)
@@ -263,7 +271,7 @@ class ClusterCaller(HedgingCaller):
         if has_key or target.node is not None:
             return self._with_degraded(target, body)  # a degraded node keeps the calls that belong to it
         nodes = self._registry.snapshot().ready_workers(target.name[0], target.where)
-        if self._compatibility.known or not nodes:
+        if self._compatibility.known or not nodes:  # the slower search also checks versions, and has last resorts
             nodes = self._matching(target, body)
         nodes = self.watch.usable(target, nodes)
         ejections = self.watch.ejections
@@ -344,7 +352,10 @@ class ClusterCaller(HedgingCaller):
         return best_of(self.compatible(target, n_arguments, snapshot.all_workers(service, target.where)))
 
     def _matching(self, target: Target, body: bytes) -> Nodes:
-        """Return the best nodes that match a call, whatever their load. The last resort is a draining own node."""
+        """Return the best nodes that match a call, whatever their load, and whether or not they are ejected.
+
+        Ready workers come first, then the other workers, and as the last resort this client's own draining node.
+        """
         if target.node is None:
             service = target.name[0]
             count = count_arguments(body)
@@ -357,6 +368,7 @@ class ClusterCaller(HedgingCaller):
         """Return this client's own node if it drains, still serves the method, and one of its handlers is calling."""
         own_node = self.latest(self._host.own_id)
         service = target.name[0]
+        # A draining node is still alive, but no longer advertises the service.
         if own_node is None or served_call.get() is None or not own_node.is_usable or service in own_node.services:
             return ()
         if service not in self._host.own_services() or not target.where.matches(own_node.tags):
@@ -510,10 +522,11 @@ class ClusterCaller(HedgingCaller):
         # attempt for each place. A policy with more attempts than the default insists on using all of them.
         workers = self.workers_of(target)
         has_untried_place = any(tried.count(node.id) < self._places_on(target, node) for node in workers)
+        # Count the job's failures on nodes that are still workers.
         runs = sum([any(node.id == failure.place[0] for node in workers) for failure in request.failures])
         if tried.count(peer.id) > 1 and self.watch.places_of(target).judge.was_broken(place_of(peer)):
             runs -= 1  # the trial of a node that was broken does not use up an attempt
-        # Each worker has at least one place, so it is enough to add up `runs + 1` workers.
+        # Is `runs` below the number of all places? Each worker has at least one, so `runs + 1` workers decide that.
         has_attempt_left = runs < sum([self._places_on(target, node) for node in workers[: runs + 1]])
         is_useful = is_insistent(self._retry) or (has_untried_place and has_attempt_left)
         return Prospect.JOB if is_useful and self._endpoint.config.outlier_detection else Prospect.NONE

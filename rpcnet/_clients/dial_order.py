@@ -39,8 +39,8 @@ class DialOrder:
     def waiting(self, key: Hashable, job: Job) -> Iterator[Callable[[int], Awaitable[None]]]:
         """Count a job as waiting during the block. ``key`` identifies the node and the method.
 
-        The block gets an async function. Given the number of slots, it returns immediately for so many of the oldest
-        jobs. For the other jobs, it returns when the oldest have left their blocks.
+        The block gets an async function, which it calls with the number of slots. For that many of the oldest jobs, it
+        returns immediately. For the other jobs, it returns when those oldest jobs have left their blocks.
         """
         waiters = self._waiters[key]
 

@@ -8,8 +8,9 @@ it has stopped acknowledging packets.
 The rules of this file:
 
 * Only a client with a ``HedgePolicy`` hedges, because the losing attempt can take effect after the caller's next call.
-* A hedge starts in two cases. If the policy's delay has passed, the policy's own budget pays for it. If all running
-  attempts are overdue, the retry budget pays. Both kinds count as attempts, but ``max_attempts`` only stops the second.
+* A hedge starts in two cases. The policy's delay has passed, and then the policy's own budget pays for the hedge. Or
+  all running attempts are overdue, and then the retry budget pays. Both kinds count as attempts, but ``max_attempts``
+  only stops the second kind.
 * A slow attempt is not given up, since it may still win. The first result ends the race, and so does an error that
   another node would return too. If all attempts fail, the call is retried like any other.
 * Most calls end before a hedge is due. So the nursery of a race is only opened when it may be needed.
@@ -64,6 +65,7 @@ class _Race:
     """Empty until the race ends. Then its only entry has the deciding node, and that node's result or error."""
 
     def add(self, attempt: Attempt[NodeInfo], peer: NodeInfo) -> None:
+        """Let an attempt join the race, and keep further attempts away from its node."""
         self.request.state.avoid(peer.id)
         self.running.append(attempt)
         attempt.on_wake = lambda: self.changed.set()  # noqa: PLW0108 - the event is replaced
@@ -120,10 +122,11 @@ class HedgingCaller(Caller[NodeInfo]):
         return self._retry.max_attempts > 1 and self._can_race(target)
 
     def _can_race(self, target: Target) -> bool:
+        """Return whether two attempts of a call may run at the same time, on different nodes."""
         return target.shape is Shape.UNARY and target.node is None and self._may_run_twice(target)
 
     def tie_of(self, target: Target, body: bytes) -> Tie:
-        """Return how firmly a call belongs to the owner of its key."""
+        """Return how firmly a call belongs to the owner of its key, which depends on whether it may spill over."""
         if target.keys.of(body) is None:
             return Tie.NONE
         spill_over = target.keys.spill_over if self._spill_over is None else self._spill_over
@@ -210,12 +213,14 @@ class HedgingCaller(Caller[NodeInfo]):
     async def _result_of(self, attempt: Attempt[NodeInfo], peer: NodeInfo) -> bytes:
         if self._hedging is None:
             return await super()._result_of(attempt, peer)
-        is_hedged = attempt.hedge_delay != inf
+        is_hedged = attempt.hedge_delay != inf  # the policy has a delay for this call
         if attempt.is_in_flight and not (attempt.is_overdue or is_hedged):
             await attempt.wait_end()  # also returns if the attempt becomes overdue
         has_ended = attempt.count_end is None
+        # Without such a delay, a hedge only starts for an overdue attempt, and only if the call has a deadline.
         if has_ended or not (is_hedged or (attempt.deadline != inf and self._can_race(attempt.target))):
             return await super()._result_of(attempt, peer)
+        # This task waits for the first attempt, while a child task adds the hedges.
         try:
             async with trio.open_nursery() as nursery:
                 race = _Race(self.request_of(attempt), nursery)

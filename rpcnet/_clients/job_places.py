@@ -127,6 +127,8 @@ class JobPlaces:
         cooldown = self._cooldown
         before = self._cooldown.until
         if before is not None:
+            # A cooldown ends when its time is up, when a place works again, or when no job is left that began before
+            # the failures did.
             has_earlier_job = any(attempt.begun < cooldown.failing_since for attempt in self._running)
             if now >= before or not has_earlier_job or any(map(self.judge.works, places)):
                 cooldown.end()
@@ -140,6 +142,7 @@ class JobPlaces:
         """Return whether retries must not go to a node now, because all nodes fail."""
         if (until := self._cooldown.until) is None or place_of(node) not in self._failing:
             return False
+        # Retries only wait if the most urgent one would still have plenty of time after the cooldown.
         return self._first_deadline - until > PATIENT_AFTER + self._seconds_for_retries(len(self._failing))
 
     def _seconds_for_retries(self, nodes: int) -> float:
@@ -190,7 +193,7 @@ class JobPlaces:
         def is_busy(place: Place) -> bool:
             return any(node.id == place[0] for node in self._running.values())
 
-        earlier = [by_id.get(node_id, (node_id, 0)) for node_id in tried]
+        earlier = [by_id.get(node_id, (node_id, 0)) for node_id in tried]  # a node that is gone gets a dummy boot id
         node_at = {by_id[node.id]: node for node in nodes}
         chosen = self.judge.for_retry(
             list(node_at),
@@ -209,7 +212,7 @@ class JobPlaces:
         return sum(map(_is_retry, self._running))
 
     def jobs_in_time(self, timeout: float) -> float:
-        """Return how many jobs can wait without a risk to their timeout, even if only one slot works."""
+        """Return how many jobs a single slot can run in a quarter of the timeout; 0 if their duration is unknown."""
         usual = self.judge.job_seconds
         return timeout / 4 / usual if usual else 0
 

@@ -92,9 +92,10 @@ def explain(
     usable = {node.id for node in backlog.workers.usable()}
 
     def explain_worker(node: NodeInfo, slots: RemoteSlots | Reach) -> Explanation:
+        """Return why the calls do not go to one worker."""
         if isinstance(slots, RemoteSlots) and slots.in_flight >= slots.slots:
             return Explanation(WaitReason.BUSY if slots.slots else WaitReason.NO_PROCESS, node.name)
-        seconds = None if node.id in usable else pause_of(node)
+        seconds = None if node.id in usable else pause_of(node)  # infinite for a node that does not answer
         if slots is Reach.UNREACHABLE or (slots is Reach.DIALLING and (node.id in usable or seconds == math.inf)):
             return Explanation(WaitReason.NO_CONNECTION, node.name)
         if seconds is not None:
@@ -103,7 +104,7 @@ def explain(
             return Explanation(WaitReason.RETRY if has_failed else WaitReason.BUSY, node.name)
         if backlog.workers.is_at_limit(node):
             return Explanation(WaitReason.LOAD_LIMIT, node.name)
-        if isinstance(slots, Reach):  # a worker of an earlier version has its share
+        if isinstance(slots, Reach):  # this worker announces no slots, and already has its share of the calls
             return Explanation(WaitReason.BUSY, node.name)
         return Explanation(WaitReason.LINK if backlog.large_bodies() else WaitReason.NO_OFFER, node.name)
 

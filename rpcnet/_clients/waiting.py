@@ -13,6 +13,8 @@ Terms:
 * The *owner* of a call is the task or the callback that waits for its result. To *hand back* a call is to resume its
   owner without having sent the call.
 * A call is *patient* if its deadline is more than ``PATIENT_AFTER`` seconds away, and *nested* if a handler makes it.
+* A node announces the *kind* of a method's slots. They come from its ``concurrency``, from ``method_limits``, or are
+  *shared*: the threads and handlers that all methods of the node use.
 
 The route of a call that waits for a slot::
 
@@ -22,8 +24,8 @@ The rules of this file:
 
 * A call that waits for a slot needs no task. The queue starts the call, in the context in which it was made.
 * A call with a key or a fixed node cannot choose its worker, so it is never loose. Every other job is loose.
-* A call that only needs a thread or a handler is loose if it is patient, is not nested, and its client has no
-  ``LoadLimit``. A call with little time is better off at its node, which sheds load best.
+* A call that only needs a shared slot is loose if it is patient, is not nested, and its client has no ``LoadLimit``.
+  A call with little time is better off at its node, which sheds load best.
 * A job with large arguments is only sent on an offer. So is the retry of a job, which thus never goes to a dead node.
 * A retry waits for a node that it has not tried, unless it is a job whose first attempt has only lost its connection.
   For a job, ``places.py`` chooses these nodes, and ``cooldown.py`` may hold the retry back while all nodes fail.
@@ -146,6 +148,7 @@ class _Group:
         self.key = key
         self.target = target
         self.usable = usable
+        """Returns the workers that the calls may ask now."""
         _, self.need, self.n_arguments, self.avoided, self.is_patient, self.is_nested = key
         # These three methods of `Workers` are the same for all groups.
         self.in_flight = queue.in_flight
@@ -248,6 +251,7 @@ class WaitingCalls:
         self._dials: dict[str, None] = {}
         """The ids of the nodes that are being dialled for waiting calls."""
         self._turns = UploadTurns()
+        """Orders the uploads of calls with deadlines; see :meth:`admits`."""
         self.shed = 0
         """How many calls were refused."""
         self.is_exported = False
@@ -605,10 +609,12 @@ class WaitingCalls:
             return
         settle = partial(self._settle_in_context, attempt, outcome)
         after_reading = self._endpoint.pump.after_reading
+        # The task of the job that had the slot may yet report a failure, so the call normally starts a moment later.
+        # But a short job starts as soon as the offer has been read, so that it is sent with the very next flush.
         if after_reading is not None and job.slots is not None and 0 < job.slots.cost < REVIEW_INTERVAL:
-            after_reading.append(settle)  # a short job leaves with the flush that follows the reading of its offer
+            after_reading.append(settle)
         else:
-            self._endpoint.expiries.soon(settle)  # the task of the job that had the slot may yet report a failure
+            self._endpoint.expiries.soon(settle)
 
     def _settle_in_context(self, job: Attempt[NodeInfo], outcome: NodeInfo | float | None) -> None:
         if job.is_in_flight and (wait := self._waits.get(job)) is not None:  # otherwise the call is being cancelled
@@ -666,6 +672,7 @@ class WaitingCalls:
             self._hand_back(job, self._no_slot(job, f" after {timeout:g} s ({setting})"))
 
     def _hand_back(self, job: Attempt[NodeInfo], error: ResourceExhausted | None = None) -> None:
+        """Take a call out of the queue, and resume its owner, with an error or to look for a worker itself."""
         job.error = error
         job.end(error)
         job.hand_back()

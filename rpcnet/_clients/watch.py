@@ -323,7 +323,7 @@ class Watch:
         return has_ended
 
     def on_wait(self, target: Target, waited: float, time_left: float) -> None:
-        """End the pauses between jobs if the oldest waiting one would otherwise miss its deadline."""
+        """End the pauses of a method's nodes if its oldest waiting job would otherwise miss its deadline."""
         places = self._method(target).places
         if places is not None and places.judge.paused and places.cannot_wait(waited, time_left):
             self.on_overload(target)
@@ -359,7 +359,7 @@ class Watch:
                 method.places.succeeded(attempt, node, self._now())
 
     def _has_stalled(self, attempt: Attempt[NodeInfo]) -> bool:
-        """Return whether this process has stalled since an attempt began, as an earlier or overdue timer shows."""
+        """Return whether this process has stalled since an attempt began: a tick has been late, or is late now."""
         return self._resumed_at > attempt.begun or self._now() >= self._due + _STALL
 
     def _accuse(self, method: _Method, attempt: Attempt[NodeInfo], node: NodeInfo, reason: Reason) -> None:
@@ -433,7 +433,7 @@ class Watch:
             return inf
         if now - first.begun < TICK:
             return TICK
-        oldest, on_peers = self._oldest(method, now)
+        oldest, on_peers = self._oldest(method, now)  # `on_peers` is the age of the oldest attempt on another node
         pause = inf
         for node, attempts in oldest:
             session = self._endpoint.session(node.address, node.name)
@@ -471,6 +471,7 @@ class Watch:
     def _log(self, now: float) -> None:
         """Log each ejected node now and then, and tell the node, so that its own statistics show the fault."""
         current = self.ejections.current
+        # Forget the ejections that are over, unless they were logged lately and could come back.
         self._log_at = {key: at for key, at in self._log_at.items() if key in current or at > now + _BRIEF}
         for key, ejection in current.items():
             may_be_brief = ejection.reason is Reason.SLOW or not ejection.is_timed

@@ -1,4 +1,7 @@
-"""Force handlers to end when their server does.
+"""Forces handlers to end when their server does.
+
+A nursery waits for all its tasks, so one handler that ignores its cancellation would keep a node from stopping. To
+*abandon* a thread or an asyncio task is to stop waiting for it, and to leave it running.
 
 The rules of this file:
 
@@ -37,11 +40,11 @@ Running = Callable[[], Mapping[Task, str]]
 
 
 async def end_tasks(running: Running, ended: trio.Event) -> None:
-    """Wait until cancelled tasks have ended, and force the others to end. A checkpoint; must run in a shielded scope.
+    """Wait until cancelled tasks have ended, and force them if they do not. A checkpoint; needs a shielded scope.
 
     Args:
         running: returns the tasks.
-        ended: set when none is left.
+        ended: an event that the caller sets when no task is left.
     """
     # Each stage is harsher than the one before: abandon threads, remove shields, abandon asyncio tasks, and finally
     # stop resuming the tasks.
@@ -79,7 +82,7 @@ def _task_tree(task: Task) -> Iterator[Task]:
 
 
 def _release(running: Mapping[Task, str], *, asyncio_too: bool) -> None:
-    """Resume cancelled tasks that wait for a thread or an asyncio task."""
+    """Resume the cancelled tasks that wait for a thread or, with ``asyncio_too``, for an asyncio task."""
     for task, name in running.items():
         for member in _task_tree(task):
             if is_held_by_thread(member):

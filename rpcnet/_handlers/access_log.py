@@ -18,7 +18,7 @@ from .handler_table import HandlerTable
 
 
 def log_call(node: str, table: HandlerTable, call: IncomingCall, seconds: float, status: int) -> None:
-    """Log a call that has ended, unless it is one of a built-in service."""
+    """Log a call that has ended, unless it belongs to a built-in service."""
     handler = table.get(call.number)
     if handler is None or handler.is_builtin or not access_log.isEnabledFor(logging.INFO):
         return

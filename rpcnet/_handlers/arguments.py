@@ -4,10 +4,11 @@ The rules of this file:
 
 * Decoding runs the validators of the application. So it comes after all hooks and middleware, which may refuse the
   caller, unless they ask for the arguments themselves.
-* Validators may use objects that their module has created in the main thread, and that only work there. A service may
-  get the main thread as its *home*, the only thread in which it runs, while the event loop moves to another thread. The
-  arguments of that service are then decoded in the main thread too. But validators may also share objects with each
-  other, so they only move there if all of them can.
+* Validators may use objects that their module has created in the main thread, and that only work there. Normally, the
+  event loop runs in that thread. But a service may get the main thread as its *home*, the only thread in which it runs,
+  while the event loop moves to another thread. The arguments of that service are then decoded in the main thread too.
+* Validators may also share objects with each other, and must not be split between two threads. So if any validator has
+  to run outside the main thread, all of them do.
 * Invalid arguments are reported in the same way wherever they are found.
 """
 
@@ -34,10 +35,11 @@ from .handlers import Invoke
 
 T = TypeVar("T")
 _WITH_CODE = (Form.CLASS, Form.CUSTOM)
+"""The kinds of types whose decoding may run a constructor, a validator or a converter of the application."""
 
 
 def note_undecodable(call: IncomingCall, error: StatusError) -> None:
-    """Let the caller get an error of decoding unchanged, if the call ends with it before its handler has run."""
+    """Mark an error of decoding as a refusal, so that the caller gets it unchanged and knows that no handler ran."""
     if not call.may_have_run:
         error.never_ran = True
         call.final_error = error
@@ -49,7 +51,11 @@ def _may_run_code(annotations: Iterable[Any]) -> bool:
 
 
 def home_of_validators(services: Sequence[object], home_of: Callable[[object], HomeThread | None]) -> HomeThread | None:
-    """Return the main thread if it is a home, and no validator has to run while a handler may occupy it."""
+    """Return the main thread if the arguments with validators are to be decoded there; None for the event loop.
+
+    That needs a service whose home is the main thread. Also, no validator may have to run while a handler occupies that
+    thread, as for a stream of requests, or for a service that runs elsewhere.
+    """
     main = None
     for service in services:
         home = home_of(service)
@@ -66,7 +72,7 @@ def home_of_validators(services: Sequence[object], home_of: Callable[[object], H
 
 
 def decoder_at_home(codec: MethodCodec, home: HomeThread | None) -> Callable[[bytes], list[object]] | None:
-    """Return a function that decodes arguments in the home of validators; None if they do not need one."""
+    """Return a function that decodes a method's arguments in ``home``; None if the event loop can decode them."""
     if home is None or not _may_run_code(parameter.annotation for parameter in codec.definition.parameters):
         return None
 
@@ -82,7 +88,7 @@ def decoding(codec: MethodCodec | None, run: Invoke[T]) -> Invoke[T]:
     """Return a function that decodes the arguments in Trio or asyncio, and then runs a handler with them.
 
     Args:
-        codec: decodes them; None if a worker process does.
+        codec: decodes the arguments; None if a worker process does.
         run: runs the handler.
     """
 

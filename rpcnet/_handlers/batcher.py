@@ -9,10 +9,11 @@ A, B and C arrive while no batch runs::
 
 The rules of this file:
 
-* Each call waits in its own task, inside its middleware, limits and cancel scope. Since a call leads, the batcher needs
-  no task of its own, and a node drains and ends batches like any other handler.
-* If the method has a key, a batch has only calls with the key of its leader. The oldest call leads, so none starves.
-  The key is read from the arguments here, and not taken from the caller.
+* Each call waits in its own task, inside its middleware, limits and cancel scope. One of these calls, the *leader*,
+  collects and runs the next batch. So the batcher needs no task of its own, and a node drains and ends batches like any
+  other handler.
+* If the method has a routing key, a batch has only calls with the key of its leader. The oldest call leads, so no key
+  starves. The key is read from the arguments here, and not taken from the caller.
 * One batch runs at a time. But a batch that waits for a value of ``@loaded(interleave=True)`` *steps aside*: batches of
   other keys run meanwhile, and it later *returns* between two of them, ahead of the queue. Batches of one key never
   overlap.
@@ -86,27 +87,31 @@ class _Member:
     deadline: float
     key: Hashable
     traced: tuple[BatchTracer, object] | None = attrs.field(factory=served_span.get)
+    """If the call is traced: the function that starts the span of a batch, and the call's own span."""
     woken: trio.Event = attrs.field(factory=trio.Event)
-    """Set when it has a result, or is to lead."""
+    """Set when the call has its outcome, or is to lead."""
     batch: _Batch | None = None
+    """The batch for which the call is waiting; None while the call is queued, and after it has left."""
     outcome: Captured[Any] | None = None
 
     def is_live(self, now: float) -> bool:
-        """Return whether its caller still waits for it."""
+        """Return whether the caller still waits for this call."""
         return now < self.deadline and not self.call.is_cancelled
 
 
 @attrs.define(eq=False)
 class _Batch:
-    """The calls that run together. For the calls that its handler makes, it is the ``ServedCall``."""
+    """The calls that run together. While the handler runs, this object stands in for a call in ``served_call``."""
 
     batcher: Batcher
     members: list[_Member]
+    """The calls, of which the first is the leader."""
     deadline: float
     scope: trio.CancelScope
     context: None = None
+    """Required of a ``ServedCall``. A batch has no caller and no metadata."""
     left: int = 0
-    """How many of its calls no longer wait for it."""
+    """How many of its calls have left, and so no longer wait for it."""
 
     @property
     def affinity(self) -> Affinity | None:
@@ -118,7 +123,7 @@ class _Batch:
         return [list(column) for column in zip(*(member.arguments for member in self.members), strict=True)]
 
     def span(self, method: str) -> AbstractContextManager[object]:
-        """Return the block that traces it, if its calls are traced."""
+        """Return the context manager with the batch's tracing span; it does nothing unless a call is traced."""
         traced = [member.traced for member in self.members if member.traced is not None]
         if not traced:
             return nullcontext()
@@ -133,7 +138,7 @@ class Batcher:
         method: the method for one item.
         batching: the settings.
         function: the handler, which takes a list for each parameter.
-        place: runs it in a thread or in asyncio; None for Trio.
+        place: runs the handler in a thread or in asyncio; None for Trio.
         queue_timeout: seconds that a call may wait for its batch; None for no limit.
         around: surrounds each batch in its thread or task.
         timeouts: learns when a call enters a batch.
@@ -162,7 +167,9 @@ class Batcher:
         self._place = place
         self._around = around
         self._waiting: OrderedDict[_Member, None] = OrderedDict()
+        """The calls that are in no batch yet, the oldest first."""
         self._by_key: dict[Hashable, OrderedDict[_Member, None]] = {}
+        """The same calls by key. A method without a key uses None."""
         self._leader: _Member | None = None
         self._running: _Batch | None = None
         self._aside: dict[Hashable, _Batch] = {}
@@ -184,6 +191,7 @@ class Batcher:
         """The leaders that cannot end even if cancelled, because their batch serves other calls or is aside."""
         batches = list(self._aside.values())
         batch = self._running
+        # The leader's task is the parent of the batch's task, and so has to wait for it.
         if batch is not None and any(member.batch is batch for member in batch.members[1:]):
             batches.append(batch)
         return [owned.members[0].call for owned in batches]
@@ -193,7 +201,10 @@ class Batcher:
         return [member.call for member in tuple(self._waiting)]
 
     def hand_back(self, stays: Callable[[IncomingCall], bool]) -> None:
-        """Refuse the calls that wait behind the next two batches, because the node drains."""
+        """Refuse the calls that wait behind the next two batches, because the node drains.
+
+        A call for which ``stays`` returns True is kept in any case.
+        """
         first = self._leader if self._leader in self._waiting else next(iter(self._waiting), None)
         if first is None:
             return
@@ -229,7 +240,7 @@ class Batcher:
                 await self._lead(member)
         finally:
             self._leave(member)
-        if member.outcome is None:
+        if member.outcome is None:  # the call has expired, or its batch was cancelled
             await trio.lowlevel.checkpoint()  # raises if its caller has cancelled it
             raise DeadlineExceeded("the deadline passed before the batch had ended")
         if isinstance(member.outcome, Failed) and member.outcome.error is not member.call.final_error:
@@ -260,6 +271,7 @@ class Batcher:
             del self._by_key[member.key]
 
     def _leave(self, member: _Member) -> None:
+        """Remove a call that ends, in whatever way, from the queue, from its batch and from the lead."""
         if member in self._waiting:
             self._dequeue(member)
         self._abandon(member)
@@ -314,6 +326,7 @@ class Batcher:
         """Wait for more calls, take a batch, and run it in a child task that outlasts the leader's cancellation."""
         if self._max_wait:
             with trio.CancelScope() as self._collecting:
+                # Each waiting call may give this scope an earlier deadline, and so may each call that arrives.
                 for member in self._waiting:
                     self._shorten_wait(member)
                     if self._collecting.cancel_called:
@@ -325,8 +338,10 @@ class Batcher:
         if self._drain.has_end and self._drain.is_too_late(leader.call.session.peer_name, self._durations.longest):
             leader.outcome = leader.capture.error(overloaded(leader.call, DRAINING))
             return
+
         batch = self._running = self._take(leader.key, now)
-        leader.woken = trio.Event()
+        leader.woken = trio.Event()  # the first event may have been used to make it the leader
+        # The batch gets a context of its own, with only what the blocking clients of its handler need.
         context = clean_context()
         context.run(served_call.set, batch)
         context.run(call_depth.set, max([member.call.note.depth for member in batch.members], default=0))
@@ -339,7 +354,11 @@ class Batcher:
                 self._abandon(leader)
 
     def _shorten_wait(self, member: _Member) -> None:
-        """End the wait for more calls now if a batch is full. Otherwise, limit it to half of this call's time."""
+        """Limit the leader's wait for more calls, because of one waiting call.
+
+        The wait ends now if that call's key has a full batch. Otherwise it ends when the call has waited for
+        ``max_wait``, or for half of the time until its deadline, which leaves the other half to the handler.
+        """
         if member.key in self._aside:
             return
         if len(self._by_key[member.key]) >= self._max_size:
@@ -371,15 +390,16 @@ class Batcher:
                 now = trio.current_time()
                 self._durations.record(now - begun, now)
                 for member, captured in zip(batch.members, outcomes, strict=True):
-                    is_awaited = isinstance(captured, Later) and member.batch is batch
-                    member.outcome = await captured.finish() if is_awaited else captured
+                    # A bulky outcome still needs a thread, which is only worthwhile if its call still waits.
+                    needs_finishing = isinstance(captured, Later) and member.batch is batch
+                    member.outcome = await captured.finish() if needs_finishing else captured
         except BaseException as error:  # a handler may raise anything, and only its calls end
             if isinstance(error, (KeyboardInterrupt, GeneratorExit, trio.Cancelled)):
                 raise
             for member in batch.members:
                 member.outcome = member.capture.error(error)
         finally:
-            if self._aside:  # a task that the handler has left behind may have stepped aside for it
+            if self._aside:  # a task that the handler has left running may have made this batch step aside
                 await self._return(batch)
             self._running = None
             for member in batch.members:
@@ -397,6 +417,7 @@ class Batcher:
             return [member.capture.error(no_thread(member.call, error)) for member in batch.members]
 
     def _call(self, batch: _Batch) -> list[Captured[Any]]:
+        """Run a plain ``def`` handler in the current thread."""
         try:
             with batch.span(self._method.full_name), (self._around.in_thread or nullcontext)():
                 rows = self._rows(self._function(*batch.columns()), batch)
@@ -405,6 +426,8 @@ class Batcher:
             return _captured(batch, [error] * len(batch.members))
 
     async def _await(self, batch: _Batch) -> list[Captured[Any]]:
+        """Run an ``async def`` handler in the current task."""
+
         async def run() -> list[Captured[Any]]:
             rows = self._rows(await self._function(*batch.columns()), batch)
             return _captured(batch, rows, Capture.result_inside if self._around.in_task else Capture.result)
@@ -419,6 +442,7 @@ class Batcher:
             return _captured(batch, [error] * len(batch.members))
 
     def _rows(self, returned: object, batch: _Batch) -> list[object]:
+        """Split what the handler has returned into one result or exception for each call."""
         try:
             return split_results(returned, len(batch.members), self._method.full_name, self._method.result)
         except Internal as error:
@@ -432,7 +456,7 @@ def while_batch_is_blocked(call: object) -> AbstractAsyncContextManager[None]:
 
 
 def _exact(key: object) -> Hashable:
-    """Return what tells the keys of batches apart: unlike their texts, it differs for 1 and "1"."""
+    """Return a hashable form of a routing key. It includes the type, because 1 and "1" have the same text."""
     return type(key), key_text(key)
 
 
@@ -440,7 +464,11 @@ _capture_in_thread = functools.partial(Capture.result_inside, may_block=True)
 
 
 def _captured(batch: _Batch, rows: list[object], result: Callable[..., Any] = Capture.result) -> list[Captured[Any]]:
-    """Capture the result or the exception of each call. ``rows`` is emptied, so that it keeps no result alive."""
+    """Capture the result or the exception of each call. ``result`` is the method of ``Capture`` to use for results.
+
+    A long array is only sent without a copy if nothing else refers to it. So each row is popped from ``rows``, and is
+    never stored in a variable.
+    """
     rows.reverse()
     return [
         member.capture.error(cast("Exception", rows.pop()))
@@ -454,7 +482,7 @@ def check_limits_for_batches(method: MethodDefinition, batching: Batching, confi
     """Reject limits that would keep a method's batches from filling.
 
     Raises:
-        ConfigError: there is one.
+        ConfigError: a limit on calls is below ``max_size``.
     """
     names = (method.service_name, method.full_name)
     limits = {f"method_limits[{name!r}]": most for name, most in (config.method_limits or {}).items() if name in names}

@@ -2,8 +2,9 @@
 
 The rules of this file:
 
-* A call does no work for this. The list is computed on request, from the queues that exist anyway.
-* The node knows every call. A worker process only adds what its calls wait for, so they are listed even if it hangs.
+* Calls pay nothing for this. The list is computed on request, from the queues that exist anyway.
+* The node knows every call, also those that it has passed to a worker process. That process is only asked for their
+  states and stacks. So the calls are listed even if the process hangs.
 * A call gets its id when it is first listed. If it fails later, it is logged under that id.
 """
 
@@ -92,6 +93,7 @@ class LocalCalls:
     def details(self, calls: Iterable[IncomingCall], *, stacks: bool) -> list[_Detail]:
         """Return the state of each call and, on request, its stacks."""
         table = self._table
+        # Find the waiting calls, by their `id()`. All other calls are running.
         states = dict.fromkeys(map(id, tuple(self._queued)), "queued")
         states |= dict.fromkeys(table.threads.waiting_identities(), "waiting for thread")
         states |= dict.fromkeys(map(id, table.held_calls()), "waiting for slot")
@@ -100,7 +102,7 @@ class LocalCalls:
         suspended = {running.call: running for running in tuple(table.suspended)}
         finder = StackFinder(self._root, self._thread) if stacks and self._root else None
         details = []
-        room = MAX_STACK_BYTES
+        room = MAX_STACK_BYTES  # how many more bytes of stacks may be collected
         for call in calls:
             has_stacks = room > 0 and id(call) not in states
             call_stacks = finder.stacks_of(call, suspended.get(call)) if finder and has_stacks else []
@@ -138,6 +140,8 @@ async def list_calls(
             call_id=call.log_id,
             stacks=found,
         )
+
+    # The worker processes correct the reports of their calls, and remove the calls that have ended meanwhile.
     async with trio.open_nursery() as nursery:
         for process in processes:
             nursery.start_soon(partial(_ask, process, _assign(process, reports), reports, stacks=stacks))
@@ -159,7 +163,7 @@ def _arrivals(
 def _assign(process: WorkerProcess, reports: dict[IncomingCall, CallReport]) -> dict[int, IncomingCall]:
     """Mark the calls of a worker process with the state that applies if it does not respond.
 
-    Return them by their ids.
+    Return these calls by the numbers under which the process knows them.
     """
     calls = {}
     for call, number, is_started in process.forwarded():

@@ -1,14 +1,20 @@
 """Finds where the handler of a call waits: in Trio, in asyncio, in a thread, or while it blocks the event loop.
 
 ``call_listing.py`` uses this for ``rpcnet calls``. One call may have several stacks, one for each task and thread that
-works for it. The search starts at the call's own tasks and threads, and follows the futures that they wait for.
+works for it. The search starts at the call's own tasks and threads, and follows the futures that they wait for. For
+example, this asyncio handler has three stacks::
+
+    handler -> awaits gather() -+-> a task  -> its coroutine, which awaits a query
+                                +-> a future of run_in_executor() -> the thread that works for it
 
 The rules of this file:
 
-* Nothing is recorded in advance. Trio tasks and threads belong to the call that their context serves. Python 3.11 hides
-  the context of an asyncio task, so those are found by following what a coroutine awaits.
+* Nothing is recorded in advance, so calls pay nothing for this. A Trio task or a thread belongs to the call that is in
+  its context variable ``served_call``. Python 3.11 hides the context of an asyncio task, so asyncio tasks are found by
+  following what a coroutine awaits.
 * A stack has only file names, line numbers and function names. No code of the application runs, not even a ``repr``.
-* This may run in a thread while the event loop is blocked. It copies each collection in one step.
+* This may run in another thread, so that it works while the event loop is blocked. But the loop may go on at any time,
+  so each collection is copied in one step.
 * Before Python 3.13, reading ``f_locals`` leaves a copy of the variables in the frame, which keeps them alive. So it is
   only read from frames that end with their call, and coroutines are searched with ``gc.get_referents``.
 """
@@ -46,7 +52,7 @@ _ATTRIBUTES: dict[type, tuple[str, str]] = {
 }
 """For each kind of suspended function: the attributes that have its frame, and what it is waiting for."""
 _Frames = Sequence[FrameType]
-"""The outermost first."""
+"""The frames of one stack, the outermost first."""
 
 
 class StackFinder:
@@ -59,14 +65,17 @@ class StackFinder:
 
     def __init__(self, root: Task, loop_thread: int) -> None:
         self._parts = defaultdict[object, list[Any]](list)
-        """Coroutines and the frames of threads, by the call or the ``concurrent.futures.Future`` that they work for."""
+        """The *parts* that work for a call, or for a ``concurrent.futures.Future``, by that call or future.
+
+        A part is the coroutine of a Trio task, or the tuple of the frames of a thread.
+        """
         self._in_loop: _Frames = ()
         """The stack of the event loop's thread, if that is not the current thread."""
         for thread, frames in _other_threads().items():
             self._add_thread(frames)
             if thread == loop_thread:
                 self._in_loop = frames
-        tasks = [root]
+        tasks = [root]  # this list grows during the loop, until it has the whole tree of tasks
         for task in tasks:
             for nursery in task.child_nurseries:
                 tasks += getattr(nursery, "child_tasks", ())  # the event loop may be in the middle of creating it
@@ -74,6 +83,7 @@ class StackFinder:
                 self._parts[call].append(task.coro)
 
     def _add_thread(self, frames: _Frames) -> None:
+        """Record whom a thread works for, with its stack from the frame in which that work begins."""
         for index, frame in enumerate(frames):
             if owners := _owners_of(frame):
                 for owner in owners:
@@ -81,7 +91,10 @@ class StackFinder:
                 return
 
     def stacks_of(self, call: IncomingCall, running: RunningCall | None) -> list[list[str]]:
-        """Return the stacks of a call that have code of the application or, if none has, one inside rpcnet."""
+        """Return the stacks of a call, as lines. ``running`` is None unless its handler has suspended.
+
+        Only stacks with code of the application are returned. If there are none, one stack inside rpcnet is.
+        """
         stacks: list[_Frames] = []
         left = deque([running and running.coroutine, *self._parts.get(call, ())])
         seen = dict[int, object]()
@@ -89,7 +102,7 @@ class StackFinder:
             part: Any = left.popleft()
             if part is None or id(part) in seen:
                 continue
-            seen[id(part)] = part
+            seen[id(part)] = part  # keeps the part alive, so that its id stays unique
             if type(part) is tuple:  # the frames of a thread
                 stacks.append(part)
             elif _is_future(part):
@@ -100,13 +113,15 @@ class StackFinder:
         return [list(lines) for lines in dict.fromkeys(map(_lines, shown))][:MAX_STACKS]
 
     def _follow(self, awaited: Any, futures: deque[Any]) -> _Frames:
-        """Return the frames of a coroutine and of those that it awaits, and add the futures that it waits for."""
+        """Return the frames of a chain of awaits, and append the futures that the chain waits for to ``futures``."""
         frames: list[FrameType] = []
         while awaited is not None:
             # Collect the variables of the coroutine, including the contents of closure cells.
             held = [gc.get_referents(ref) if type(ref) is CellType else [ref] for ref in gc.get_referents(awaited)]
             variables = [value for values in held for value in values]
-            if type(awaited) not in _ATTRIBUTES:  # the iterator of a future, or a step of an async generator
+            if type(awaited) not in _ATTRIBUTES:
+                # This is the iterator of a future, or a step of an async generator. It has no frame, but refers to the
+                # future or the generator.
                 futures += filter(_is_future, [awaited, *variables])
                 awaited = next((value for value in variables if type(value) in _ATTRIBUTES), None)
                 continue
@@ -114,7 +129,7 @@ class StackFinder:
             frame = getattr(awaited, own_frame)
             if frame is None or frame in frames:
                 break
-            if frame in self._in_loop:  # it is running
+            if frame in self._in_loop:  # the coroutine is running, so the loop's thread has the rest of its stack
                 return [*frames, *self._in_loop[self._in_loop.index(frame) :]]
             frames.append(frame)
             awaited = getattr(awaited, inner)
@@ -140,6 +155,7 @@ def _other_threads() -> dict[int, _Frames]:
 
 
 def _callers(frame: FrameType | None) -> Iterator[FrameType]:
+    """Yield a frame and its callers, the innermost first."""
     while frame is not None:
         yield frame
         frame = frame.f_back
@@ -148,13 +164,13 @@ def _callers(frame: FrameType | None) -> Iterator[FrameType]:
 def _owners_of(frame: FrameType) -> Sequence[object]:
     """Return the calls or the future for which a thread works, if that work begins in this frame."""
     match _package_of(frame), frame.f_code.co_qualname:
-        case "rpcnet", "RunningCall.take_first_step":
+        case "rpcnet", "RunningCall.take_first_step":  # a handler blocks the event loop before it first suspends
             return [frame.f_locals.get("call")]
-        case "outcome", "capture":  # of `context.run`, in the thread of a plain def
+        case "outcome", "capture":  # the thread of a plain def, which calls `capture(context.run, ...)`
             return _served_in(getattr(frame.f_locals.get("sync_fn"), "__self__", None))
-        case "trio", name if name.endswith(".worker_fn"):
+        case "trio", name if name.endswith(".worker_fn"):  # `trio.to_thread.run_sync`
             return _served_in(frame.f_locals.get("context"))
-        case "concurrent", "_WorkItem.run":
+        case "concurrent", "_WorkItem.run":  # a `ThreadPoolExecutor`, as with `asyncio.to_thread`
             return [getattr(frame.f_locals.get("self"), "future", None)]
     return ()
 
@@ -175,17 +191,22 @@ def _is_future(value: object) -> bool:
 
 
 def _behind(future: Any) -> Iterator[object]:
-    """Yield the coroutine of a task, the children of ``gather``, or the source of ``shield`` and ``wrap_future``."""
+    """Yield what an asyncio future is waiting for: the coroutine of a task, or other futures."""
     if _is_instance(future, "asyncio", "Task"):
         yield future.get_coro()
         return
-    yield from getattr(future, "_children", ())[:_MAX_VISITED]
+    yield from getattr(future, "_children", ())[:_MAX_VISITED]  # the future of `gather`
+    # `shield` and `wrap_future` add a callback to their future, and its closure has the future that they wrap.
     for callback, _ in tuple(getattr(future, "_callbacks", None) or ()):
         yield from filter(_is_future, gc.get_referents(*getattr(callback, "__closure__", None) or ()))
 
 
 def _tasks_among(variables: Iterable[Any], *, is_waiting: bool) -> Iterator[object]:
-    """Yield the asyncio tasks that a frame owns and, for a function such as ``wait_for``, those that it waits for."""
+    """Yield the asyncio tasks that a frame owns, given its variables.
+
+    ``is_waiting`` says that the frame belongs to asyncio itself, as with ``wait_for`` or ``wait``. Such a frame is
+    taken to wait for every future in its variables, so those futures are yielded too.
+    """
     for value in variables:
         if _is_instance(value, "rpcnet._asyncio.host", "_HostedTask"):
             yield value._task  # noqa: SLF001 - only read
@@ -206,6 +227,7 @@ def _without_plumbing(frames: _Frames) -> _Frames:
 
 
 def _lines(frames: _Frames) -> tuple[str, ...]:
+    """Return a stack as text. A deep stack loses its middle, and a long line its beginning."""
     if len(frames) > MAX_FRAMES:
         half = MAX_FRAMES // 2
         return (*_lines(frames[:half]), f"... {len(frames) - MAX_FRAMES} more frames", *_lines(frames[-half:]))

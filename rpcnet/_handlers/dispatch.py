@@ -23,16 +23,16 @@ The rules of this file:
 
 * The leader takes calls from the queue and runs each handler inside its own task. A handler that never suspends needs
   no task, no cancel scope and no scheduler turn of its own. When the queue is empty, the leader flushes the answers
-  and, if it holds the reading role, reads the port itself.
+  and, if it has taken over the *reading role* from the pump (``pump.py``), reads the port itself.
 * When a handler suspends for the first time, it keeps its task, and another task becomes the leader. Trio's traps are
   forwarded, so that scopes, nurseries, context variables and exceptions work in a handler as in a task of its own.
 * If more calls of that method wait, a task is woken for each. They lead one after another in the same turn of the
   scheduler, for at most ``SLICE_SECONDS``.
 * The leader starts calls in slices of that length. If it falls behind, it pauses after each, so that answers are sent,
   probes are answered, and calls that would be late are refused.
-* Inside a ``CallbackLoop``, a callback leads while the queue begins with calls for free threads or worker processes.
-  It leaves all other calls, and the pause, to a task. In a worker process, it starts one call in each iteration, so
-  that few are claimed if one of them takes the GIL or crashes.
+* Inside a ``CallbackLoop``, a callback leads while the queue begins with calls for free threads or worker processes,
+  which need no task. It leaves all other calls, and the pause, to a task. In a worker process, it starts only one call
+  in each iteration. If that call takes the GIL or crashes, the node can still give the unstarted calls to others.
 * A task enters its cancel scope once and serves many calls in it, until one of them is cancelled or reaches its
   deadline. Each call gets a copy of a clean context with the environment of its node; see ``app_context.py``.
 * Only Ctrl-C and a cancellation from outside end a task.
@@ -73,10 +73,14 @@ if TYPE_CHECKING:
     from .asyncio.dispatch import AsyncioDispatcher
 
 _MAX_IDLE = 64
+"""The largest number of parked tasks. Further tasks end when their call has."""
 
 
 def _ends_the_task(error: BaseException) -> bool:
-    """Whether an exception from a handler must end its task, and not only the call."""
+    """Return whether an exception from a handler must end its task, and not only the call.
+
+    That is so for Ctrl-C, and for a ``BaseException`` in a cancelled scope, where it is normally ``trio.Cancelled``.
+    """
     if isinstance(error, Exception):
         return False
     return is_or_has(error, (KeyboardInterrupt, GeneratorExit)) or trio.current_effective_deadline() == -math.inf
@@ -136,14 +140,16 @@ class Dispatcher:
         self.lead = Lead(pump, queue.waiting, self.calls)
         self._callbacks = current_callback_loop()
         self._is_hosted = host_loop.get() is not None
+        """Whether Trio runs as the guest of an asyncio loop."""
         self._idle: list[trio.lowlevel.Task] = []
+        """The parked followers."""
         self._tasks: dict[trio.lowlevel.Task, _HandlerTask] = {}
         self._n_tasks = 0
         self._ended = trio.Event()
         self._offers_lead = False
         """Whether the lead is reserved for the next woken task that claims it."""
         self._woken = 0
-        """The tasks that were woken to lead, and have not run yet."""
+        """How many tasks were woken to lead, and have not run yet."""
         self._slice_ends = math.inf
         self.base: contextvars.Context = clean_context()
         """The context that each handler gets a copy of."""
@@ -224,11 +230,12 @@ class Dispatcher:
         self.hand_over_lead(None)
 
     def _continue_in_task(self, running: RunningCall) -> None:
+        """Give a task to a call that a callback has started, and that has to wait after all."""
         self.calls.suspend(running, None)
         self._start_task(running)
 
     def start_own(self, call: IncomingCall) -> None:
-        """Start a call that did not come through the port, for which the leader may be waiting, in a new task."""
+        """Start one of the node's periodic calls in a new task, since the leader may be asleep on the port."""
         self._queue.accept((call,))
         self._start_task(self._waiting.pop())
 
@@ -242,7 +249,7 @@ class Dispatcher:
     def _start_granted(self, call: IncomingCall) -> None:
         """Start a call that has waited for a slot.
 
-        If it only has to be sent to its idle worker process, do that now.
+        If it only has to be sent to its idle worker process, send it now. Any other call gets a new task.
         """
         handler = self._table.get(call.number)
         if handler is None or not handler.is_only_sent:
@@ -403,7 +410,7 @@ class _HandlerTask:
         self._scope = trio.CancelScope()
 
     async def turn(self) -> bool:
-        """Serve until the cancel scope is used up; return False when the task is no longer needed."""
+        """Serve calls inside one cancel scope, until that is cancelled. Return False if this task is not needed."""
         self._scope = trio.CancelScope()
         try:
             with self._scope:
@@ -416,7 +423,7 @@ class _HandlerTask:
             if self._running is None or _ends_the_task(error):
                 raise
             self._calls.fail(self._let_go(self._running), error)
-        if self._running is not None:
+        if self._running is not None:  # the scope has caught the cancellation of this call
             self._calls.end_cancelled(self._let_go(self._running))
         return True
 
@@ -434,6 +441,7 @@ class _HandlerTask:
             self._dispatcher.lead.give_up()
 
     async def _run_first(self) -> None:
+        """Run the call for which this task was started, if any."""
         first = self._first
         self._first = None
         if isinstance(first, IncomingCall):

@@ -12,6 +12,7 @@ import attrs
 import trio
 
 _TIME_TO_ANSWER = 0.05
+"""Seconds that must remain after a handler has ended, to send its answer."""
 
 
 @attrs.define(eq=False)
@@ -19,6 +20,7 @@ class Drain:
     """The drain of one server, or of the node of a worker process."""
 
     own_name: str = ""
+    """The name of the node, by which its own calls are recognized."""
     ends_at: float = math.inf
     """When the running calls are cancelled; infinity until the node stops."""
 

@@ -2,10 +2,11 @@
 
 The rules of this file:
 
-* A status that a handler raises is passed on unchanged, and a declared error with its fields. Everything else becomes
-  ``Internal``.
-* A status from a call that the handler made keeps the path of nodes, even if the handler raised another exception
-  because of it. If that call found no node, the status is ``Unavailable``.
+* A ``StatusError`` that a handler raises is passed on unchanged, and a declared error with its fields. Everything else
+  becomes ``Internal``.
+* An error has *hops*: the path of nodes through which it has come. If a call that the handler made has failed, its hops
+  are kept, even if the handler raised another exception because of it. If that call found no node, the status is
+  ``Unavailable``.
 * A group with a single error is replaced by that error, because it comes from a nursery. A group of errors with one
   status is replaced by the first, so that the status does not depend on how many tasks failed at the same time.
 """
@@ -39,8 +40,8 @@ _WRONG_TYPE = re.compile(
     r": (returned the wrong type: result(?:\.\w+|\[[^]]*\])*)(: expected [^;:]+?, got [A-Za-z_][\w.]*)?"
     r"|: (returned an unsupported value: result.{,500})"
 )
-"""The path and the types in the codec's message about a result, or why it rejects a frame. Other reasons may quote
-the value."""
+"""Matches the parts of the codec's message about a result that are safe to show to the caller: the path and the types,
+or why a data frame is rejected. Other messages may quote the value."""
 
 
 def note_failure() -> None:
@@ -92,11 +93,12 @@ def answer_to(error: BaseException, codec: MethodCodec, *, may_block: bool) -> S
         return None
     if not isinstance(error, ApplicationError):
         answer = _status_of(error, error.message)
+        # Tell the caller if this status describes a call that the handler has made, and not the handler's own call.
         answer.is_passed_on = error.never_ran or error.is_local or error.is_passed_on
     elif (fields := codec.encode_error(error, may_block=may_block)) is not None:
         answer = _status_of(error, codec.message_of(error))
         answer.wire_fields = fields
-    else:
+    else:  # an ApplicationError that this method does not declare
         return None
     return answer
 
@@ -121,7 +123,7 @@ def _wrong_type(error: BaseException, method: str) -> str:
 
 
 def _hops_behind(error: BaseException) -> tuple[Hop, ...]:
-    """Return the path of the first failed call among the causes of an error."""
+    """Return the hops of the first failed call among the causes of an error, in a depth-first search."""
     left: list[BaseException | None] = [error]
     seen = set[int]()  # an error that was raised out of its group has that group as its context
     while left:

@@ -1,6 +1,7 @@
 """The right to take calls from the queue. Its holder, the *leader*, is one Trio task or one group of asyncio tasks.
 
-``dispatch.py`` explains the pattern, and ``pump.py`` the reading role.
+``dispatch.py`` explains the pattern. The *pump* (``pump.py``) reads the port and sends the answers. The leader may take
+over its *reading role*, and read the port itself.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ class Lead:
     Args:
         pump: reads and flushes the port.
         waiting: the queue.
-        calls: the calls that have left it.
+        calls: the calls that have left the queue.
     """
 
     def __init__(self, pump: Pump, waiting: deque[IncomingCall], calls: ActiveCalls) -> None:
@@ -50,7 +51,7 @@ class Lead:
             self.pump.release_reading()
 
     def review(self) -> None:
-        """Refuse the waiting calls that would be late, if it is time for that."""
+        """Refuse the waiting calls that would be late, if a review of the queue is due, and send those answers."""
         now = self._calls.now()
         shedder = self._calls.shedder
         if now >= shedder.loop.review_at:

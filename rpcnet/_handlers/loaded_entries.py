@@ -8,8 +8,8 @@ The rules of this file:
   until the current uses have ended and the value has been closed.
 * Before a busy value is paused, it has its *turn*, which is as long as its load took. So at most half of the time is
   spent on loading.
-* A pause is useless beside an endless stream, and is a deadlock if a current use waits for a new use. So a value is not
-  paused while one of its uses is taking much longer than any earlier use.
+* A pause is useless if a current use never ends, as in an endless stream. It is a deadlock if a current use waits for
+  a new use. So a value is not paused while one of its uses is *stuck*: it takes much longer than any earlier use.
 * The load of one value may use another value, and keep it open. The first value is then a *holder* of the second, and
   is paused and closed together with it.
 """
@@ -24,7 +24,9 @@ import attrs
 import trio
 
 _SHORTEST_TURN = 1.0
+"""Seconds for which a busy value has its turn, however fast it was loaded."""
 _SHORTEST_PATIENCE = 1.0
+"""Seconds before which no use counts as stuck."""
 
 
 class EntryCache(Protocol):
@@ -52,7 +54,7 @@ class Use:
 
     @property
     def holder(self) -> Entry | None:
-        """The value that keeps this block open until it is closed itself."""
+        """The value whose load has begun this use and has kept it open; None if there is none, or it still loads."""
         entry = self.loading
         return entry if entry is not None and entry.settled.is_set() and not entry.is_closed else None
 
@@ -69,6 +71,7 @@ class Entry:
     value: Any = None
     load_seconds: float = 0.0
     needs_collection: bool = False
+    """Whether the closed value may have reference cycles, so that only the garbage collector can free it."""
     is_open: bool = False
     is_ending: bool = False
     """Whether it is being closed or has failed, so that further calls need a new entry."""
@@ -76,17 +79,20 @@ class Entry:
     paused_for: set[EntryCache] = attrs.field(factory=set)
     """The caches for which the value is paused; empty if it is not paused."""
     turn_begun: float = 0.0
-    """When it was opened, or its last pause ended."""
+    """When the value was opened, or its last pause was given up."""
     used_at: float = 0.0
+    """When the latest use ended."""
     longest_use: float = 0.0
+    """The seconds that the longest use has taken so far."""
     error: BaseException | None = None
     traceback: TracebackType | None = None
     """The traceback of the error at the moment when the load failed."""
     placed: trio.Event = attrs.field(factory=trio.Event)
     """Set when the value has got one of the cache's ``max_items`` places, or never will."""
     settled: trio.Event = attrs.field(factory=trio.Event)
-    """Set when it is open, or never will be."""
+    """Set when the value is open, or never will be."""
     changed: trio.Event = attrs.field(factory=trio.Event)
+    """Wakes the task of the value, when the value has become unused or is to be closed."""
     scope: trio.CancelScope = attrs.field(factory=trio.CancelScope)
     abandoned: object = None
     """Keeps a generator from being closed while a thread that has outlived its node still uses the value."""

@@ -2,13 +2,22 @@
 
 Each such method has a :class:`ValueCache`, with one value for each key. ``loaded_entries.py`` has the records.
 
+For example, a cache has ``max_items=1``, and the model A is in use when a call asks for the model B::
+
+    B waits, because A has the only place
+    A is paused: its current uses go on, but new uses of A wait behind B
+    the last use of A ends; A is closed, and its place is freed
+    B gets the place, and is loaded
+
 Terms:
 
 * A *use* is a ``with`` block in which a handler uses a value, or waits for it. A value that is in use is never closed.
 * A cache has ``max_items`` *places*. A value occupies one from the start of its load until it is freed.
-* An entry first *waits* for a place, is then *placed* and loads, is *open* while it can be used, and finally *ends*.
+* An *entry* is the record of one value. It first *waits* for a place, is then *placed* and loads, is *open* while it
+  can be used, and finally *ends*. It is *settled* once its load has succeeded or failed.
 * A value whose uses overlap would never become unused. To make room, it is *paused*: new uses wait until it has been
-  closed and loaded again, or until the pause is given up.
+  closed and loaded again, or until the pause is given up. Meanwhile, its key has two entries, one open and one waiting.
+* The load of one value may use another value and keep it open. The first value is then a *holder* of the second.
 
 The rules of this file:
 
@@ -84,9 +93,10 @@ class ValueCache:
         self._placed: OrderedDict[Hashable, Entry] = OrderedDict()
         """The entries that have a place, by key. The least recently used comes first."""
         self.paused: list[Entry] = []
-        """The values that are paused to make room here. This includes values of other caches that are built on them."""
+        """The values that are paused to make room here. That includes their holders, also in other caches."""
         self._reloads = Reloads(name, loader.max_items)
         self._reviewing: trio.CancelScope | None = None
+        """Cancels the task of :meth:`_keep_reviewing`; None while that task does not run."""
         self._n_ending = 0
         """How many placed values are being closed, so that their places will soon be free."""
         self._lacking = 0
@@ -94,7 +104,8 @@ class ValueCache:
         self._hits = self._loads = self._failures = self._evictions = 0
         self._load_seconds = 0.0
         self._may_have_remains = False
-        """Whether a load has crashed after so long that it may have left half a model with cycles."""
+        """Whether a slow load has crashed. It may have left half a model with reference cycles, so the next load first
+        collects garbage."""
         self._is_stopping = False
 
     def statistics(self) -> LoadedStatistics:
@@ -106,7 +117,10 @@ class ValueCache:
         return LoadedStatistics(*counts, self._load_seconds, len(self._placed), waiting)
 
     def room_seconds(self) -> float | None:
-        """Return for how long the idlest value has been unused; infinity for a free place, None if all are in use."""
+        """Return for how many seconds the idlest value has been unused.
+
+        That is infinity if a place is free, and None if all values are in use.
+        """
         with self._lock:
             if len(self._placed) < self._loader.max_items:
                 return math.inf
@@ -118,7 +132,7 @@ class ValueCache:
 
     @contextmanager
     def use(self, key: Hashable, start: Callable[[], Any]) -> Generator[Any, None, None]:
-        """Use a value in a thread."""
+        """Use the value of a key in a thread. ``start`` calls the loading method, if the value is not cached."""
         use = self._claim(key, start)
         try:
             if not use.entry.is_open:
@@ -143,7 +157,7 @@ class ValueCache:
     def _claim(self, key: Hashable, start: Callable[[], Any]) -> Use:
         """Begin a use of a key's value. If that value cannot be used now, the use joins an entry that waits."""
         call = served_call.get()
-        loading = _own_entry.get()
+        loading = _own_entry.get()  # the value whose load makes this use, and which may so become a holder
         if loading is not None and (loading.settled.is_set() or loading.cache not in self._owner.caches):
             loading = None  # the current code is not loading a value of this node
         with self._lock:
@@ -157,9 +171,9 @@ class ValueCache:
             return use
 
     def _is_awaited(self, call: object) -> bool:
-        """Return whether the current call or load already uses a paused value.
+        """Return whether a pause is waiting for the current call or load, because that already uses the paused value.
 
-        The pause then waits for the current code, so that code must not wait for a pause in turn.
+        Such code may go on using paused values. If it had to wait for a pause in turn, there could be a deadlock.
         """
         own_entry = _own_entry.get()
         uses = (use for cache in self._owner.caches for entry in cache.paused for use in list(entry.uses))
@@ -169,6 +183,7 @@ class ValueCache:
         )
 
     def _release(self, use: Use) -> None:
+        """End a use, in any thread. If it was the last use of its value, tell the thread of Trio."""
         with self._lock:
             entry = use.entry
             del entry.uses[use]
@@ -176,7 +191,9 @@ class ValueCache:
             if entry.is_open:
                 self._placed.move_to_end(entry.key)
                 entry.used_at = self._owner.now()
-                if use.holder is None:  # the time of a failed pause must not prolong the next one
+                # `longest_use` decides for how long a pause waits. The use of a holder does not count, and neither
+                # does the time of a pause that was given up, which must not prolong the next pause.
+                if use.holder is None:
                     entry.longest_use = max(entry.longest_use, entry.used_at - max(use.begun, entry.turn_begun))
             entry.drop_reported_error()
         if is_unused:
@@ -184,21 +201,24 @@ class ValueCache:
                 self._owner.token.run_sync_soon(self._on_unused, entry)
 
     def _on_unused(self, entry: Entry) -> None:
-        entry.changed.set()
+        entry.changed.set()  # its task starts the idle timeout
         self._review()
         if entry.paused_for:
             self.evict(entry)
 
     async def _wait_for_thread(self, use: Use, deadline: float) -> None:
+        """Wait on behalf of a plain handler, whose place among the node's threads may go to another call meanwhile."""
         check_thread(self._owner.thread)
         async with self._owner.threads.while_blocked(use.call, interleave=self._loader.interleave):
             await self._wait(use, deadline)
 
     async def _wait(self, use: Use, deadline: float) -> None:
+        """Wait for a value. If the use belongs to a batch, ``interleave`` lets other batches run meanwhile."""
         async with while_batch_is_blocked(use.call if self._loader.interleave else None):
             await self._wait_until_settled(use, deadline)
 
     async def _wait_until_settled(self, use: Use, deadline: float) -> None:
+        """Wait for a place, within ``queue_timeout``, and then for the end of the load."""
         self._review()
         entry = use.entry
         timeout = self._owner.queue_timeout
@@ -210,13 +230,16 @@ class ValueCache:
                 raise ResourceExhausted(f"{self.name} got no room within {timeout:g} s (queue_timeout): {full}")
             await entry.settled.wait()
         if not entry.settled.is_set():
-            await trio.lowlevel.checkpoint()
+            await trio.lowlevel.checkpoint()  # if the call is cancelled, the cancellation is raised here
             raise DeadlineExceeded(f"the deadline passed while the call waited for {self.name}")
 
     # --- places
 
     def _review(self, *, is_due: bool = False) -> None:
-        """Give the free places to waiting keys, and make room for the other keys."""
+        """Give the free places to waiting keys, and make room for the other keys.
+
+        With ``is_due``, the values to pause are chosen again even if as many places are lacking as before.
+        """
         with self._lock:
             for key, entry in list(self._waiting.items()):
                 if self._is_stopping or not entry.uses:
@@ -228,6 +251,7 @@ class ValueCache:
                     self._owner.start_task(partial(self._keep, entry), self.name)
 
             # Close unused values while places are lacking. A node that stops closes all of them.
+            # A key that waits behind its own paused value lacks no place, and ending values will free theirs soon.
             lacking = sum(not self._is_open(key) for key in self._waiting) - self._n_ending
             if lacking > 0 or self._is_stopping:
                 for entry in list(self._placed.values()):
@@ -269,7 +293,7 @@ class ValueCache:
                 entry.cache.resume(entry)
 
     def resume(self, entry: Entry) -> None:
-        """Give an open value to the uses that have waited during its pause."""
+        """End the pause of an open value, and give it the uses that have waited in the key's second entry."""
         entry.turn_begun = self._owner.now()
         if (waiting := self._waiting.pop(entry.key, None)) is not None:
             while waiting.uses:
@@ -289,11 +313,12 @@ class ValueCache:
             if not self._is_stopping:
                 self._evictions += 1
             if len(self._placed) < self._loader.max_items or not self._waiting:
-                self._reloads.forget(entry.key)
+                self._reloads.forget(entry.key)  # it does not make room for another key, so this is not thrashing
             self._end(entry)
         return True
 
     def _end(self, entry: Entry) -> None:
+        """Mark a placed entry as ending, once, and wake its task, which closes the value."""
         with self._lock:
             if not entry.is_ending:
                 self._n_ending += 1
@@ -362,7 +387,11 @@ class ValueCache:
             self._owner.note_change()
 
     def _note_error(self, entry: Entry, error: BaseException) -> None:
-        """Store an error of the method where it was raised. On its way into Trio, it would become part of a cycle."""
+        """Store an error of the load for the waiting calls, or log it if the value was open already.
+
+        This is called in the thread or task that has raised the error. If the error were raised on into Trio, it would
+        become part of a reference cycle.
+        """
         if entry.settled.is_set():
             log.error("%s failed after its value was open", self.name, exc_info=error)
         else:
@@ -396,6 +425,7 @@ class ValueCache:
             try:
                 portal.run(stay_open)
             finally:
+                # Uses only remain if the node has abandoned their threads. The generator then stays open for them.
                 if not entry.uses:
                     entry.abandoned = None
                     manager.__exit__(None, None, None)
@@ -429,6 +459,8 @@ class ValueCache:
         entry.settled.set()
         self._review()
         self._owner.note_change()
+
+        # Sleep until the value is evicted, or has been unused for `idle_timeout`.
         try:
             while entry.is_open:
                 entry.changed = trio.Event()
@@ -444,6 +476,7 @@ class ValueCache:
 
 
 def _value_of(entry: Entry) -> Any:
+    """Return the value of a settled entry, or raise a copy of the error of its load, which many calls may get."""
     if entry.error is not None:
         raise copy_of_error(entry.error, entry.traceback)
     return entry.value
@@ -463,7 +496,7 @@ class LoadedValues:
         threads: those of the plain handlers.
     """
 
-    # These exist while it runs.
+    # `running` sets these attributes. The first two identify the run of Trio and its thread.
     token: trio.lowlevel.TrioToken
     thread: int
     now: Callable[[], float]
@@ -483,6 +516,7 @@ class LoadedValues:
         self.on_load: Callable[[Entry], object] = lambda _: None
         """Called when the load of a value begins, and again when it is open."""
         self._by_object: dict[int, dict[Loader, ValueCache]] = {}
+        """The caches of each service object, by the ``id()`` of that object."""
         self.caches: list[ValueCache] = []
         self._changes = trio.lowlevel.ParkingLot()
 
@@ -530,6 +564,7 @@ class LoadedValues:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
                 self._context = copy_context()
+                # Register the caches where the `@loaded` methods look for them. Several nodes may serve one object.
                 for identity, caches in self._by_object.items():
                     served_caches.setdefault(identity, {})[node] = caches
                 try:

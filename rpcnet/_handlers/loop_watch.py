@@ -1,4 +1,4 @@
-"""Detect, name and log handlers that block the event loop.
+"""Detects the handlers that block the event loop, and logs their names.
 
 The rules of this file:
 
@@ -21,6 +21,7 @@ from .turns import Turns
 
 log = logging.getLogger("rpcnet.rpc")
 _QUIET_FOR = 60.0
+"""Seconds for which a warning is not repeated."""
 _USE_A_THREAD = "%s blocked the event loop for %.2f s%s; a plain def runs in a thread"
 _USE_PROCESSES = (
     "%s ran in a thread while the event loop stood still for %.2f s%s; if it holds the GIL that long, the node may be "
@@ -41,10 +42,13 @@ class LoopWatch:
     in_threads: Callable[[float], Sequence[str]] = lambda _: ()
     """Returns the methods that have had a thread since a time."""
     turns: Turns = attrs.field(factory=Turns)
-    """Keeps long steps of resumed handlers apart."""
+    """Makes the node read its port between the long steps of handlers; see ``turns.py``."""
     _blocked_at: float = -math.inf
+    """When a step that was too long has last ended."""
     _reported: dict[str, float] = attrs.field(factory=dict)
+    """When each warning was last logged."""
     _unreported: dict[str, int] = attrs.field(factory=dict)
+    """How often each warning has been left out since then."""
 
     def on_step(self, name: str, begun: float) -> None:
         """Report one step of a handler."""
@@ -53,7 +57,7 @@ class LoopWatch:
             self._report(name, now - begun, now)
 
     def on_late_timer(self, due: float) -> None:
-        """Report that a timer has fired, perhaps later than it was due."""
+        """Report that a timer has fired. If it is late, and no step explains that, blame the methods in threads."""
         now = self.clock()
         if now - due > self.limit and self._blocked_at < due and (methods := self.in_threads(due)):
             self._log(_USE_PROCESSES, " or ".join(methods), now - due, now, key=_USE_PROCESSES)
@@ -67,6 +71,7 @@ class LoopWatch:
         self._log(_USE_PROCESSES if is_thread else _USE_A_THREAD, method, seconds, now, key=method)
 
     def _log(self, text: str, method: str, seconds: float, now: float, *, key: str) -> None:
+        """Log a warning, or only count it if a warning with the same ``key`` was logged lately."""
         if now - self._reported.get(key, -math.inf) < _QUIET_FOR:
             self._unreported[key] = self._unreported.get(key, 0) + 1
             return

@@ -1,8 +1,11 @@
 """Computes the *slots* of a method: how many of its calls a node can run concurrently, and how many could start now.
 
-That is the least of the method's ``concurrency``, the threads, ``method_limits`` and ``max_running_handlers``. The
-first two apply to each process, so they are multiplied by the number of worker processes. ``SlotKeeper`` uses the
-results. A *held* call waits at this node for a slot.
+That is the least of four limits: the method's ``concurrency``, ``max_threads``, ``method_limits`` and
+``max_running_handlers``. The first two apply to each process, so they are multiplied by the number of worker processes.
+For example, ``concurrency=2`` in 4 processes gives 8 slots, or 5 if ``method_limits`` allows only 5 calls.
+
+``SlotKeeper`` and its *scheduler* use the results to offer free slots to callers. A *held* call waits at this node for
+a slot. In this file, ``room`` is the number of further calls that the limits applied so far would allow.
 """
 
 from __future__ import annotations
@@ -43,9 +46,9 @@ Usage = tuple[int, int, int, int, int | None]
 
 * ``processes``: how many processes take calls;
 * ``threads``: the calls that have a thread in those processes, or wait for one;
-* ``aside``: the running calls that use none of the method's slots, such as calls queued for a key, minus the slots that
-  must stay empty;
-* the same as ``aside``, for the slots of the whole service;
+* ``aside``: a correction to ``concurrency * processes``. Running calls that use none of the method's slots, such as
+  calls that are queued for a key, add to it. Slots that must stay empty are subtracted;
+* the same correction for the ``concurrency`` of the whole service;
 * ``vacant``: the processes without a call, if each call needs a process of its own; otherwise None.
 """
 
@@ -59,7 +62,9 @@ class MethodSlots:
     uses_threads: bool
     limits: Sequence[RunLimit]
     usage: Callable[[], Usage]
+    """Returns the current state of the processes that run the calls."""
     running: int = 0
+    """How many of the calls have started and not ended. ``ActiveCalls`` maintains this."""
     service: ServiceSlots | None = None
     """Set if the whole service has a ``concurrency``. Its methods then share those slots, and one scheduler."""
     scheduler: SlotScheduler[IncomingCall, ServerSession]
@@ -75,7 +80,7 @@ class MethodSlots:
             return SlotRule(SlotKind.LIMIT if self.concurrency is None else SlotKind.CONCURRENCY, slots, timeout)
         # A short queue was chosen in order to refuse calls, which a queue at the caller would undo.
         is_short = timeout < PATIENT_AFTER or config.max_waiting_calls < config.max_calls_per_connection
-        if is_short or slots >= config.max_calls_per_connection:
+        if is_short or slots >= config.max_calls_per_connection:  # in the second case, the connection is the limit
             return None
         return SlotRule(SlotKind.SHARED, slots, timeout)
 
@@ -105,14 +110,18 @@ class MethodSlots:
         return room if vacant is None else min(room, vacant)
 
     def own_capacity(self, room: int, usage: Usage | None = None) -> Capacity:
-        """Return what is left for this method, given what ``max_running_handlers`` and its service allow."""
+        """Return the capacity of this method alone, given what ``max_running_handlers`` and its service allow.
+
+        ``own_capacity(0).slots`` is simply the number of slots. ``usage`` saves asking for it again.
+        """
         usage = usage or self.usage()
         processes, _, aside, _, _ = usage
+        # How many more calls `concurrency` alone would allow.
         allowed = math.inf if self.concurrency is None else self.concurrency * processes + aside - self.running
         return Capacity(self._size(processes), self._free(room, usage), allowed)
 
     def capacity(self, room: int) -> Capacity:
-        """Return the capacity for the scheduler: that of the whole service if its methods share their slots."""
+        """Return the capacity for the scheduler. If the service has a ``concurrency``, this is the whole service's."""
         if (service := self.service) is None:
             return self.own_capacity(room)
         usage = self.usage()
@@ -120,7 +129,7 @@ class MethodSlots:
         free = min(room, allowed)
         known = dict[int, Capacity]()
 
-        def of_method(number: int) -> Capacity:  # functools.cache is slow to set up
+        def of_method(number: int) -> Capacity:  # cached by hand, because functools.cache is slow to set up
             if number not in known:
                 slots = service.methods[number]
                 known[number] = slots.own_capacity(free, usage if slots is self else None)
@@ -141,7 +150,7 @@ class ServiceSlots:
 
     concurrency: int
     methods: dict[int, MethodSlots] = attrs.field(factory=dict)
-    """By number."""
+    """The slots of each of its methods, by method number."""
 
     def allowed(self, usage: Usage) -> int:
         """Return how many calls could start now as far as ``concurrency`` is concerned, given any method's usage."""

@@ -1,4 +1,6 @@
-"""Lets unary calls wait for a thread or a worker process without a task, which costs as much as the rest of a call.
+"""Lets unary calls wait for a thread or a worker process without a task. Such calls are *offloaded*.
+
+A task would cost as much as the rest of a short call.
 
 The rules of this file:
 
@@ -49,6 +51,7 @@ class OffloadedCalls:
         self.calls: dict[_Offloaded, None] = {}
         self._timer = DeadlineTimer(lambda: self._due, self._on_timer)
         self._due = math.inf
+        """When the timer fires: at the earliest deadline among the calls, or before it."""
 
     def add(self, running: RunningCall, pending: Pending) -> HandlerScope:
         """Watch the work of a call, and return what cancels it."""
@@ -71,7 +74,7 @@ class OffloadedCalls:
 
 
 class _Offloaded:
-    """One call, and its cancel scope."""
+    """One offloaded call. Until the call gets a task, this object also stands in for its cancel scope."""
 
     __slots__ = ("_owner", "pending", "running")
     cancel_called = False

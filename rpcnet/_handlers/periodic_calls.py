@@ -1,6 +1,7 @@
 """The calls that a node makes to its own ``@periodic`` methods. Each such call is a *run*.
 
-If a method should run on only one node of a cluster, that node is said to have the *turn*.
+Some methods should run on only one node of a cluster. The node that is to run such a method has the *turn*. A node is
+*writable* unless a network partition has left it without a quorum. No method runs on a node that is not writable.
 
 The rules of this file:
 
@@ -8,7 +9,7 @@ The rules of this file:
   and its guard only admits calls from this file.
 * Runs are due when the Unix time is a multiple of their interval. So the rhythm survives a restart or a change of the
   node, however long the interval is. Times that pass during a run are skipped, with a warning.
-* A run has ended when its handler has, even if it was cancelled, or middleware has answered in its place.
+* A run lasts until its handler has ended, even if it was cancelled, or middleware has answered in its place.
 * A draining node starts no run, and gives a run that has begun ``drain_timeout`` seconds to end.
 """
 
@@ -40,7 +41,7 @@ _DRAINED = "it did not end within drain_timeout"
 
 
 class _OwnSession:
-    """Stands for the connection of one run; see ``CallSession``."""
+    """Stands in for the connection of one run, and records the answer instead of sending it; see ``CallSession``."""
 
     knows_unset = True
     wants_tracebacks = False
@@ -96,7 +97,7 @@ class PeriodicCalls:
         has_turn: Callable[[MethodDefinition], bool],
         announce_runs: Callable[[], Awaitable[None]],
     ) -> None:
-        self._peer = endpoint.name, node_id, address
+        self._peer = endpoint.name, node_id, address  # the caller of each run is the node itself
         self._draining = endpoint.draining
         self._drain_timeout = drain_timeout
         self._is_writable = is_writable
@@ -114,12 +115,13 @@ class PeriodicCalls:
             nursery.start_soon(self._keep_calling, number, handler, start, name=handler.definition.full_name)
 
     async def _keep_calling(self, number: int, handler: Handler, start: Callable[[IncomingCall], None]) -> None:
+        """Be the task of one method: sleep until a run is due, start the run, and wait for its end."""
         method = handler.definition
         wall_clock = current_environment().wall_clock
         schedule = cast("Schedule", method.schedule)
         every = schedule.every
         body = handler.codec.encode_arguments((), {})
-        started = -every
+        started = -every  # the Unix time of the latest run; at first, long ago
         while True:
             await trio.sleep(every - wall_clock() % every)
             # If the timer fired just before the due time, the next sleep ends almost immediately. Do not run twice.
@@ -170,7 +172,7 @@ class PeriodicCalls:
             if session.error is not None and not call.is_cancelled:
                 error = session.error
                 log.warning("a run of %s has failed: %s: %s", method.full_name, type(error).__name__, error)
-            if call.forwarded is not None:
+            if call.forwarded is not None:  # a worker process may go on after the call has been answered
                 with suppress(RpcNetError):
                     await call.forwarded.wait_end()
         except trio.Cancelled:  # the node stops, and ends its handlers itself

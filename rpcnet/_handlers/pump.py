@@ -27,7 +27,7 @@ class Pump(Protocol):
         """Stop being busy, and send what was written meanwhile."""
 
     def take_reading(self) -> bool:
-        """Take the reading role, if it is on offer."""
+        """Take the reading role if the pump offers it now, and return whether it did."""
 
     async def wait_and_read(self) -> None:
         """Wait for input and put its calls into the queue; only for the holder of the reading role."""

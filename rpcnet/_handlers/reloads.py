@@ -12,9 +12,12 @@ log = logging.getLogger("rpcnet.rpc")
 _MAX_KEYS = 1024
 _SOON = 60.0
 _SOON_IN_LOADS = 10
-"""A load follows the previous one *soon* within ``_SOON`` seconds plus so many times its own duration."""
+"""Two loads of a key are *in a row* if the second comes within ``_SOON`` seconds, plus this many times its own
+duration."""
 _THRASHING_LOADS = 3
+"""A key is thrashing from this many loads in a row."""
 _WARNING_LOADS = 10
+"""A warning is logged from this many loads in a row."""
 _WARNING_INTERVAL = 600.0
 
 
@@ -25,11 +28,11 @@ class Reloads:
         self._name = name
         self._max_items = max_items
         self._loads: BoundedDict[int, tuple[int, float]] = BoundedDict(_MAX_KEYS)
-        """By the hash of a key: how many of its loads have followed each other soon, and the time of the last."""
+        """By the hash of a key: how many loads in a row it has had, and the time of the last one."""
         self._warned_at = -math.inf
 
     def note_load(self, key: Hashable, load_seconds: float, now: float) -> float | None:
-        """Count a load. If the key is thrashing, return the seconds since its previous one."""
+        """Count a load. Return the seconds since the key's previous load if the key is thrashing, and else None."""
         count, last = self._loads.get(hash(key), (0, now))
         count = count + 1 if now - last <= _SOON + _SOON_IN_LOADS * load_seconds else 1
         self._loads.renew(hash(key), (count, now))

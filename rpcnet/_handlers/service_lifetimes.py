@@ -1,11 +1,11 @@
-"""Service objects that are context managers: entered before the first call, left after the last one.
+"""Enters the service objects that are context managers before the first call, and leaves them after the last one.
 
 The rules of this file:
 
-* All are entered and left in one task, so that they may keep nurseries and cancel scopes open in between. They are
-  entered in the order of the services, and left in reverse.
-* They are left after the node has drained, said goodbye and cancelled the remaining handlers. Then they have a limited
-  time, in which nothing else cancels them.
+* All services are entered and left in one task, so that they may keep nurseries and cancel scopes open in between. They
+  are entered in their order, and left in reverse.
+* They are left after the node has drained, announced that it leaves the cluster, and cancelled the remaining handlers.
+  Then they have a limited time, in which nothing else cancels them.
 * A cancelled start cancels only the service that is being entered. The services before it keep their tasks and their
   asyncio loop, and are left as usual.
 * An error while entering is raised as the error of the start, without a group. A later error, from a nursery of a
@@ -68,7 +68,9 @@ class ServiceLifetimes:
         self._are_entered = False
         self._start_failure: Exception | None = None
         self._leaving = trio.Event()
+        """Tells the task of :meth:`_hold_open` to leave the managers."""
         self._left = trio.Event()
+        """Set when that task has left them all."""
         self._task: trio.lowlevel.Task | None = None
 
     @asynccontextmanager
@@ -103,6 +105,8 @@ class ServiceLifetimes:
                     yield
             except BaseException as error:  # noqa: BLE001 - raised again below, ungrouped, once all have been left
                 outcome = error
+
+            # The block has ended, or the start has failed. Let the other task leave, and wait even if cancelled.
             self._leaving.set()
             if self._entering is not None:
                 self._entering.cancel(reason="the start was cancelled")
@@ -114,7 +118,7 @@ class ServiceLifetimes:
             raise outcome
 
     async def _wait_exited(self, exit_timeout: float) -> None:
-        """Wait until all have been left, and cancel those that take longer."""
+        """Wait until all services have been left. After the timeout, force the task that leaves them to end."""
         with trio.move_on_after(exit_timeout):
             await self._left.wait()
         if not self._left.is_set() and self._task is not None:
@@ -126,7 +130,7 @@ class ServiceLifetimes:
         self._task = current_task()
         note_app_context()
         serving_run.set(current_serving_run())  # for the blocking client of the node
-        scope = trio.CancelScope(shield=True)
+        scope = trio.CancelScope(shield=True)  # only its own deadline, which is set for leaving, cancels it
         try:
             with scope:
                 async with AsyncExitStack() as stack:
@@ -140,7 +144,7 @@ class ServiceLifetimes:
                         add_hint(error, "in __aenter__")
                         self._start_failure = error
                         raise
-                    finally:
+                    finally:  # this runs just before the stack leaves the managers
                         self._entering = None
                         self._settled.set()
                         if self._loop is not None:
@@ -161,6 +165,8 @@ class ServiceLifetimes:
         for manager in self._managers:
             if self._leaving.is_set():
                 return False
+            # `_entering` lets a cancelled start stop this manager alone. `exiting` is only used below, to shield the
+            # manager from that cancellation if it has been entered nevertheless.
             self._entering = stack.enter_context(trio.CancelScope())
             exiting = stack.enter_context(trio.CancelScope())
             await stack.enter_async_context(manager)
@@ -173,9 +179,9 @@ class ServiceLifetimes:
 
     @asynccontextmanager
     async def _reporting(self) -> AsyncGenerator[None, None]:
-        """Report a failure before the loaded values are closed.
+        """Report the failure of a service before the loaded values are closed.
 
-        Closing waits for handlers, and only the report ends them.
+        Closing a value waits for the handlers that use it, and those only end once the report has crashed the node.
         """
         try:
             yield
@@ -192,6 +198,7 @@ class ServiceLifetimes:
 
 
 def _lifetime(service: object, table: HandlerTable) -> AbstractAsyncContextManager[Any] | None:
+    """Return what a Trio task enters for a service object; None if the object is not a context manager."""
     lifetime = lifetime_of(service, table.home_of(service))
     if lifetime is service and definition_of(service).asyncio:
         from rpcnet._asyncio.serving import entered_in_asyncio  # noqa: PLC0415 - Trio programs do not import asyncio

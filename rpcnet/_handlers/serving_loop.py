@@ -1,4 +1,8 @@
-"""Choose the event loop for a program that only serves, such as ``rpcnet run`` or a worker process."""
+"""Chooses the event loop for a program that only serves, such as ``rpcnet run`` or a worker process.
+
+With asyncio services, Trio runs as the guest of an asyncio loop. Otherwise it runs inside a ``CallbackLoop``
+(``_net/callback_loop.py``), which can start and answer simple calls without a Trio task.
+"""
 
 from __future__ import annotations
 

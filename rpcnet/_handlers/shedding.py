@@ -1,7 +1,8 @@
 """Load shedding: an overloaded node refuses some calls early, instead of answering all of them too late.
 
 Calls wait in the port's queue for one of two resources. They wait for the *event loop* while the node is busy starting
-earlier calls. They wait for a *slot* while ``max_running_handlers`` handlers are suspended.
+earlier calls. They wait for a *slot* while ``max_running_handlers`` handlers are suspended, which means that they have
+started and are waiting for something. The node is then *full*.
 
 The rules of this file:
 
@@ -40,8 +41,8 @@ DRAINING = "the node is draining"
 def overloaded(call: IncomingCall, message: str) -> StatusError:
     """Return the error that refuses a call from inside its middleware, for example for lack of a thread.
 
-    The error is remembered in the call, so that the caller is told that the call never ran. A handler cannot claim
-    that.
+    The error is remembered in the call, as its ``final_error``. Only that very object tells the caller that the call
+    never ran, so a handler cannot make this claim by raising a similar error.
     """
     kind = Unavailable if message is DRAINING else ResourceExhausted
     call.final_error = error = kind(message, never_ran=True)
@@ -75,8 +76,8 @@ class Shedder:
         config: limits.
         refuse: answers a call with an error.
         drop: ends a call that its caller has cancelled.
-        is_exempt: returns whether a call need not wait for a handler to end.
-        let_pass: runs such a call.
+        is_exempt: returns whether a call need not wait in the queue, because its service is built in.
+        let_pass: starts such a call immediately.
         running: returns the method number and the start of each suspended handler.
     """
 
@@ -101,6 +102,7 @@ class Shedder:
         self._is_exempt = is_exempt
         self._run_now = let_pass
         self._is_watching = False
+        """Whether the task of :meth:`_watch` runs."""
         self._running = running
         self._max_running = config.max_running_handlers
         self._refuses_late = config.refuse_late_calls
@@ -111,17 +113,18 @@ class Shedder:
         self.limits: dict[int, ConcurrencyLimit] = {}
         """The limits of the unary ``async def`` methods that have had a call with a deadline, by number."""
         self.has_seen_deadline = False
+        """Whether a call with a deadline has arrived. Until then, the handlers are not measured."""
         self.is_behind = False
         """Whether calls have had to wait for the event loop since the queue was last empty."""
 
     def check_limit(self, call: IncomingCall, method: MethodDefinition, now: float) -> None:
-        """Check that a unary call of an ``async def`` would not wait too long inside its handler.
+        """Check that the running calls of an ``async def`` would not slow a new call down beyond its deadline.
 
         Raises:
-            ResourceExhausted: it would.
+            ResourceExhausted: the call would be late.
         """
         limit = self.limits.get(call.number)
-        if limit is None:
+        if limit is None:  # the method's first call with a deadline, so start measuring
             if self._refuses_late:
                 self.limits[call.number] = ConcurrencyLimit()
         elif limit.running and (expected := limit.refusal(call.deadline - now, now)) is not None:
@@ -175,7 +178,7 @@ class Shedder:
     def _admit_new(self, now: float) -> None:
         """Run the new calls that need not wait, and record when the other new calls began to wait."""
         waiting = self._queue.waiting
-        new = list[IncomingCall]()
+        new = list[IncomingCall]()  # the new calls are at the end of the queue, and have no `waits_since` yet
         while waiting and waiting[-1].waits_since is None:
             new.append(waiting.pop())
         for call in reversed(new):

@@ -1,12 +1,13 @@
 """Lets ``sys.exit`` in a signal handler of the application end a serving process properly.
 
-A signal handler runs between any two steps of the main thread. An exception from there abandons the event loop if the
-loop is waiting, and breaks its state or leaves a lock held if the loop is busy. Either way, no service is left. So the
-exception is caught in the signal handler, and raised again after the services have been left.
+A signal handler runs between any two steps of the main thread. If it raises while the event loop is waiting, the loop
+is abandoned. If it raises while the loop is busy, it breaks the loop's state or leaves a lock held. Either way, the
+``__exit__`` of the services would not run. So ``SystemExit`` is caught in the signal handler, the node is stopped in
+the usual way, and the exception is raised again afterwards.
 
 The rules of this file:
 
-* Only the first ``SystemExit`` waits, and only while the event loop runs. A fork of the process exits immediately.
+* Only the first ``SystemExit`` is deferred, and only while the event loop runs. A forked process exits immediately.
 * Other exceptions pass, because they are meant for the code that the signal interrupts, as with a time limit.
 """
 
@@ -24,7 +25,7 @@ from rpcnet._util.fork_signals import has_own_handler
 
 _Handler = Callable[[int, FrameType | None], object]
 _OWN_PACKAGES = ("rpcnet", "trio", "asyncio", "uvloop", "_signal")
-"""Their handlers never exit, and some of them must still be found in their place later."""
+"""The signal handlers of these packages are not wrapped. They never exit, and some must be found in place later."""
 
 
 class SignalExit:
@@ -63,6 +64,6 @@ class SignalExit:
                     with suppress(trio.RunFinishedError):
                         stop()
                         return
-                raise
+                raise  # a second exit, a forked process, or the event loop has ended
 
         return on_signal

@@ -13,7 +13,8 @@ The ``binding`` of a call says how it is treated:
 * ``QUEUED``: it waits in the port's queue, because ``max_running_handlers`` is reached.
 
 A *tentative* call was sent before its slot was free. It only starts after its caller has confirmed it. A call that
-takes a slot while callers are waiting *overtakes* them, and the scheduler makes up for that later.
+takes a slot while callers are waiting *overtakes* them, and the scheduler makes up for that later. A *large* call has
+a QUIC stream of its own, and is too expensive to be returned and sent again without need.
 
 The rules of this file:
 
@@ -48,6 +49,7 @@ from .method_slots import MethodSlots
 from .shedding import DRAINING, too_late
 
 log = logging.getLogger("rpcnet.rpc")
+# The seconds between two checks of the timer grow from the first to the longest interval while nothing happens.
 _FIRST_INTERVAL = 0.05
 _LONGEST_INTERVAL = 0.5
 _LINGERS_AFTER = 2.0
@@ -99,13 +101,13 @@ class SlotKeeper:
         self._drop = drop
         self._now = trio.lowlevel.current_clock().current_time
         self.contended: dict[MethodSlots, None] = {}
-        """The slots for which somebody waits."""
+        """The slots for which a held call or a caller is waiting."""
         self._timer = DeadlineTimer(lambda: self._due, self._on_timer)
         self._due = math.inf
         self._interval = _FIRST_INTERVAL
         self._is_draining = False
         self._cancelled: dict[tuple[int, float | None], str] = {}
-        """The cancelled handlers that still ran at the last check: their method names, by identity and start."""
+        """The cancelled handlers that still ran at the last check: their method names, by ``id()`` and start."""
         self._check_at = -math.inf
 
     def _room(self) -> int:
@@ -147,7 +149,9 @@ class SlotKeeper:
         if call.is_tentative or (
             binding is Binding.LOOSE and scheduler.awaits_offer(session, call.number, is_large=call.own_stream)
         ):
-            self._watch(slots, 0.0)  # the next upload can begin, but this call does not count as running yet
+            # The caller may need a new offer for its next upload. The timer makes that offer in a moment, because this
+            # call does not count as running yet.
+            self._watch(slots, 0.0)
         if binding is BOUND and verdict is Verdict.START and capacity.free <= 0:
             self._on_overtaken(call)
         if verdict is Verdict.RETURN:
@@ -157,7 +161,10 @@ class SlotKeeper:
         return verdict is Verdict.START
 
     def screen(self) -> None:
-        """Look at the newly queued calls while no handler can start, so that loose calls need not wait in the queue."""
+        """Look at the newly queued calls while no handler can start.
+
+        A loose call is held or returned, so that it can go to another node. The other calls stay, as ``QUEUED``.
+        """
         waiting = self._queue.waiting
         new = list[IncomingCall]()
         while waiting and waiting[-1].binding not in (Binding.QUEUED, Binding.GRANTED):
@@ -165,7 +172,8 @@ class SlotKeeper:
         for call in reversed(new):
             handler = self._table.get(call.number)
             if handler is not None and handler.slots is not None and call.binding is Binding.LOOSE:
-                # A tentative call would keep a slot while its caller is asked, before ``allow`` has refused it.
+                # A call that is going to be dropped or refused must not take a slot. A tentative call would keep one
+                # while its caller is asked, before `allow` has refused it.
                 will_end = call.is_cancelled or (
                     call.is_tentative and not _is_allowed(call.session, call.number, handler)
                 )
@@ -178,13 +186,13 @@ class SlotKeeper:
             waiting.append(call)
 
     def forget(self, call: IncomingCall) -> None:
-        """Release what was promised to a call that ends without being admitted."""
+        """Release the slot or the offer that was reserved for a call that ends without being admitted."""
         binding = call.binding
         call.binding = BOUND
         handler = self._table.get(call.number)
         if handler is not None and handler.slots in self.contended:
             if binding is Binding.GRANTED:
-                handler.slots.scheduler.on_started(call.number)
+                handler.slots.scheduler.on_started(call.number)  # it no longer counts as about to start
             elif binding is Binding.LOOSE:
                 session = cast(ServerSession, call.session)
                 handler.slots.scheduler.settle(session, call.number, is_tentative=call.is_tentative)
@@ -192,7 +200,7 @@ class SlotKeeper:
 
     def give_back(self, call: IncomingCall) -> None:
         """Return a loose call to its caller."""
-        call.scope = call.arrived_at = None  # it is not measured
+        call.scope = call.arrived_at = None  # without `arrived_at`, the call stays out of the metrics
         self._refuse(call, Returned())
 
     def _on_overtaken(self, call: IncomingCall) -> None:
@@ -201,6 +209,7 @@ class SlotKeeper:
             slots.scheduler.on_overtaken(call.number, slots.capacity(self._room()))
 
     def _hold(self, call: IncomingCall, slots: MethodSlots) -> None:
+        """Let a call wait here, now that the scheduler has queued it. Refuse it if the queue is too long."""
         now = self._now()
         most = self._config.max_waiting_calls
         call.waits_since = now
@@ -247,7 +256,7 @@ class SlotKeeper:
         Refuse the held calls unless ``stays`` accepts them.
         """
         if not self._is_draining:
-            self._table.awaited = set(self.contended)
+            self._table.awaited = set(self.contended)  # calls for these slots may already be on their way
         self._is_draining = True
         for slots in self.contended:
             slots.scheduler.forget_callers()
@@ -285,6 +294,7 @@ class SlotKeeper:
             self._grant(call)
 
     def _grant(self, call: IncomingCall) -> None:
+        """Start a held call, which has got its slot."""
         call.binding = Binding.GRANTED
         call.scope = None
         self._start(call)
@@ -302,6 +312,7 @@ class SlotKeeper:
         for call in actions.give_back:
             self.give_back(call)
         for session, number, offer in actions.offers:
+            # The cost of a call lets the caller refuse its own late calls, so it is hidden if the node would not.
             session.send_offer(number, offer if self._config.refuse_late_calls else offer._replace(cost=0.0))
         if not slots.scheduler.held:
             slots.policy.on_empty(now, max(slots.policy.servers - slots.running - len(actions.start), 0))
@@ -348,7 +359,7 @@ class SlotKeeper:
 
     def _warn_of_cancelled_jobs(self, now: float) -> None:
         """Warn of cancelled handlers that keep other calls waiting, if they already did so at the previous check."""
-        wanted = {slots.scheduler for slots in self.contended if slots.concurrency is not None}
+        wanted = {slots.scheduler for slots in self.contended if slots.concurrency is not None}  # calls wait for these
         lacks_threads = any(slots.uses_threads and slots.concurrency is None for slots in self.contended)
 
         def keeps_calls_waiting(handler: Handler) -> bool:

@@ -1,4 +1,4 @@
-"""The moment at which a handler starts, and the limit that ``@rpc(timeout=)`` sets from then on.
+"""Records the moment at which a handler starts, and enforces the limit that ``@rpc(timeout=)`` sets from then on.
 
 The rules of this file:
 
@@ -6,8 +6,8 @@ The rules of this file:
   deadline of the call, unless that is earlier, so nested calls inherit it.
 * The caller does not know this deadline, and a thread may never end. So the node answers at the deadline, and cancels
   the handler, which keeps its slot until it has ended.
-* A worker process reports the start before the handler can block it. Its node then does the same as for its own
-  handlers, so ``kill_after`` applies.
+* A worker process reports the start to its node, before the handler can block the process. The node then answers and
+  cancels at the deadline, as for its own handlers. If the handler goes on, ``kill_after`` ends its process.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ from .running import RunningCall
 
 T = TypeVar("T")
 _RESOLUTION = 0.01
-"""The least seconds between two scans of the running calls, and how early a nested call may report the deadline."""
+"""The least seconds between two scans of the running calls. A call that fails this close to its deadline counts as
+timed out, because a nested call may report the inherited deadline slightly early."""
 
 
 class HandlerTimeouts:
@@ -39,7 +40,7 @@ class HandlerTimeouts:
         """In a worker process, reports that the timeout of a call has begun."""
 
     def open(self, nursery: trio.Nursery, suspended: Collection[RunningCall]) -> None:
-        """Begin to watch the calls of a dispatcher."""
+        """Begin to watch the calls of a server. ``suspended`` is its live collection of running calls."""
         self._nursery = nursery
         self._suspended = suspended
         self._now = trio.lowlevel.current_clock().current_time
@@ -68,7 +69,7 @@ class HandlerTimeouts:
         return invoke if timeout is None else run
 
     def has_expired(self, call: IncomingCall, answer: object) -> bool:
-        """Return whether a call ends because of its timeout. ``answer`` is None if the handler was cancelled."""
+        """Return whether a call that is ending has been cut off by its timeout, given what it would be answered."""
         is_cut = call.is_cancelled or isinstance(answer, DeadlineExceeded)
         return is_cut and self._now() >= call.deadline - _RESOLUTION
 

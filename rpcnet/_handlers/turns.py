@@ -21,10 +21,11 @@ SLICE_SECONDS = 0.01
 SLICE_CALLS = 256
 """Calls after which it pauses."""
 _PAUSE_TURNS = 4
+"""The iterations of Trio's scheduler that it takes to read a probe and answer it."""
 
 
 async def pause() -> None:
-    """Wait for as many turns of the scheduler as it takes to read a probe and answer it."""
+    """Yield to the scheduler for long enough that the node can read a probe of another node, and answer it."""
     for _ in range(_PAUSE_TURNS):
         await trio.lowlevel.checkpoint()
 
@@ -40,6 +41,7 @@ class Turns:
         """
         self._lock = trio.StrictFIFOLock()
         self._needs_pause = False
+        """Whether a long step has ended since the last pause."""
 
     def on_long_step(self, kind: Hashable) -> None:
         """Record that a step of a handler has occupied the event loop for longer than ``LONG_STEP``."""
@@ -48,10 +50,11 @@ class Turns:
 
     async def wait(self) -> None:
         """Wait until a handler may take its next step. It cannot be cancelled."""
-        if not self._needs_pause and not self._lock.locked():
+        if not self._needs_pause and not self._lock.locked():  # no long step since the last pause, and nobody queues
             self.steps.clear()
             return
-        with trio.CancelScope(shield=True):  # the handler has a value to receive, or a cancellation of its own
+        # The handler is about to be resumed with a value, which a cancellation here would lose.
+        with trio.CancelScope(shield=True):
             async with self._lock:
                 if self._needs_pause:
                     await pause()

@@ -21,17 +21,21 @@ import trio
 SLOW_LOAD = 0.1
 """Seconds. The size of a value is unknown, above all on a GPU, so the duration of its load stands for it."""
 _MAX_REFERENCES = 5000
+"""The search for a cycle gives up after this many references."""
 _PERMANENT = (type, ModuleType, enum.Enum, logging.Logger)
+"""Objects that outlive any value, so that their cycles do not matter."""
 _MAX_BUDGET = 1.0
 _SHARE_OF_TIME = 0.02
+"""The budget grows by this share of the time that passes."""
 _RETURN_TIME = 0.01
+"""Seconds for the thread of the last handler to return, and so to drop its references to the value."""
 
 
 def may_have_cycle(value: object) -> bool:
     """Return whether reference counting may fail to free a value, or a part of it."""
     # A depth-first search. The path has each object with the parts that are still to be visited.
     path: list[tuple[object, list[object]]] = [(None, [value])]
-    is_on_path: dict[int, bool] = {}
+    is_on_path: dict[int, bool] = {}  # by id(), for each visited object; False once all its parts have been searched
     references = 0
     while path and references <= _MAX_REFERENCES:
         owner, parts = path[-1]

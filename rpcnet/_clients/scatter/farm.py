@@ -174,7 +174,7 @@ class Stage:
     age: float = 0.0
     """The seconds since the first poll, as the sum of the intervals."""
     stands_at: tuple[int, float] = (0, STALL)
-    """For noticing a stall: the number of items taken, and the age at which to log if no more are taken by then."""
+    """For noticing a stall: how many items had been taken, and the ``age`` at which to log if that is unchanged."""
     is_busy: bool = False
     """Whether its calls occupy all slots, or wait for a slot."""
 
@@ -202,7 +202,7 @@ class Stage:
         if not connected:
             return Supply() if any(workers) else None
 
-        # Find the connections that are uploading, and among them those that are only slow for themselves.
+        # Find the connections that are uploading, and among them the slow ones that do not delay any other connection.
         now = self.caller.pump.clock.current_time()
         links = {session: session.throughput for session in connected}
         uploading_since = {session: link.busy_since for session, link in links.items() if link.queued > _SHORT_BYTES}
@@ -213,7 +213,7 @@ class Stage:
         latest_request_bytes = max([slots.request_bytes for slots in connected.values()])
         size = self.farm.request_bytes or latest_request_bytes
         broken = self.caller.broken_connections(self.target)
-        sure_slots = len(workers) - len(connected)
+        sure_slots = len(workers) - len(connected)  # one for each worker without a connection
         for session, slots in connected.items():
             if session in broken:
                 reachable = max(slots.in_flight, 1)
@@ -257,6 +257,7 @@ class Stage:
         idle = [session for session in connected if session not in uploading_since]
         slow = {session for session in connected if uploading_since.get(session, now) <= now - _LONGEST_INTERVAL}
         latest_start = max([uploading_since[session] for session in slow], default=now)
+        # The proof is a quick answer to a probe that was sent after the slow uploads had had time to fill a link.
         unproved = [session for session in idle if not session.path.passes(latest_start)]
         for session in unproved[:_MAX_PROBES]:
             # Before any large upload has begun, a probe measures the usual delay, with which later probes are compared.
@@ -277,7 +278,7 @@ class Stage:
         if supply is not None or self.age >= _TIME_TO_CONNECT:
             before = self.supply
             self.supply = supply or before
-            if self.supply.slots or before.slots or farm.supply is None:
+            if self.supply.slots or before.slots or farm.supply is None:  # a method without slots only reports once
                 supplies = [stage.supply for stage in list(farm.stages.values())]
                 farm.supply = Supply(*map(sum, zip(*supplies, strict=True)))  # adds them field by field
                 on_change()

@@ -6,6 +6,8 @@ limits the items in progress, and keeps a ``Slot`` with the state of each::
 
     items -> calling task -> window.add -> the call -> window.finish -> window.take -> reader
 
+The window's *farm* (``farm.py``) follows how many calls the workers can take, which decides the size of the window.
+
 The rules of this file:
 
 * The calling task never outlives the ``async with`` block. Leaving the block cancels the running calls.
@@ -183,7 +185,7 @@ class ManyCalls(ABC):
                 wanted=lambda: self.window.room,
                 is_large=self.window.is_large,
             ) as slots:
-                await self._call_each(slots, lambda slot: slot)
+                await self._call_each(slots, lambda slot: slot)  # the thread has already made the slots
 
     def _counted(self, items: list[Any]) -> Any:
         """Remove the iterable from its list and return it, after telling the window its length."""
@@ -191,6 +193,7 @@ class ManyCalls(ABC):
         return items.pop()
 
     def _uses_thread(self, items: object) -> bool:
+        """Return whether a plain iterator runs in a thread. If it is guessed to need the event loop, log that."""
         if self._in_thread is not None:
             return self._in_thread
         if may_move_to_thread(items):
@@ -213,7 +216,10 @@ class ManyCalls(ABC):
         return self._slot_for(item, may_block=True)
 
     async def _call_each(self, values: AsyncIterable[Any], slot_for: Callable[[Any], Slot]) -> None:
-        """Start a call for each value, and wait whenever the window is full."""
+        """Start a call for each value, and wait whenever the window is full.
+
+        The calls are started in *turns* of up to ``_CALLS_PER_TURN``, which are sent together.
+        """
         async with iterating(values) as iterator:
             window = self.window
             left_in_turn = _CALLS_PER_TURN
@@ -258,6 +264,7 @@ class ManyCalls(ABC):
             self._wake_task()
 
     def _on_result(self) -> None:
+        """Wake the reader if its next result is there, and the calling task if the window has room."""
         if self.window.is_ready:
             self._readable.unpark_all()
         if self._is_parked and self.window.room > 0:
@@ -284,6 +291,7 @@ class ManyCalls(ABC):
         self._on_result()
 
     def _stop_if_failed(self) -> None:
+        """If an error has ended the ``scatter``, wake the reader, and cancel the calling task and all calls."""
         if self.window.has_failed and not self._is_over:
             self._end()
             self.cancel_queued()
@@ -291,7 +299,10 @@ class ManyCalls(ABC):
                 self._nursery.cancel_scope.cancel()
 
     def cancel_queued(self) -> None:
-        """Cancel the calls that wait for a worker's slot now, since the calling task may be slow to close the items."""
+        """Cancel the calls that wait for a worker's slot.
+
+        The calling task would do so too, but it may first be slow to close the items, and the calls could start.
+        """
         for attempt in self._pending:
             if attempt.leave_queue is not None:
                 attempt.cancel()
@@ -364,12 +375,12 @@ class _MethodCalls(ManyCalls):
             value = UNFINISHED
         if value is UNFINISHED:
             self._continue_in_task(slot, attempt)
-        elif value is ENCODED:
+        elif value is ENCODED:  # the reader decodes it
             if self.window.finish(slot, attempt.result, self._decode):
                 self._on_result()
         elif self.window.finish(slot, value):
             self._on_result()
-        if self._is_parked and not self._pending:
+        if self._is_parked and not self._pending:  # after the last item, the calling task waits for exactly this
             self._wake_task()
 
 
@@ -384,7 +395,7 @@ class _FunctionCalls(ManyCalls):
         current_farm.set(self.window.farm)
 
     def _begin(self, slot: Slot, deadline: float) -> None:
-        self._function.budget.deposit()
+        self._function.budget.deposit()  # each item earns a share of a retry
         self._start(self._call, slot, partial(self._with_retries, slot.item))
 
     async def _with_retries(self, item: object) -> object:
@@ -491,7 +502,7 @@ class _Scatter(AsyncOnlyStream, AbstractAsyncContextManager[ScatterResults[_T, _
         code = self._calls.window.farm.code
         try:
             await self._manager.__aexit__(None, None, None)
-            if error is None and code.is_asking:
+            if error is None and code.is_asking:  # the check whether the workers run the same code; see `code.py`
                 await code.wait_for_answers()
         except BaseExceptionGroup as group:  # Ctrl-C or sys.exit() in the task of a function
             exits: BaseException | None = group.subgroup((KeyboardInterrupt, SystemExit))

@@ -125,7 +125,7 @@ class ScatterWindow:
         self._held = 0
         self._running = 0
         self._ahead = 0
-        """These three count items; the top of the file defines the terms."""
+        """These three count the items that are held, running and ahead, as the top of the file defines that."""
         self._bytes = 0
         """The estimated memory of all held items."""
         self._ahead_bytes = 0
@@ -176,6 +176,7 @@ class ScatterWindow:
         # also uses the size of the requests that have waited for a slot.
         size = max(self._usual_size, supply.request_bytes)
         held_bytes = max(held_bytes, self._running * supply.request_bytes)
+        # Twice the slots may always be held, and beyond that as many items as fit into `MAX_BYTES`.
         fitting = max(2 * supply.slots - held, (MAX_BYTES - held_bytes) // size)
         lacks_memory = (fitting < room or self._ahead_bytes >= MAX_AHEAD_BYTES) and not self.is_ready
         room = min(room, fitting)
@@ -238,7 +239,8 @@ class ScatterWindow:
         if not self._follows_farm or (supply is not None and not supply.slots):  # the limit is fixed
             return self._slots[0] is slot
         if self._timeout is not None and supply is not None:
-            # One waiting call for each slot doubles the time of a call, so it needs calls that end within a quarter of
+            # Adapt how many calls may wait for a slot: one more after a call that has ended early, else one fewer.
+            # One waiting call for each slot doubles the time of a call, so up to there, early is within a quarter of
             # the timeout. More waiting calls are only of use if calls are very short.
             early_within = self._timeout / (4 if self._may_wait < supply.slots else 20)
             step = 1 if self._now() - slot.begun < early_within else -1

@@ -1,9 +1,11 @@
-"""Recognize code that uses asyncio but runs in Trio, because its service lacks ``asyncio=True``.
+"""Recognizes code that uses asyncio but runs in Trio, because its service lacks ``asyncio=True``.
+
+Such code fails with errors like "no running event loop", which do not say what to change. This file adds that hint.
 
 The rules of this file:
 
-* At startup, only direct uses can be seen: a function of asyncio, or a lock or queue of the service. They are logged
-  and not rejected, because the code may pass them to another loop.
+* At startup, the bytecode of each method is searched. That only finds direct uses: of a function of asyncio, or of a
+  lock or queue of the service. They are logged and not rejected, because the code may pass them to another loop.
 * Any other use fails when it first waits. Its error then gets a note.
 """
 
@@ -33,14 +35,18 @@ _SYMPTOMS = (
     "should be used inside a task",
     "cannot determine the parent task",
 )
+"""Parts of the messages with which code for asyncio fails in a Trio task."""
 _NEED_A_LOOP = frozenset(
     {
         *("sleep", "gather", "wait", "wait_for", "as_completed", "timeout", "timeout_at", "shield", "to_thread"),
         *("create_task", "TaskGroup", "open_connection", "create_subprocess_exec", "create_subprocess_shell"),
     }
 )
+"""The names in ``asyncio`` that only work inside its loop."""
 _WAITING_METHODS = {"Queue": {"get", "put", "join"}, "Event": {"wait"}}
+"""Classes of asyncio that need the loop only in these methods."""
 _LOCKS = ("Lock", "Semaphore", "Condition")
+"""Classes of asyncio for which any use counts."""
 
 
 def lacks_asyncio(error: BaseException) -> bool:
@@ -61,7 +67,7 @@ def warn_of_asyncio(service: object, definition: ServiceDefinition) -> None:
         return
     names = [name for name, method in definition.methods.items() if method.kind is Kind.ASYNC]
     for name in (*names, "__aenter__", "__aexit__"):
-        function = inspect.unwrap(getattr(type(service), name, len))
+        function = inspect.unwrap(getattr(type(service), name, len))  # `len` stands in for a missing method
         used = next(_uses(function, service), None) if isinstance(function, types.FunctionType) else None
         if used is not None:
             log.warning(
@@ -79,11 +85,11 @@ def _uses(function: types.FunctionType, service: object) -> Iterator[str]:
         return  # the function passes its work to another loop on purpose
     for load, following in pairwise(dis.get_instructions(function)):
         loaded = function.__globals__.get(load.argval) if load.opname == "LOAD_GLOBAL" else None
-        if loaded is asyncio and following.argval in _NEED_A_LOOP:
+        if loaded is asyncio and following.argval in _NEED_A_LOOP:  # as in `asyncio.sleep(1)`
             yield following.argval
-        elif loaded is not None:
+        elif loaded is not None:  # as in `sleep(1)`, after `from asyncio import sleep`
             yield from (name for name in sorted(_NEED_A_LOOP) if loaded is getattr(asyncio, name, None))
-        elif load.opname in ("LOAD_ATTR", "LOAD_METHOD"):
+        elif load.opname in ("LOAD_ATTR", "LOAD_METHOD"):  # as in `self.lock` or `self.queue.get()`
             value = getattr(service, "__dict__", {}).get(load.argval)
             yield from (kind for kind in _LOCKS if isinstance(value, getattr(asyncio, kind)))
             for kind, methods in _WAITING_METHODS.items():

@@ -14,11 +14,11 @@ class Family(NamedTuple):
     type: str
     unit: str
     samples: Sequence[tuple[str, Mapping[str, str], float]]
-    """The name, the labels and the value of each."""
+    """The name, the labels and the value of each sample."""
 
     @classmethod
     def of(cls, metric: Any) -> Family:
-        """Convert a ``prometheus_client.Metric``, without the times at which one process has created its samples."""
+        """Convert a ``prometheus_client.Metric``. Its ``_created`` samples are left out: they describe one process."""
         samples = [
             (sample.name, {str(name): str(value) for name, value in sample.labels.items()}, float(sample.value))
             for sample in metric.samples

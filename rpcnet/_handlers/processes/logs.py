@@ -1,4 +1,9 @@
-"""The exception of a log record, as a worker process sends it to its node. See ``__init__.py`` for why it is here."""
+"""The exception of a log record, as a worker process sends it to its node.
+
+Exceptions and tracebacks often cannot be pickled. So the worker process sends plain data, from which the node builds
+a similar exception for its own log handlers. ``_processes/logs.py`` sends and receives it. The class is here because
+its pickled name must not change; see ``__init__.py``.
+"""
 
 from __future__ import annotations
 
@@ -14,9 +19,11 @@ class _Error(NamedTuple):
 
     module: str
     name: str
+    """The qualified name of its class."""
     base: str
     """The name of its nearest built-in class."""
     text: str
+    """The result of ``str()``."""
     arguments: tuple[object, ...]
     notes: list[str] | None
     frames: list[tuple[str, str, str, int]]
@@ -42,7 +49,7 @@ class _Error(NamedTuple):
         return error.with_traceback(trace)
 
     def _instance(self) -> BaseException:
-        """Create the exception. Unless its built-in class gives the same text, a class of the same name is made up."""
+        """Create the exception, with its real class if that is built in, and otherwise with a made-up class."""
         base = getattr(builtins, self.base)
         text = self.text
         is_group = issubclass(base, BaseExceptionGroup)
@@ -52,10 +59,12 @@ class _Error(NamedTuple):
             with contextlib.suppress(Exception):  # its arguments may have become text
                 if str(error := base(*arguments)) == text:
                     return error
+
+        # Make up a class with the same name and text. A group cannot be empty, so such a group gets another base.
         names = {"__module__": self.module, "__qualname__": self.name, "__str__": lambda _: text}
         bases = (Exception if is_group and not self.members else base,)
         kind: Any = type(self.name.rpartition(".")[2], bases, names)
-        error = kind.__new__(kind, *arguments)
+        error = kind.__new__(kind, *arguments)  # skips `__init__`, which might reject these arguments
         return error
 
 

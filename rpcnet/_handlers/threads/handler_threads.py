@@ -3,13 +3,13 @@
 ``trio.to_thread.run_sync`` wakes a thread and then the event loop for every call, which takes much longer than a short
 handler does. The rules of this file:
 
-* While calls wait, one thread is always looking for work: it has been woken, or is between two calls. A thread that
-  takes a call and leaves others behind therefore wakes the next one. So a handler that blocks never delays another one,
-  and short handlers run one after another in the same thread.
+* While calls wait, one thread is always *looking* for work: it has been woken, or is between two calls. A thread that
+  takes a call and leaves others behind therefore wakes the next thread. So a handler that blocks never delays another
+  handler, and short handlers run one after another in the same thread.
 * The event loop is woken once for all results that are ready.
-* Suspending and resuming a task costs more than a *short* handler does. So after starting a group of calls, or a call
-  that is alone, the event loop may simply block until they have ended. It blocks for less time than any thread may keep
-  the GIL. If a method was not done in that time, the loop waits for it ever more rarely (exponential backoff).
+* Suspending and resuming a task costs more than a fast handler does. So the event loop may simply block until the calls
+  that it has just started have ended. These are the *short* jobs. The loop blocks for less time than any thread may
+  keep the GIL. If a call has not ended by then, the next 1, 3, 7, ... calls of its method do not count as short.
 * For a handler, the thread is like one of ``trio.to_thread``: ``trio.from_thread`` works, and cancellation waits.
 * The threads come from Trio's cache, which ends idle threads. ``ThreadLimiter`` limits how many calls get here.
 * A method may have a *home* thread, in which all its calls must run. Other threads never see those calls.
@@ -36,11 +36,13 @@ from rpcnet._util.threads import current_run_soon
 from rpcnet._util.tracebacks import clear_own_frames
 from rpcnet._util.trio_internals import ThreadWait
 
+# For how many seconds the event loop blocks at most: for the first short job, and for each further one.
 _SHORT_WAIT = 0.0 if sys.platform == "win32" else 0.0005  # the timers of Windows are too coarse
 _WAIT_PER_JOB = 0.0001
 _MAX_SKIPPED = 1024
+"""The longest backoff, in calls."""
 MAX_SHORT_JOBS = 40
-"""The event loop blocks for so many jobs at once at most, which bounds how long it does."""
+"""The largest number of jobs for which the event loop blocks in one go. This bounds the time for which it blocks."""
 
 
 @attrs.define
@@ -54,7 +56,7 @@ class _Backoff:
 
 
 class Job(ThreadWait):
-    """One call of a function."""
+    """One call of a function in a thread. ``method`` is the number of the method that the function serves."""
 
     def __init__(self, method: int, function: Callable[..., object], arguments: Sequence[object]) -> None:
         super().__init__()
@@ -63,7 +65,7 @@ class Job(ThreadWait):
         self.call: tuple[Any, ...] = (copy_context().run, function, *arguments)
         self.outcome: Outcome[Any] | None = None
         self.unreported: Outcome[Any] | None = None
-        """The outcome, until the event loop may see it."""
+        """The outcome between the end of the function and ``HandlerThreads._report``, which moves it to ``outcome``."""
         self.blocked_seconds = 0.0
         """Its share of the time for which the event loop has blocked."""
 
@@ -89,12 +91,13 @@ class HandlerThreads:
 
     def __init__(self) -> None:
         self.homes: dict[int, HomeThread] = {}
-        """By the number of the method."""
+        """By method number: the only thread in which the method may run. Most methods have no entry."""
         self._lock = threading.Lock()
         self._waiting: deque[Job] = deque()
         self._looking = 0
         """The number of threads that are going to look at the waiting calls."""
         self._ended: deque[Job] = deque()
+        """The jobs whose outcome the event loop has yet to deliver."""
         self._is_reported = False
         """Whether the event loop has already been woken for the jobs in ``_ended``."""
         self._short: list[Job] = []
@@ -105,7 +108,10 @@ class HandlerThreads:
         self._backoffs = defaultdict[int, _Backoff](_Backoff)
 
     def start(self, job: Job, *, may_block: bool) -> int:
-        """Let a thread run a job. Return the number of short jobs; unless that is 0, :meth:`wait_briefly` must follow.
+        """Let a thread run a job. ``may_block`` says whether the event loop may block for it.
+
+        Returns:
+            The number of short jobs so far. Unless that is 0, :meth:`wait_briefly` must follow.
 
         Raises:
             RuntimeError: the system refuses to start a thread.
@@ -132,6 +138,8 @@ class HandlerThreads:
         jobs = self._short
         self._short = []
         begun = time.perf_counter()
+        # `done` is a lock that serves as an event. It is acquired here, so that the second `acquire` below blocks until
+        # the thread of the last short job releases it.
         with self._lock:
             done = self._done = threading.Lock() if may_block and self._awaited else None
             if done is not None:
@@ -147,7 +155,7 @@ class HandlerThreads:
         self._finish_ended()
 
     def _learn(self, jobs: list[Job], late: set[int], seconds: float) -> None:
-        """Record the cost of blocking, and double the backoff of the ``late`` methods. The others lose theirs."""
+        """Record the cost of blocking, and double the backoff of the ``late`` methods. Reset it for the others."""
         for job in jobs:
             job.blocked_seconds = seconds / len(jobs)
         for method in {job.method for job in jobs}:
@@ -184,6 +192,7 @@ class HandlerThreads:
                 job.run_soon(self._deliver)
 
     def _take(self) -> Job | None:
+        """Return the next job for a looking thread, or None. Wake another thread if jobs remain, and none looks."""
         with self._lock:
             self._looking -= 1
             if not self._waiting:

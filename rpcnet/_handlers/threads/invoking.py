@@ -6,9 +6,10 @@ The rules of this file:
   its call is cancelled, the caller gets its answer immediately, but the handler counts as running until its function
   returns, and a draining node waits for it, within bounded time. ``trio.from_thread`` works in the function;
   ``trio.from_thread.check_cancelled()`` lets a long one notice the cancellation.
-* With streams, it runs in one thread until its last value. It gets requests as a plain iterator, and may be a
+* A streaming handler runs in one thread until its last value. It gets requests as a plain iterator, and may be a
   generator. The thread counts towards ``max_threads`` all that time, and the call is only accepted when it has one.
 * The service's ``@around_calls`` runs in the same thread, around the function and all its values.
+* The outcome is *captured*, which means encoded or copied, in the handler's thread; see ``../capture.py``.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ T = TypeVar("T")
 
 
 def _calling(capture: Capture[T], around: Around | None) -> Callable[..., Captured[T]]:
+    """Return the function that the thread runs: it calls a handler with its arguments, and captures the outcome."""
     return capture.called if around is None else partial(capture.called_inside, around)
 
 
@@ -58,14 +60,14 @@ def in_thread(
     around: Around | None,
     timeouts: HandlerTimeouts,
 ) -> Invoke[T]:
-    """Return a function that waits for a thread, and runs a method of any shape there; see ``in_task``."""
+    """Return a function that waits for a thread, and runs a method of any shape there; see ``handlers.in_task``."""
     method: MethodDefinition = codec.definition
     index = method.requests_index  # the position of the stream of requests; None if the method has none
     called = _calling(capture, around)
     noting = None if around is None else partial(_noting_failure, around)
 
     async def invoke(call: IncomingCall, arguments: list[object]) -> Captured[T]:
-        call.started_at = None
+        call.started_at = None  # the handler only starts when it has its thread
         use = await threads.acquire(call, method.full_name, is_stream=method.shape is not Shape.UNARY)
         try:
             timeouts.start(call, method.timeout)
@@ -82,6 +84,7 @@ def in_thread(
         source = threads.source_for(call)
 
         def start(portal: Portal) -> object:
+            # This runs in the thread, which reaches Trio through the portal to fetch the requests.
             nonlocal has_started
             has_started = True
             if index is not None:
@@ -93,12 +96,14 @@ def in_thread(
                 return await run_with_portal(lambda portal: called(start, call, [portal]), limiter=source)
             except RuntimeError as error:  # no thread could be started; the handler's own errors are captured
                 raise no_thread(call, error) from error
+
+        # The results are a stream. An error of the handler is captured in its thread, and put into this list.
         failures: list[Captured[T]] = []
         on_error = partial(_add_failure, failures, capture)
         try:
             await send_from_thread(stream, start, codec.encode_result, source, on_error, around=noting)
         except Exception as error:
-            if isinstance(error, RuntimeError) and not (failures or has_started):
+            if isinstance(error, RuntimeError) and not (failures or has_started):  # no thread could be started
                 raise no_thread(call, error) from error
             return failures.pop() if failures else capture.error(error)
         return capture.result(call, [None])
@@ -112,9 +117,10 @@ def _add_failure(failures: list[Captured[T]], capture: Capture[T], error: Except
 
 @contextmanager
 def _noting_failure(around: Around) -> Iterator[None]:
+    """Enter ``@around_calls``. On an error, keep its context variables for the log before it resets them."""
     with around():
         try:
             yield
         except Exception:
-            note_failure()  # with the variables that the block has set
+            note_failure()
             raise

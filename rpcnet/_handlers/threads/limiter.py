@@ -1,32 +1,39 @@
 """Decides which calls of plain ``def`` handlers get one of the node's ``max_threads`` threads, and queues the others.
 
-A simple semaphore could deadlock. Suppose that all threads run handlers which call the same node through a blocking
-client: these nested calls would wait forever for a thread. So this file tracks what each thread is waiting for.
+A simple semaphore could deadlock. Suppose that ``max_threads`` is 2, and that the handler of ``order`` calls ``price``
+on the same node, through a blocking client::
+
+    order A (depth 0) has thread 1, and waits for its price
+    order B (depth 0) has thread 2, and waits for its price
+    price   (depth 1) arrives, and would wait forever for a free thread
+
+So this file tracks what each thread is waiting for. Here, ``price`` gets a third thread, because both handlers may be
+waiting for it. A further ``order`` still has to queue.
 
 Terms:
 
 * The *depth* of a call is the number of threads that wait for it in a chain of nested calls, on all nodes.
 * A handler is *calling* while it waits in a blocking client, and *blocked* while it waits for a value of ``@loaded``.
 * A blocked handler may *step aside*: it keeps its thread, but does not count against the limit until it *returns*.
-* The threads are *stuck* if some handlers are calling, and no other handler can be expected to end by itself. If that
-  lasts for ``deadlock_timeout``, or by default for 30 seconds, it is a *stall*.
+* The threads are *stuck* if all are in use, some handlers are calling, and the other handlers are blocked or serve
+  streams. If that lasts for ``deadlock_timeout``, or by default for 30 seconds, it is a *stall*.
+* A *review* of the queue refuses the calls that would get a thread too late for their deadline; see ``QueuePolicy``.
 
 The rules of this file:
 
-* Calls get threads in the order of their arrival. ``QueuePolicy`` refuses the calls that would get a thread too late,
-  and a ``ConcurrencyLimit`` refuses the calls that would only slow down the running calls of their method.
-* The queue has no task of its own. It is reviewed when a thread becomes free, and by the calls that wait.
-* Blocked handlers occupy at most half of the threads. Further blocked handlers step aside, and later return ahead of
-  the queue. The first handlers do not step aside, because they may hold a lock. With ``@loaded(interleave=True)``, all
-  do.
-* A calling handler may be waiting for any deeper call, also through other nodes. So a deeper call does not count that
-  handler's thread, and the deepest call in a cluster always gets a thread. The exception is ``max_threads=1``, with
-  which handlers never overlap.
-* A call loses its depth if it passes through HTTP or a message queue. So after a stall, the waiting calls of other
-  methods are treated as deeper. Calls of a method that is itself calling are only treated so with a
-  ``deadlock_timeout``. The node cannot tell their stall from a queue behind slow calls, for which the limit must hold.
-* A unary handler ends at some time. But a stream may hold its thread forever, and so may a handler whose nested call is
-  in the queue. So without a ``queue_timeout``, a waiting call only gives up while these two kinds hold all threads.
+* Calls get threads in the order of their arrival. A call is still refused if it would only slow down the running calls
+  of its method; see ``ConcurrencyLimit``.
+* The queue has no task of its own. It is reviewed when a thread becomes free, and by the tasks of the waiting calls.
+* A slow load must leave threads for other calls. So once half of the threads are blocked or calling, further blocked
+  handlers step aside, and later return ahead of the queue. Below that half, a handler does not step aside, because it
+  may hold a lock. With ``@loaded(interleave=True)``, every blocked handler steps aside.
+* A calling handler may be waiting for any deeper call, also through other nodes. So that handler's thread does not
+  count against the limit for a deeper call, and the deepest call in a cluster always gets a thread. The exception is
+  ``max_threads=1``, with which handlers never overlap.
+* A nested call arrives with depth 0 if it passes through HTTP or a message queue. So after a stall, the waiting calls
+  are treated as deeper than the calling handlers; :meth:`ThreadLimiter._end_stall` has the exception.
+* Without a ``queue_timeout``, a call waits for as long as a thread can be expected to become free;
+  :meth:`ThreadLimiter._check_timeout` has the two cases in which it gives up.
 """
 
 from __future__ import annotations
@@ -64,6 +71,7 @@ from .handler_threads import MAX_SHORT_JOBS, HandlerThreads, Job
 log = logging.getLogger("rpcnet.rpc")
 T = TypeVar("T")
 _LEAST_WAIT = 0.01
+"""Seconds. A waiting call halves the time between its reviews as its deadline comes closer, but not below this."""
 _MAX_ASIDE = 1000
 """How many threads there may be beyond ``max_threads``."""
 _WARNING_INTERVAL = 3600.0
@@ -76,7 +84,9 @@ class ThreadUse:
     """A call that waits for a thread, or has one."""
 
     number: int
+    """The number of the call's method."""
     method: str
+    """The name of that method."""
     deadline: float
     is_stream: bool
     waits_since: float | None
@@ -84,13 +94,13 @@ class ThreadUse:
     """The ``id()`` of the call."""
     depth: int
     ahead: int = 0
-    """The calls of its method that were running when it began."""
+    """How many calls of its method were running when it got its thread."""
     refusal: str | None = None
     """Why the call gets no thread, once that is decided."""
     lot: ParkingLot | None = None
     """Where the call's task waits for the decision."""
     open_waits: int = 0
-    """How many threads of its handler wait in a blocking client."""
+    """How many threads of its handler wait in a blocking client. A handler may start threads of its own."""
     caller: str | None = None
     """The name of its caller, if it has to wait."""
 
@@ -100,7 +110,7 @@ def _is_from_own_node(call: IncomingCall) -> bool:
 
 
 class _InThread:
-    """A unary call that has a thread; see ``Pending``."""
+    """A unary call that runs in a thread while no task waits for it. This implements ``Pending``."""
 
     __slots__ = ("_job", "_limiter", "_use")
 
@@ -132,30 +142,40 @@ class _InThread:
 
 
 class ThreadLimiter:
-    """Decides which calls get one of the ``max_threads`` threads."""
+    """Decides which calls get one of the ``max_threads`` threads.
+
+    A call gets a thread in one of two ways. A task uses :meth:`acquire`, then :meth:`run`, and finally :meth:`release`.
+    The dispatcher uses the fast path :meth:`start`, which needs no task, but only works if a thread is free.
+    """
 
     def __init__(self, config: RpcConfig, drain: Drain) -> None:
         self.capacity = trio.CapacityLimiter(math.inf)
-        """Counts the threads of streams, and those of a simulation."""
+        """Passed to Trio for the threads of streams and of simulations. It is infinite, because this class limits."""
         self.queued: Sized | None = None
         """The calls of the server that have not been started; None if the event loop must never block for a handler."""
         self.claims_calls = False
-        """Whether this is a worker process, whose node can take back the calls that have not been started."""
+        """Whether this is a worker process. Such a process *claims* a call by starting it. Until then, its node can
+        take the call back and give it to another process, for example after a crash."""
         self.is_paced = False
-        """Whether the code that starts calls starts only one in each iteration of the event loop."""
+        """Whether the dispatcher is starting only one call in each iteration of the event loop."""
         self.has_short_calls = False
-        """Whether :meth:`wait_briefly` must follow, because calls were just started that are expected to be short."""
+        """Whether :meth:`wait_briefly` must follow, because calls were just started that are expected to be short.
+
+        Blocking the event loop for such calls is cheaper than being woken for them; see ``handler_threads.py``.
+        """
         self.is_crowded = False
-        """Whether :meth:`wait_briefly` should be called before any more calls are started."""
+        """Whether so many short calls have been started that :meth:`wait_briefly` should come before the next call."""
         self._threads = HandlerThreads()
         self.homes = self._threads.homes
-        """The only thread in which a method may run, by its number."""
+        """By method number: the only thread in which the method may run. Most methods have no entry."""
         self._config = config
         self._drain = drain
         self._stall_seconds = config.deadlock_timeout or _DEADLOCK_AFTER
         self._policy = QueuePolicy(config.max_threads)
         self._limits = defaultdict[int, ConcurrencyLimit](ConcurrencyLimit)
+        """By method number; only for unary methods."""
         self._waiting: OrderedDict[ThreadUse, None] = OrderedDict()
+        """The queue, with the oldest call first."""
         self._nested: dict[int, OrderedDict[ThreadUse, None]] = {}
         """The waiting calls whose depth is not 0, by their depth."""
         self._running: dict[ThreadUse, float] = {}
@@ -182,14 +202,17 @@ class ThreadLimiter:
 
     @property
     def lendable(self) -> int:
-        """How many of the calls in :meth:`usage` a nested call could pass.
+        """How many of the calls in :meth:`usage` would not keep a nested call from getting a thread.
 
-        A call that waits at its caller may be nested.
+        These are the calling handlers, and the whole queue, which a nested call passes.
         """
         return len(self._calling) + len(self._waiting) if self._calling and self._config.max_threads > 1 else 0
 
     def usage(self) -> Usage:
-        """Return the state of this process, for the slots of a method."""
+        """Return how many calls have a thread or wait for one, as a ``Usage`` of one process.
+
+        ``MethodSlots`` computes from this number whether callers may send more calls, or have to keep them waiting.
+        """
         used = len(self._running) + len(self._waiting) + len(self._returning)
         if self._calling and (stalls_at := self._stuck_since() + self._stall_seconds) <= trio.current_time():
             # The calls that the handlers need may wait at their callers, so some more are let into the queue.
@@ -248,6 +271,7 @@ class ThreadLimiter:
                     self._warn_of_stall(use)
         if use.refusal is not None:
             raise overloaded(call, use.refusal)
+        # The handler's blocking clients use these two variables to report their waits, and to send their depth.
         while_calling.set(partial(self._while_calling, use))
         call_depth.set(use.depth + 1)
         return use
@@ -261,6 +285,7 @@ class ThreadLimiter:
         if not uses_trio_threads():
             return await run_in_thread(function, *arguments, limiter=self.capacity)
         await trio.lowlevel.checkpoint_if_cancelled()
+        # The event loop may only block for this call if it has no other call to start or to answer.
         is_alone = self.queued is not None and not self.queued and len(self._running) == 1
         job = Job(call.number, function, arguments)
         try:
@@ -318,7 +343,9 @@ class ThreadLimiter:
 
     @asynccontextmanager
     async def while_blocked(self, call: object, *, interleave: bool) -> AsyncIterator[None]:
-        """Count a call's thread as blocked during the block, or let it step aside. Leaving the block may have to wait.
+        """Count a call's thread as blocked during a ``with`` block, or let the call step aside.
+
+        A call that has stepped aside waits at the end of the block until there is room for it again.
 
         Raises:
             ResourceExhausted: too many threads wait already.
@@ -351,7 +378,7 @@ class ThreadLimiter:
 
         def report(change: int) -> None:
             if run is None or run.pid != os.getpid():
-                return
+                return  # this thread belongs to no node, or the handler has forked
             # The client notices a cancellation itself, and the run may have ended.
             with suppress(trio.Cancelled, RuntimeError):
                 if run.has_real_threads:
@@ -381,7 +408,7 @@ class ThreadLimiter:
             self._grant_free_threads(now)
 
     def _has_room(self, depth: int) -> bool:
-        """Return whether a call of some depth can have a thread."""
+        """Return whether a call of this depth can have a thread now."""
         most = self._config.max_threads
         used = len(self._running)
         if depth and 1 < most <= used and self._can_grow():
@@ -389,14 +416,16 @@ class ThreadLimiter:
         return used < most
 
     def _can_grow(self) -> bool:
+        """Return whether another thread beyond ``max_threads`` is allowed."""
         return len(self._running) + len(self._aside) < self._config.max_threads + _MAX_ASIDE
 
     def _waiting_for(self, depth: int) -> int:
-        """Return how many handlers may be waiting for a call of some depth."""
+        """Return how many handlers may be waiting for a call of this depth: the calling ones with a lower depth."""
         return sum(use.depth < depth or depth >= UNKNOWN_DEPTH for use in self._calling)
 
     def _stuck_since(self) -> float:
         """Return since when the threads have been stuck; infinity if they are not."""
+        # Count the threads that may never become free by themselves. A calling stream is already among the streams.
         held = self._streams + self._blocked + sum(not use.is_stream for use in self._calling)
         is_stuck = self._calling and held >= max(len(self._running), self._config.max_threads)
         return max(self._released_at, *self._calling.values()) if is_stuck else math.inf
@@ -414,6 +443,7 @@ class ThreadLimiter:
             self._warn_of_stall(stalled)
 
     def _warn_of_stall(self, stalled: ThreadUse) -> None:
+        """Log that a call may be in a deadlock, if the threads are stuck and there was no such warning lately."""
         now = trio.current_time()
         since = self._stuck_since()
         if since <= now and now >= self._warned_at + _WARNING_INTERVAL and self._config.max_threads > 1:
@@ -427,6 +457,7 @@ class ThreadLimiter:
             )
 
     def _step_aside(self, use: ThreadUse) -> None:
+        """Stop counting a handler against the limit, and give its place to another call."""
         self._calling.pop(use, None)
         now = trio.current_time()
         self._aside[use] = now - self._running.pop(use)
@@ -434,7 +465,10 @@ class ThreadLimiter:
         self._grant_free_threads(now)
 
     async def _wait_to_return(self, use: ThreadUse) -> None:
-        """Wait until a handler that has stepped aside may go on. If no thread ends for long, it exceeds the limit."""
+        """Wait until there is room for a handler that has stepped aside.
+
+        If no thread becomes free for ``_DEADLOCK_AFTER`` seconds, the handler goes on above the limit.
+        """
         while use in self._aside and not self._has_room(use.depth):
             released_at = self._released_at
             returned = self._returning.setdefault(use, trio.Event())
@@ -447,6 +481,7 @@ class ThreadLimiter:
     def _return(self, use: ThreadUse) -> None:
         """Count a handler that has stepped aside as running again, and wake it."""
         if use in self._aside:
+            # Move its start, so that the time aside is not part of its duration.
             self._running[use] = trio.current_time() - self._aside.pop(use)
             self._count_aside(use, -1)
             if use.open_waits:
@@ -455,6 +490,7 @@ class ThreadLimiter:
             self._returning.pop(use).set()
 
     def _count_aside(self, use: ThreadUse, change: int) -> None:
+        """Update the counts of running handlers when a handler steps aside (+1) or returns (-1)."""
         if use.is_stream:
             self._streams -= change
         else:
@@ -465,11 +501,14 @@ class ThreadLimiter:
         now = trio.current_time()
         if use in self._waiting:
             self._leave_queue(use)
-        elif self._aside:  # a thread that its handler has started may still wait
+        elif self._aside:
+            # The handler may end while it is aside, if the wait is that of a thread that the handler has started.
             self._return(use)
         begun = self._running.pop(use, None)
         if begun is None:
-            return
+            return  # the call never had a thread
+
+        # Record what the call has cost, so that later waits can be predicted.
         self._calling.pop(use, None)
         if len(self._running) + 1 == self._config.max_threads:
             self._full_at = now
@@ -483,6 +522,8 @@ class ThreadLimiter:
             seconds = now - begun
             is_late = now > use.deadline
             limit.record(use.ahead, seconds, now, work=seconds, is_late=is_late, was_full=self._full_at > begun)
+
+        # Pass the thread on.
         self._review(now)
         self._grant_free_threads(now)
 
@@ -503,6 +544,7 @@ class ThreadLimiter:
         self._note_free(now)
 
     def _note_free(self, now: float) -> None:
+        """If no call waits, tell the policy how many threads are idle."""
         if not self._waiting:
             self._policy.on_empty(now, max(self._config.max_threads - len(self._running), 0))
 
@@ -529,8 +571,9 @@ class ThreadLimiter:
         if use.depth:
             self._nested.setdefault(use.depth, OrderedDict())[use] = None
         now = since
-        is_reviewed = False
+        is_reviewed = False  # whether a review can have seen this call yet
         while True:
+            # The queue has no task, so this call does its work: the review, the end of a stall, and the timeout.
             is_reviewed = self._review(now) or is_reviewed
             stalls_at = min(self._stuck_since(), now) + self._stall_seconds
             if now >= stalls_at and self._config.max_threads > 1:
@@ -538,7 +581,10 @@ class ThreadLimiter:
             if use not in self._waiting:
                 return
             timeout_at = self._check_timeout(use, since, now, is_own=is_own)
-            # Nothing else may happen before its deadline, so the call asks for reviews itself.
+
+            # Nothing else may happen before its deadline, so the call also wakes for reviews: for the first review that
+            # is allowed, at the end of the grace period in which a new queue refuses nothing, and then whenever half of
+            # its remaining time has passed.
             review_at = now + max((use.deadline - now) / 2, _LEAST_WAIT)
             if use.deadline != math.inf and self._config.refuse_late_calls:
                 grace_ends = since + GRACE * (use.deadline - since)
@@ -554,18 +600,23 @@ class ThreadLimiter:
             is_reviewed = True
 
     def _check_timeout(self, use: ThreadUse, since: float, now: float, *, is_own: bool) -> float:
-        """Refuse a call that has waited too long; return when to check again."""
+        """Refuse a call that has waited too long, and return when to check again.
+
+        A ``queue_timeout`` counts from ``since``, when the call arrived. Without that setting, a default timeout
+        applies, but only while no thread can be expected to become free. ``is_own`` is as in :meth:`_wait`.
+        """
         timeout = self._config.queue_timeout
         if timeout is None:
-            # The default timeout only runs while no thread can be expected to become free.
             timeout = DEFAULT_QUEUE_TIMEOUT
+            # A nested call normally gets an extra thread. It cannot if it comes from the only handler that may run,
+            # or if the extra threads are used up.
             cannot_pass = is_own if self._config.max_threads == 1 else not self._can_grow()
-            if self._streams >= self._config.max_threads:
+            if self._streams >= self._config.max_threads:  # streams may keep their threads forever
                 since = max(since, self._released_at)
             elif cannot_pass and self._waiting_for(use.depth):
                 # This may be a deadlock. Count from its start, so that a retry does not wait all over again.
                 since = min(self._stuck_since(), now)
-            else:
+            else:  # a unary handler ends at some time, so the timeout does not run
                 since = now
         if now >= since + timeout:
             use.refusal = f"the node is full: the call got no thread within {timeout:g} s (queue_timeout); {self}"
@@ -573,7 +624,7 @@ class ThreadLimiter:
         return since + timeout
 
     def _review(self, now: float) -> bool:
-        """Refuse the calls that would be late, if it is time for that; return whether it was."""
+        """Refuse the waiting calls that would be late, if a review is due. Return whether there was a review."""
         if not (self._with_deadline and self._config.refuse_late_calls) or now < self._policy.review_at:
             return False
         depth = min([use.depth for use in self._calling], default=math.inf)
@@ -585,12 +636,14 @@ class ThreadLimiter:
         return True
 
     def _leave_nested(self, use: ThreadUse) -> None:
+        """Remove a waiting call from the index by depth."""
         if use.depth:
             del self._nested[use.depth][use]
             if not self._nested[use.depth]:
                 del self._nested[use.depth]
 
     def _leave_queue(self, use: ThreadUse) -> None:
+        """Remove a call from the queue, and wake its task, which then finds a thread or a ``refusal``."""
         self._leave_nested(use)
         del self._waiting[use]
         if use.deadline != math.inf:

@@ -60,6 +60,7 @@ __all__ = [
     "start_workers",
 ]
 
+# Tracebacks, reprs and pickles should name the public path.
 for _public in (CallTimeout, ClusterClient, Connection, ScatterResults, scatter):
     _public.__module__ = __name__
 
@@ -163,7 +164,8 @@ def current_node() -> ClusterClient:
     client = getattr(node, "client", None)
     if client is None:
         raise RuntimeError("a Server is not part of a cluster: use rpcnet.ext.sync.connect or connect_cluster")
-    # All handlers share one, and with it the methods that it has prepared. `ServingNode` refuses other threads.
+    # All handlers share one blocking client, and with it the methods that it has prepared. A thread that runs no
+    # handler must not get it, so for such a thread `ServingNode` is called, which raises.
     blocking: ClusterClient | None = client._blocking  # noqa: SLF001 - private only for users
     if blocking is None or serving_run.get() is None:
         blocking = client._blocking = ClusterClient(ServingNode(client), None, None)  # noqa: SLF001 - as above
@@ -185,12 +187,13 @@ def save_file(
     """
 
     def report(position: int) -> None:
-        if progress is not None:
+        if progress is not None:  # this runs in Trio, and lets the calling thread make the call
             job.mailbox.put(partial(progress, position))
 
     def save() -> Any:
         return rpcnet.save_file(path, taken, start=start, sha256=sha256, progress=report)
 
+    # The async `save_file` needs a run of Trio. A connection that opens nothing provides one, and only starts if used.
     with closing(OwnConnection(nullcontext, "no server")) as own:
         # A handler uses the run of its own node, where a transfer can replace an earlier transfer that has stalled.
         bridge = serving_bridge() or own.opened(NEVER)[0]

@@ -73,7 +73,10 @@ class OwnConnection:
 
     _simulated: SimulatedClients | None = None
     _skips_pauses = False
-    """Whether the client's time stands still while the program does. A server elsewhere would not wait."""
+    """Whether the client's clock stands still while the program is suspended; see ``_pauses.py``.
+
+    That is only safe if the server's clock does the same, because any other server would not wait.
+    """
     _is_finalizing = staticmethod(sys.is_finalizing)
     """For ``__del__``, which may run when the globals of modules have been cleared."""
 
@@ -96,10 +99,10 @@ class OwnConnection:
             self._thread.stop()
 
     def __getstate__(self) -> dict[str, object]:
-        return vars(self) | {"_thread": None, "_simulated": None}
+        return vars(self) | {"_thread": None, "_simulated": None}  # a pickle or a copy connects on its own
 
     def opened(self, until: float) -> tuple[ThreadBridge, Any]:
-        if (turn := current_turn()) is not None:
+        if (turn := current_turn()) is not None:  # a simulation, in which the client runs in the simulation's own loop
             return turn.run(self._opened_in_simulation, until)
         thread = self._thread
         if thread is None or not thread.is_usable:
@@ -138,7 +141,8 @@ class OwnConnection:
     def close(self) -> None:
         if sys.is_finalizing():  # the thread has been stopped
             return
-        self._is_closed = True  # without the lock, whose holder may be waiting for a thread that runs this finalizer
+        # No lock is taken here. This may be a finalizer, in a thread for which the holder of the lock is waiting.
+        self._is_closed = True
         if self._simulated is not None:
             self._simulated.close()
         if self._thread is not None:
@@ -195,6 +199,7 @@ class _Binding:
         return vars(self) | {"_latest": (None, None)}
 
     def stub_of(self, client: Any) -> object:
+        """Return the async stub with these options. It is made anew when the async client has been replaced."""
         made_by, stub = self._latest
         if made_by is not client:
             stub = client.stub(self._service, **self.options)
@@ -232,7 +237,7 @@ class Method:
         return UnaryCall(bridge, remote, request, until).run()
 
     def bind(self) -> tuple[ThreadBridge, RemoteMethod, float]:
-        """Begin a call: connect if necessary, and return the run, the async method and the deadline."""
+        """Begin a call: connect if necessary, and return the bridge to the run, the async method and the deadline."""
         binding = self._binding
         latest = self._latest
         until = deadline_after(binding.timeout)
@@ -269,6 +274,7 @@ class _Methods(dict[str, Method]):
 
 
 def _service_of(method: object) -> tuple[type, str]:
+    """Return the service class and the name of a method that is given as in ``Hashing.digest``."""
     if not isinstance(method, types.FunctionType):
         raise ConfigError(f"method = {method!r:.100}: must be a method of a service class, as in Hashing.digest")
     return contract_of_method(method), method.__name__
@@ -286,6 +292,7 @@ class _Client:
         self._timeout = checked_timeout(timeout)
         self._config = config
         self._methods: dict[object, Method] = {}
+        """The methods that :meth:`call` has used, by the function of the service class."""
         self._shared: dict[tuple[int, float | None], _Methods] = {}
         """The shared methods, by the ``id`` of the definition, which the entry keeps alive, and by the timeout."""
 
@@ -360,6 +367,7 @@ class _Client:
     def _stub(
         self, service: Callable[..., object], timeout: float | None, options: dict[str, Any], *, is_shared: bool
     ) -> Any:
+        """Return a new stub. ``is_shared`` says that it has no option but a timeout, so its methods may be cached."""
         definition = definition_of(service)
         options["metadata"] = metadata = dict(options["metadata"] or {})
         if metadata and self._config is not None:

@@ -4,8 +4,17 @@ Terms:
 
 * The *run* is the ``trio.run`` of the async client, in another thread. :class:`ThreadBridge` is the way into it.
 * A :class:`Job` is one piece of work, such as a call. It is unrelated to the jobs of methods with ``concurrency``.
-* A *mailbox* is the queue on which the calling thread sleeps.
-* In a simulation, threads and the event loop run one at a time. A thread then has a *turn*.
+* A *mailbox* is the queue on which the calling thread sleeps. A message is None, or a function for the thread to call.
+* In a simulation, threads and the event loop run one at a time. A thread then has a *turn*. Outside a simulation,
+  ``current_turn()`` is None.
+
+The life of a job::
+
+    the calling thread                       the run
+    `submit` queues the job, wakes the run
+    `wait` sleeps on the mailbox             `start` begins the work
+                                             `succeed` or `fail` stores the outcome, and puts None into the mailbox
+    `result` returns or raises the outcome
 
 The rules of this file:
 
@@ -72,14 +81,14 @@ def now() -> float:
 
 
 def deadline_after(timeout: float | None) -> float:
-    """Return the deadline of a call that starts now: its own, or that of the call that this thread serves."""
+    """Return the deadline of a call that starts now: after its timeout, or that of the served call if it is earlier."""
     if (check := before_waiting.get()) is not None:
         check(None)
     until = NEVER if timeout is None else now() + timeout
     served = served_call.get()
     if served is None or served.deadline == NEVER or (run := serving_run.get()) is None:
         return until
-    return min(until, now() + served.deadline - run.now())
+    return min(until, now() + served.deadline - run.now())  # converted from the clock of the serving node
 
 
 def check_not_finalizing() -> None:
@@ -95,6 +104,8 @@ def check_not_finalizing() -> None:
 
 def next_wait(until: float, mailbox: Mailbox | None = None) -> float:
     """Return for how many seconds this thread may sleep; 0 if the deadline has passed.
+
+    This is also where a waiting thread notices a cancellation. ``mailbox`` is what it is going to sleep on.
 
     Raises:
         trio.Cancelled: the thread runs a handler whose call has been cancelled.
@@ -130,6 +141,7 @@ class ThreadBridge:
         self._pid = run.pid
         self._jobs: deque[Job] = deque()
         self._is_woken = False
+        """Whether the run has already been asked to start the queued jobs."""
 
     def check(self) -> None:
         """Check that the current thread may wait for the run.
@@ -207,7 +219,10 @@ class TurnBridge(ThreadBridge):
 
 @attrs.define
 class _ForeignCall:
-    """Stands in for a call that another run serves, whose deadline means nothing on the clock of this run."""
+    """Stands in for a served call, when a handler calls through a client that has a run of its own.
+
+    The call's deadline means nothing on the clock of that run, so it is hidden. The job's own deadline includes it.
+    """
 
     context: Any
     deadline: float = NEVER
@@ -229,9 +244,11 @@ class Job:
     def __init__(self, bridge: ThreadBridge, name: str, until: float, mailbox: Mailbox | None = None) -> None:
         self.bridge = bridge
         self.name = name
+        # With a `PausingClock`, the deadline is stored without the pauses so far, and `until` adds the current total.
         self._until = until if bridge.clock is None else until - bridge.clock.paused()
         self.mailbox: Mailbox = mailbox or new_mailbox()
         self.is_over = False
+        """Whether the job has an outcome, or the thread has given up on it."""
         self.value: Any = None
         self.error: BaseException | None = None
         self._context = copy_context()
@@ -240,7 +257,7 @@ class Job:
 
     @property
     def until(self) -> float:
-        """Its deadline, which a pause of the program may postpone."""
+        """The deadline, which a suspension of the whole program may postpone; see ``_pauses.py``."""
         return self._until if self.bridge.clock is None else self._until + self.bridge.clock.paused()
 
     # --- in the calling thread
@@ -258,11 +275,11 @@ class Job:
         return self.result()
 
     def wait(self) -> None:
-        """Wait for the next message; at the deadline, end the job."""
+        """Wait for the next message, and call it if it is a function. At the deadline, end the job."""
         try:
             message = self.mailbox.get(timeout=min(next_wait(self.until, self.mailbox), _SHORT_WAIT))
         except Empty:
-            message = self._wait_longer
+            message = self._wait_longer  # called below, so that its errors do not get `Empty` as their context
         if message is not None:
             message()
 
@@ -274,6 +291,7 @@ class Job:
             message()
 
     def _next_message(self) -> Callable[[], object] | None:
+        """Return the next message; None if the job is over first. At the deadline, fail and cancel the job."""
         while not self.is_over:
             seconds = next_wait(self.until, self.mailbox)
             with suppress(Empty):
@@ -288,7 +306,8 @@ class Job:
         self.is_over = True
         if not self.bridge.is_inherited:
             self.bridge.run_soon(self.stop)
-            self.bridge.wake()  # Ctrl-C may have interrupted `submit`, on which other threads rely
+            # Ctrl-C may have interrupted `submit` after it set `_is_woken`. Then no other thread would wake the run.
+            self.bridge.wake()
 
     def result(self) -> Any:
         """Return the result of a job that is over, or raise its error."""
@@ -349,7 +368,7 @@ class Job:
         try:
             if self._turn is None or (nursery := self._turn.task.parent_nursery) is None:
                 trio.lowlevel.spawn_system_task(run, name=self.name, context=self._context)
-            else:
+            else:  # in a simulation, the task must end with the simulated process of its thread
                 self._context.copy().run(nursery.start_soon, run, name=self.name)
         except RuntimeError:  # the run is ending
             self.stop()
@@ -360,7 +379,7 @@ class Job:
             with scope:
                 self._hide_foreign_deadline()
                 self.succeed(await function())
-            self.fail(self._timeout())
+            self.fail(self._timeout())  # this only has an effect if the scope's deadline has ended the function
         except trio.Cancelled:
             self.fail(closed_error())
             raise
@@ -368,6 +387,7 @@ class Job:
             self.fail(error)
 
     def _hide_foreign_deadline(self) -> None:
+        """If the calling thread serves a call of another run, replace that call with a :class:`_ForeignCall`."""
         served = served_call.get()
         run = serving_run.get()
         make = call_maker.get()
@@ -405,6 +425,7 @@ def closed_error() -> Unavailable:
 
 
 def _as_timeout(error: DeadlineExceeded) -> CallTimeout:
+    """Return the same error as a ``CallTimeout``, so that a timeout has one class, whichever side notices it first."""
     timeout = CallTimeout(error.message)
     vars(timeout).update(vars(error))
     return timeout

@@ -12,8 +12,10 @@ from time import perf_counter
 import trio
 
 _TICK = 0.25
-"""The longest sleep of the run, so that a pause differs from idleness. A pause counts as this many seconds."""
+"""The longest sleep of the run, in seconds. So a much longer gap between two readings of the clock cannot be idleness,
+and must be a pause. The clock advances by this much for each pause."""
 _SHORTEST_PAUSE = 1.0
+"""The seconds between two readings from which the gap counts as a pause."""
 
 
 class PausingClock(trio.abc.Clock):
@@ -43,7 +45,10 @@ class PausingClock(trio.abc.Clock):
         return min(deadline - self.current_time(), _TICK)
 
     def paused(self) -> float:
-        """Return the seconds that were left out so far. For any thread, even if it wakes before the run."""
+        """Return the seconds that were left out so far, including a pause that the run has not noticed yet.
+
+        Any thread may call this.
+        """
         before, paused = self._reading
         now = perf_counter()
         return paused if now - before < _SHORTEST_PAUSE else paused + now - before - _TICK

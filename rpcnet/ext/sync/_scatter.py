@@ -1,7 +1,11 @@
 """``scatter`` for blocking programs: calls a method or a function for each of many items, and iterates the results.
 
 The *window* (``_clients/scatter/window.py``) limits the items in progress, and keeps a ``Slot`` with the state of each.
-The call of an item is a ``Job`` (``_jobs.py``), which runs in the client's Trio thread or, for a function, in a pool.
+Its *farm* follows how many calls the workers can take. The call of an item is a ``Job`` (``_jobs.py``), which runs in
+the client's Trio thread or, for a function, in a pool of threads. All jobs share one *mailbox*, the queue on which the
+reading thread sleeps::
+
+    items -> window.add -> a job -> `_ended` and the mailbox -> window.finish -> window.take -> the reader
 
 The rules of this file:
 
@@ -65,9 +69,11 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         else:
             window.max_limit = concurrency or _MAX_THREADS
         self._called = method if isinstance(method, Method) else FunctionThreads(method, window.farm, window.max_limit)
-        self._args = fixed.args
+        """What is called for each item: a remote method, or the threads that run a function."""
+        self._args = fixed.args  # the arguments from `functools.partial`, which all calls share
         self._kwargs = fixed.keywords
         self._items: Iterator[_T] | None = iter(items)
+        """The items that have not been taken; None after the last item, or after an error."""
         self._mailbox: Mailbox = new_mailbox()
         self._jobs: OrderedDict[int, tuple[Slot, Job]] = OrderedDict()
         """The jobs whose outcome the window does not have yet, by the position of their item."""
@@ -130,6 +136,7 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
                 self._submit(Slot(item), FunctionCall(self._called, item, self._mailbox))
 
     def _call_method(self, method: Method, slot: Slot) -> None:
+        """Start the call of one item. An error of its arguments counts as the error of that call."""
         bridge, remote, until = method.bind()  # if connecting fails, it would fail for every item
         if not self._window.farm.taken:  # with the first item, begin to follow the capacity of the workers
             bridge.run_soon(partial(self._window.farm.note, remote.caller, remote.target, math.inf))
@@ -141,7 +148,7 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
             self._window.raise_error()
 
     def _submit(self, slot: Slot, job: Job) -> None:
-        position = self._window.farm.taken
+        position = self._window.farm.taken  # the number of earlier items
         self._jobs[position] = slot, job
         job.on_end = partial(self._ended.add, position)
         self._window.add(slot)
@@ -151,16 +158,16 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         if callable(request := prepare_call(remote, (*self._args, slot.item), self._kwargs, item_may_change=True)):
             return BridgedTask(bridge, remote.name, until, partial(request, slot.watch), self._mailbox)
         slot.request = request
-        if type(request) is not bytes:
-            expect_repeats(request, len(self._args))
+        if type(request) is not bytes:  # the request has long parts, such as arrays
+            expect_repeats(request, len(self._args))  # the common arguments will occur in every request
         return UnaryCall(bridge, remote, request, until, self._mailbox)
 
     def _wait(self) -> None:
-        """Collect the calls that have ended, or wait for news."""
-        while not self._mailbox.empty():
+        """Collect the calls that have ended. If none has, and no call can be started, wait for a message."""
+        while not self._mailbox.empty():  # the messages only wake this thread; `_ended` has the news
             self._mailbox.get_nowait()
         position, (_, first) = next(iter(self._jobs.items()))
-        if first.is_over:  # Ctrl-C may have interrupted its end
+        if first.is_over:  # Ctrl-C may have interrupted the job before it added itself
             self._ended.add(position)
         if self._ended:
             self._collect_ended()
@@ -169,7 +176,10 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
             first.wait()  # the mailbox is shared, and this job has the earliest deadline
 
     def _collect_ended(self) -> None:
-        """Pass outcomes to the window. An error that ends everything is raised as soon as no result is ready."""
+        """Pass the outcomes of ended jobs to the window.
+
+        An error that ends the ``scatter`` waits until the reader has taken the results that are ready.
+        """
         for position in sorted(self._ended):
             if position in self._jobs:
                 slot, job = self._jobs[position]
@@ -182,10 +192,11 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
             self._ended.discard(position)
 
     def _collect(self, slot: Slot, job: Job) -> None:
+        """Pass the outcome of one job to the window. It is only decoded when the reader takes it."""
         if isinstance(job, UnaryCall):
             slot.peer = job.peer
         if job.error is not None:
-            slot.begun = -math.inf
+            slot.begun = -math.inf  # the window does not measure the duration of a failed call
         self._window.finish(slot, job.value, lambda _: job.result())
         del self._jobs[slot.position]  # last, so that Ctrl-C loses no result
 
@@ -200,9 +211,12 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         self._window.raise_error()
 
     def _leave(self, *, has_raised: bool) -> None:
-        """End the block: cancel the calls, wait for the threads of a function, and warn of differing code."""
+        """End the ``with`` block: cancel the calls, and wait for the threads of a function.
+
+        Also warn if the workers have run different code from each other or from this process; see ``scatter/code.py``.
+        """
         self._close()
-        if is_collecting():  # each of the later steps waits for a thread or a lock
+        if is_collecting():  # the garbage collector must not wait, and each later step waits for a thread or a lock
             if isinstance(self._called, FunctionThreads):
                 self._called.stop()
             return
@@ -213,6 +227,7 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         self._window.farm.code.warn()
 
     def _close(self) -> None:
+        """Take no more items, and cancel the jobs that are still running."""
         self._items = None
         self._window.abort()
         while self._jobs:

@@ -1,5 +1,8 @@
 """The threads in which a blocking ``scatter`` runs a function of the application.
 
+``_scatter.py`` makes one :class:`FunctionCall` for each item. That is a ``Job`` (``_jobs.py``), which tells the reading
+thread of its end through their *mailbox*, a queue. The *farm* follows how many calls the workers can take.
+
 The rules of this file:
 
 * Each running item has a thread, with the context variables of the thread that reads the results.
@@ -49,9 +52,10 @@ class FunctionThreads(ThreadBridge):
         self._simulated = 0
         """How many functions are running in a simulation."""
         self._ended = new_mailbox()
+        """Wakes :meth:`join` when one of those functions has ended."""
 
     def submit(self, job: Job) -> None:
-        self.function.budget.deposit()
+        self.function.budget.deposit()  # each item earns a share of a retry
         if (turn := current_turn()) is None or turn.task.parent_nursery is None:
             self._executor.submit(job.start)
         else:
@@ -101,8 +105,8 @@ class FunctionCall(Job):
             self.fail(error)
 
     def _with_retries(self) -> object:
-        current_farm.set(self._farm)
-        before_waiting.set(self._check)
+        current_farm.set(self._farm)  # the function's calls tell the farm which methods they use
+        before_waiting.set(self._check)  # the function's calls check for a cancellation
         while_calling.set(nullcontext)  # only the reading thread counts towards a node's `max_threads`
         for attempt in count(1):
             self._check(None)

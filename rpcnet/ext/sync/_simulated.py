@@ -1,4 +1,8 @@
-"""The parts of the blocking client that differ in a simulation, where a thread takes turns with the event loop."""
+"""The parts of the blocking client that differ in a simulation.
+
+A simulation has virtual time and must be reproducible. So a thread never runs at the same time as the event loop: it
+has a *turn*, which ends when it waits. It also starts no client thread. The async client runs in the simulation's loop.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,7 @@ from rpcnet.errors import JoinError, Unavailable
 
 
 class TurnMailbox(SimpleQueue[Any]):
-    """A mailbox whose reader ends its turn, and waits in virtual time."""
+    """The queue on which a simulated thread sleeps. Waiting ends the thread's turn, and takes virtual time."""
 
     def __init__(self) -> None:
         self._readers = trio.lowlevel.ParkingLot()
@@ -42,7 +46,9 @@ class SimulatedClients:
     def __init__(self, opener: Callable[[], AbstractAsyncContextManager[Any]]) -> None:
         self._opener = opener
         self._clients: dict[trio.Nursery, Any] = {}
+        """By the background nursery of a simulated process, which stands for that process."""
         self._scopes: dict[trio.CancelScope, None] = {}
+        """Cancelling these closes the clients."""
 
     async def opened(self, until: float) -> Any:
         """Return the client of the current process; connect if necessary."""
@@ -55,8 +61,9 @@ class SimulatedClients:
         raise CallTimeout("the deadline passed before the client had connected", never_ran=True)
 
     async def _stay(self, nursery: trio.Nursery, *, task_status: trio.TaskStatus[Any]) -> None:
+        """Be the task that keeps the client of one process open."""
         trio.lowlevel.current_task().context = clean_context()  # the client outlives the call that opens it
-        await trio.lowlevel.checkpoint()
+        await trio.lowlevel.checkpoint()  # the new context only applies from the next step
         with trio.CancelScope() as scope:
             self._scopes[scope] = None
             try:

@@ -93,6 +93,7 @@ class ClientThread:
         """Set when connecting has succeeded or failed."""
         self._bridge: ThreadBridge | None = None
         self._task: trio.lowlevel.Task | None = None
+        """The main task of the run. It is only referred to, so that :meth:`abandon` keeps the whole run alive."""
         self._opened: tuple[ThreadBridge, Any] | None = None
         """The way into the run, and the async client, once that is connected."""
         self._error: BaseException | None = None
@@ -119,7 +120,7 @@ class ClientThread:
             raise own_thread_error()
 
     def opened(self, until: float) -> tuple[ThreadBridge, Any]:
-        """Wait until the block has been entered; return the run and the async client.
+        """Wait until the client has connected, and return the bridge to its run and the async client.
 
         Raises:
             RpcNetError: connecting has failed, or the deadline has passed.
@@ -165,11 +166,12 @@ class ClientThread:
             process().threads.discard(self)
 
     async def _stay(self) -> None:
-        self._task = trio.lowlevel.current_task()  # through it, a forked child keeps the whole run
+        """Be the main task of the thread: open the async client, and keep it open until :meth:`stop`."""
+        self._task = trio.lowlevel.current_task()
         if current_callback_loop() is None:
             serve_threads_in_task()
         self._bridge = bridge = ThreadBridge(current_serving_run(), self._clock)
-        if self._is_over:
+        if self._is_over:  # `stop` has come before there was a bridge through which to cancel
             return
         set_environment(self._environment)
         with self._scope:
@@ -189,7 +191,7 @@ class ClientThread:
         """Make sure that this process, a forked child, never uses the connections."""
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(self))  # leaks the run on purpose, even when Python shuts down
         for port in self._environment.ports:
-            if port.fileno() >= 0:  # the number stays taken, because the native engine knows it
+            if port.fileno() >= 0:  # replace it, and do not close it: the native engine would use a reused number
                 with open(os.devnull, "rb") as nothing:  # noqa: PTH123 - is not a path on every system
                     os.dup2(nothing.fileno(), port.fileno(), inheritable=False)
 
@@ -225,6 +227,7 @@ def _check_uwsgi() -> None:
     if uwsgi is None or not hasattr(uwsgi, "masterpid") or "py-call-uwsgi-fork-hooks" in uwsgi.opt:
         return
     master = uwsgi.masterpid()
+    # Without a master, the first process has no worker id until it has forked the other workers.
     if master == os.getpid() or (not master and uwsgi.worker_id() == 0 and uwsgi.numproc > 1):
         raise ConfigError(
             "a call before uWSGI has forked would freeze some of its workers: "
@@ -241,9 +244,10 @@ class Process:
         self.lock = threading.RLock()
         """Held while a client starts its thread."""
         self.forks: dict[int, Latch] = {}
-        """The forks that are under way, by thread; each event is set when its fork is over."""
+        """The forks that are under way, by the id of the forking thread. Each latch is set when its fork is over."""
         self.successors: dict[int, Process] = {}
-        """Only filled in a forked child, so that its threads agree on one successor without a lock."""
+        """In a forked child: the state that replaces this one, by process id. Threads that race to create it agree
+        through ``setdefault``, without a lock."""
 
 
 _process = Process()

@@ -45,7 +45,7 @@ needs no protection from large messages, because no other program can send to it
 
 
 class _OwnWorkers(OwnConnection):
-    """A connection with a node that ends with it."""
+    """A connection with the local node of the workers. Closing it also stops that node."""
 
     _skips_pauses = True
 
@@ -74,7 +74,7 @@ class _OwnWorkers(OwnConnection):
 
 
 class _OwnHosts(OwnConnection):
-    """A connection with hosts that end with it."""
+    """A connection with workers on other hosts, which it starts when it opens, and stops when it closes."""
 
     _skips_pauses = True
 
@@ -194,7 +194,7 @@ def start_on_hosts(
 
 def _check_start(services: tuple[type, ...]) -> None:
     check_may_start()
-    if not services or not all(isinstance(each, type) for each in services):
+    if not services or not all(isinstance(service, type) for service in services):
         raise ConfigError("start_workers takes service classes, as in start_workers(Jobs, workers=4, arguments={...})")
 
 
