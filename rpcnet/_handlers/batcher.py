@@ -231,7 +231,8 @@ class Batcher:
             self._by_key[key] = OrderedDict()
         self._by_key[key][member] = None
         try:
-            if self._leader is None and key not in self._aside and len(self._aside) <= _MAX_ASIDE:
+            can_lead = self._leader is None and key not in self._aside and len(self._aside) <= _MAX_ASIDE
+            if can_lead:
                 self._leader = member
             else:
                 self._shorten_wait(member)
@@ -470,12 +471,13 @@ def _captured(batch: _Batch, rows: list[object], result: Callable[..., Any] = Ca
     never stored in a variable.
     """
     rows.reverse()
-    return [
-        member.capture.error(cast("Exception", rows.pop()))
-        if isinstance(rows[-1], Exception)
-        else result(member.capture, member.call, [rows.pop()])
-        for member in batch.members
-    ]
+    outcomes: list[Captured[Any]] = []
+    for member in batch.members:
+        if isinstance(rows[-1], Exception):
+            outcomes.append(member.capture.error(cast("Exception", rows.pop())))
+        else:
+            outcomes.append(result(member.capture, member.call, [rows.pop()]))
+    return outcomes
 
 
 def check_limits_for_batches(method: MethodDefinition, batching: Batching, config: RpcConfig) -> None:

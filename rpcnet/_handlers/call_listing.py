@@ -127,7 +127,7 @@ async def list_calls(
     oldest = heapq.nsmallest(limit, matching, key=lambda arrival: arrival[0])
     details = LocalCalls(table, queued).details([call for _, call, _ in oldest], stacks=stacks)
     reports: dict[IncomingCall, CallReport] = {}
-    for (arrived_at, call, handler), (state, found) in zip(oldest, details, strict=True):
+    for (arrived_at, call, handler), (state, call_stacks) in zip(oldest, details, strict=True):
         call.log_id = call.log_id or current_environment().token_bytes(6).hex()
         reports[call] = CallReport(
             method=handler.definition.full_name,
@@ -138,26 +138,27 @@ async def list_calls(
             pid=os.getpid(),
             worker=None,
             call_id=call.log_id,
-            stacks=found,
+            stacks=call_stacks,
         )
 
     # The worker processes correct the reports of their calls, and remove the calls that have ended meanwhile.
     async with trio.open_nursery() as nursery:
         for process in processes:
             nursery.start_soon(partial(_ask, process, _assign(process, reports), reports, stacks=stacks))
-    return CallListing(list(_finished(reports)), len(matching) - (len(oldest) - len(reports)))
+    n_ended = len(oldest) - len(reports)
+    return CallListing(list(_finished(reports)), len(matching) - n_ended)
 
 
 def _arrivals(
     table: HandlerTable, queued: Iterable[IncomingCall], now: float
 ) -> Iterable[tuple[float, IncomingCall, Handler]]:
-    """Yield each call of the application with the earliest time that is known of it."""
-    begun = {each.call: (each.suspended_at or now) - each.first_step_seconds for each in table.suspended}
-    for call in (*begun, *table.held_calls(), *(each for each in queued if not each.is_cancelled)):
+    """Yield each call of the application as the earliest time that is known of it, the call, and its handler."""
+    begun = {running.call: (running.suspended_at or now) - running.first_step_seconds for running in table.suspended}
+    for call in (*begun, *table.held_calls(), *(waiter for waiter in queued if not waiter.is_cancelled)):
         handler = table.get(call.number)
         if handler is not None and not handler.is_builtin:
             times = (call.arrived_at, call.waits_since, begun.get(call), now)
-            yield min(each for each in times if each is not None), call, handler
+            yield min(time for time in times if time is not None), call, handler
 
 
 def _assign(process: WorkerProcess, reports: dict[IncomingCall, CallReport]) -> dict[int, IncomingCall]:
@@ -187,7 +188,8 @@ async def _ask(
         details = await process.inspector.ask([(number, call.log_id) for number, call in calls.items()], stacks)
     for call, detail in zip(calls.values(), details or (), strict=False):
         if detail is not None:
-            reports[call] = attrs.evolve(reports[call], state=detail[0], stacks=detail[1])
+            state, call_stacks = detail
+            reports[call] = attrs.evolve(reports[call], state=state, stacks=call_stacks)
         elif reports[call].state == "unresponsive":  # it was started, so it has ended meanwhile
             del reports[call]
 

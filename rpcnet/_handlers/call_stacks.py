@@ -96,7 +96,9 @@ class StackFinder:
         Only stacks with code of the application are returned. If there are none, one stack inside rpcnet is.
         """
         stacks: list[_Frames] = []
-        left = deque([running and running.coroutine, *self._parts.get(call, ())])
+        # A breadth-first search through coroutines, threads and futures.
+        own_coroutine = None if running is None else running.coroutine
+        left = deque([own_coroutine, *self._parts.get(call, ())])
         seen = dict[int, object]()
         while left and len(seen) < _MAX_VISITED:
             part: Any = left.popleft()
@@ -109,8 +111,12 @@ class StackFinder:
                 left += [*self._parts.get(part, ()), *_behind(part)]
             else:
                 stacks.append(self._follow(part, left))
-        shown = list(filter(None, map(_without_plumbing, stacks))) or list(filter(None, stacks))[:1]
-        return [list(lines) for lines in dict.fromkeys(map(_lines, shown))][:MAX_STACKS]
+
+        shown = [frames for frames in map(_without_plumbing, stacks) if frames]
+        if not shown:
+            shown = [frames for frames in stacks if frames][:1]
+        distinct = dict.fromkeys(_lines(frames) for frames in shown)
+        return [list(lines) for lines in distinct][:MAX_STACKS]
 
     def _follow(self, awaited: Any, futures: deque[Any]) -> _Frames:
         """Return the frames of a chain of awaits, and append the futures that the chain waits for to ``futures``."""
@@ -125,14 +131,14 @@ class StackFinder:
                 futures += filter(_is_future, [awaited, *variables])
                 awaited = next((value for value in variables if type(value) in _ATTRIBUTES), None)
                 continue
-            own_frame, inner = _ATTRIBUTES[type(awaited)]
-            frame = getattr(awaited, own_frame)
-            if frame is None or frame in frames:
+            frame_attribute, awaited_attribute = _ATTRIBUTES[type(awaited)]
+            frame = getattr(awaited, frame_attribute)
+            if frame is None or frame in frames:  # the coroutine has ended, or the chain leads in a circle
                 break
             if frame in self._in_loop:  # the coroutine is running, so the loop's thread has the rest of its stack
                 return [*frames, *self._in_loop[self._in_loop.index(frame) :]]
             frames.append(frame)
-            awaited = getattr(awaited, inner)
+            awaited = getattr(awaited, awaited_attribute)
             futures += _tasks_among(variables, is_waiting=_package_of(frame) == "asyncio")
             if frame.f_code is drive.__code__:  # `drive` steps through the handler by hand, instead of awaiting it
                 awaited = next((value.coroutine for value in variables if type(value) is RunningCall), None)
@@ -141,16 +147,17 @@ class StackFinder:
 
 def _other_threads() -> dict[int, _Frames]:
     """Return the stack of every thread except the current one, by thread id."""
-    # Python 3.11 collects garbage while it allocates a frame, and a finalizer could let that frame's thread continue.
-    pauses = sys.version_info < (3, 12) and gc.isenabled()
-    if pauses:
+    # Python 3.11 collects garbage while it allocates a frame object, and a finalizer could then let that frame's thread
+    # continue. So the collector is switched off meanwhile.
+    pauses_collector = sys.version_info < (3, 12) and gc.isenabled()
+    if pauses_collector:
         gc.disable()
     try:
         threads = sys._current_frames()  # noqa: SLF001 - documented
         del threads[get_ident()]  # this frame would refer to itself
         return {thread: tuple(_callers(innermost))[::-1] for thread, innermost in threads.items()}
     finally:
-        if pauses:
+        if pauses_collector:
             gc.enable()
 
 
@@ -178,7 +185,9 @@ def _owners_of(frame: FrameType) -> Sequence[object]:
 def _served_in(context: object) -> Sequence[IncomingCall]:
     """Return the call that a context serves, or the calls of its batch."""
     served = context.get(served_call) if isinstance(context, Context) else None
-    return [served] if isinstance(served, IncomingCall) else [member.call for member in getattr(served, "members", ())]
+    if isinstance(served, IncomingCall):
+        return [served]
+    return [member.call for member in getattr(served, "members", ())]
 
 
 def _is_instance(value: object, module: str, name: str) -> bool:
@@ -213,7 +222,8 @@ def _tasks_among(variables: Iterable[Any], *, is_waiting: bool) -> Iterator[obje
         elif _is_instance(value, "asyncio", "TaskGroup"):
             yield from tuple(getattr(value, "_tasks", ()))[:_MAX_VISITED]
         elif is_waiting:
-            yield from filter(_is_future, tuple(value)[:_MAX_VISITED] if type(value) is set else [value])
+            candidates = tuple(value)[:_MAX_VISITED] if type(value) is set else [value]  # `wait` has a set
+            yield from filter(_is_future, candidates)
 
 
 def _package_of(frame: FrameType) -> str:
@@ -223,7 +233,10 @@ def _package_of(frame: FrameType) -> str:
 def _without_plumbing(frames: _Frames) -> _Frames:
     """Return the frames of the application and its libraries, and the function that the last of them has called."""
     kept = [index for index, frame in enumerate(frames) if _package_of(frame) not in _PLUMBING]
-    return [*(frames[index] for index in kept), *frames[kept[-1] + 1 :][:1]] if kept else ()
+    if not kept:
+        return ()
+    after_last = kept[-1] + 1
+    return [*(frames[index] for index in kept), *frames[after_last : after_last + 1]]
 
 
 def _lines(frames: _Frames) -> tuple[str, ...]:

@@ -123,8 +123,10 @@ def choose_to_pause(entries: Iterable[Entry], count: int, now: float) -> list[En
         uses = entry.active_uses()
         has_turn = now < entry.turn_begun + max(entry.load_seconds, _SHORTEST_TURN)
         is_stuck = any(now - use.begun > max(2 * use.entry.longest_use, _SHORTEST_PATIENCE) for use in uses)
-        if entry.is_open and not (uses and has_turn) and not is_stuck:
-            # Prefer unused values, then values that are already paused, and then values with short uses.
+        may_be_paused = entry.is_open and not (uses and has_turn) and not is_stuck
+        if may_be_paused:
+            # The lowest rank wins. Prefer unused values, then values that are already paused, then those with short
+            # uses.
             ranks[entry] = bool(uses), not entry.paused_for, entry.longest_use
     chosen = sorted(ranks, key=ranks.__getitem__)[:count]
     return [member for entry in chosen for member in entry.with_holders()]

@@ -373,7 +373,8 @@ class ValueCache:
                 self._failures += 1
                 seconds = trio.current_time() - begun
                 self._load_seconds += seconds
-                self._may_have_remains |= seconds >= SLOW_LOAD and not isinstance(entry.error, StatusError)
+                if seconds >= SLOW_LOAD and not isinstance(entry.error, StatusError):
+                    self._may_have_remains = True
                 if not entry.uses:  # no call is going to report it
                     log.error("%s failed to load", self.name, exc_info=entry.error)
             with self._lock:
@@ -438,7 +439,9 @@ class ValueCache:
             from rpcnet._asyncio.host import run_in_host  # noqa: PLC0415 - Trio programs do not import asyncio
 
             bridge = _bridge()
-            await run_in_host(bridge, partial(in_task, partial(bridge.run, lambda _: stay_open())))
+            # The method runs in an asyncio task, which crosses back into Trio to await `stay_open`.
+            stay_in_trio = partial(bridge.run, lambda _: stay_open())
+            await run_in_host(bridge, partial(in_task, stay_in_trio))
         else:
             await in_task(stay_open)
 

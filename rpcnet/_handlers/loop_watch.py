@@ -59,7 +59,8 @@ class LoopWatch:
     def on_late_timer(self, due: float) -> None:
         """Report that a timer has fired. If it is late, and no step explains that, blame the methods in threads."""
         now = self.clock()
-        if now - due > self.limit and self._blocked_at < due and (methods := self.in_threads(due)):
+        is_unexplained = now - due > self.limit and self._blocked_at < due
+        if is_unexplained and (methods := self.in_threads(due)):
             self._log(_USE_PROCESSES, " or ".join(methods), now - due, now, key=_USE_PROCESSES)
 
     def _report(self, method: str, seconds: float, now: float) -> None:

@@ -77,8 +77,10 @@ class MethodSlots:
         slots = self._size(processes)
         timeout = math.inf if config.queue_timeout is None else config.queue_timeout
         if self.concurrency is not None or self.limits:
-            return SlotRule(SlotKind.LIMIT if self.concurrency is None else SlotKind.CONCURRENCY, slots, timeout)
-        # A short queue was chosen in order to refuse calls, which a queue at the caller would undo.
+            kind = SlotKind.LIMIT if self.concurrency is None else SlotKind.CONCURRENCY
+            return SlotRule(kind, slots, timeout)
+        # Only the node's general limits apply. If the node's queue is short, the application wants calls to be refused,
+        # and a queue at the caller would undo that.
         is_short = timeout < PATIENT_AFTER or config.max_waiting_calls < config.max_calls_per_connection
         if is_short or slots >= config.max_calls_per_connection:  # in the second case, the connection is the limit
             return None
@@ -135,7 +137,8 @@ class MethodSlots:
                 known[number] = slots.own_capacity(free, usage if slots is self else None)
             return known[number]
 
-        return Capacity(service.concurrency * usage[0], free, allowed, of_method)
+        processes = usage[0]
+        return Capacity(service.concurrency * processes, free, allowed, of_method)
 
     def held_calls(self) -> Collection[IncomingCall]:
         """Return the held calls, without those of the other methods of its service."""

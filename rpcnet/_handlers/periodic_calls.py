@@ -190,7 +190,9 @@ class PeriodicCalls:
         stop_at = math.inf
         while not session.ended.is_set():
             now = trio.current_time()
-            if not (self._is_writable() and (self._draining.is_set() or self._has_turn(method))):
+            # A draining node may finish the run that it has begun, whoever has the turn now.
+            may_go_on = self._is_writable() and (self._draining.is_set() or self._has_turn(method))
+            if not may_go_on:
                 return "this node no longer has the turn"
             if self._draining.is_set():
                 stop_at = min(stop_at, now + self._drain_timeout)

@@ -315,7 +315,8 @@ class SlotKeeper:
             # The cost of a call lets the caller refuse its own late calls, so it is hidden if the node would not.
             session.send_offer(number, offer if self._config.refuse_late_calls else offer._replace(cost=0.0))
         if not slots.scheduler.held:
-            slots.policy.on_empty(now, max(slots.policy.servers - slots.running - len(actions.start), 0))
+            n_free = slots.policy.servers - slots.running - len(actions.start)
+            slots.policy.on_empty(now, max(n_free, 0))
         for call in actions.start:
             self._grant(call)
         if not slots.scheduler.is_contended:

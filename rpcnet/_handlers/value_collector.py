@@ -42,11 +42,14 @@ def may_have_cycle(value: object) -> bool:
         if not parts:
             is_on_path[id(owner)] = False
             path.pop()
-        elif is_on_path.get(id(part := parts.pop())):
+            continue
+        part = parts.pop()
+        if is_on_path.get(id(part)):
             return True
-        elif id(part) not in is_on_path and gc.is_tracked(part) and not issubclass(type(part), _PERMANENT):
+        if id(part) not in is_on_path and gc.is_tracked(part) and not issubclass(type(part), _PERMANENT):
             is_on_path[id(part)] = True
-            path.append((part, inner := _parts_of(part)))
+            inner = _parts_of(part)
+            path.append((part, inner))
             references += len(inner)
     return bool(path)  # the search was cut short, because the value is too large
 

@@ -36,7 +36,7 @@ class _Error(NamedTuple):
     def rebuilt(self) -> BaseException:
         """Return an exception that looks the same to the handlers of a log."""
         error = self._instance()
-        error.__context__ = self.context and self.context.rebuilt()
+        error.__context__ = None if self.context is None else self.context.rebuilt()
         if self.cause is not None:
             error.__cause__ = self.cause.rebuilt()
         if self.notes is not None:
@@ -45,7 +45,8 @@ class _Error(NamedTuple):
         # A traceback needs real frames. An unstarted generator provides one, with whatever names its code is given.
         for module, file, function, line in reversed(self.frames):
             code = _frame.__code__.replace(co_filename=file, co_name=function, co_firstlineno=max(line, 0))
-            trace = TracebackType(trace, FunctionType(code, {"__name__": module})().gi_frame, -1, line)
+            generator = FunctionType(code, {"__name__": module})()
+            trace = TracebackType(trace, generator.gi_frame, -1, line)
         return error.with_traceback(trace)
 
     def _instance(self) -> BaseException:
@@ -53,7 +54,9 @@ class _Error(NamedTuple):
         base = getattr(builtins, self.base)
         text = self.text
         is_group = issubclass(base, BaseExceptionGroup)
-        arguments = (str(self.arguments[0]), [each.rebuilt() for each in self.members]) if is_group else self.arguments
+        arguments = self.arguments
+        if is_group:
+            arguments = (str(self.arguments[0]), [member.rebuilt() for member in self.members])
         error: BaseException
         if self.module == "builtins" and self.name == self.base:
             with contextlib.suppress(Exception):  # its arguments may have become text

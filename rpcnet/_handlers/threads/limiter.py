@@ -206,7 +206,9 @@ class ThreadLimiter:
 
         These are the calling handlers, and the whole queue, which a nested call passes.
         """
-        return len(self._calling) + len(self._waiting) if self._calling and self._config.max_threads > 1 else 0
+        if self._calling and self._config.max_threads > 1:
+            return len(self._calling) + len(self._waiting)
+        return 0
 
     def usage(self) -> Usage:
         """Return how many calls have a thread or wait for one, as a ``Usage`` of one process.
@@ -214,14 +216,22 @@ class ThreadLimiter:
         ``MethodSlots`` computes from this number whether callers may send more calls, or have to keep them waiting.
         """
         used = len(self._running) + len(self._waiting) + len(self._returning)
-        if self._calling and (stalls_at := self._stuck_since() + self._stall_seconds) <= trio.current_time():
-            # The calls that the handlers need may wait at their callers, so some more are let into the queue.
-            used += sum((use.waits_since or 0.0) >= stalls_at for use in self._waiting) - self.lendable
+        if self._calling:
+            stalls_at = self._stuck_since() + self._stall_seconds
+            if stalls_at <= trio.current_time():
+                # The nested calls that would end the stall may be waiting at their callers. So report fewer calls, to
+                # let some more in. Each call that has joined the queue since the stall uses up a part of that room.
+                arrived_since = sum((use.waits_since or 0.0) >= stalls_at for use in self._waiting)
+                used += arrived_since - self.lendable
         return 1, used, 0, 0, None
 
     def usage_for_jobs(self) -> Usage:
-        """Like :meth:`usage`, for a method with ``concurrency``, whose calls may be nested ones."""
-        return 1, max(self.usage()[1] - self.lendable, 0), 0, 0, None
+        """Like :meth:`usage`, for a method with ``concurrency``.
+
+        A call of such a method that waits at its caller may be nested, so the ``lendable`` calls never count.
+        """
+        _, used, _, _, _ = self.usage()
+        return 1, max(used - self.lendable, 0), 0, 0, None
 
     def hand_back(self, identities: Iterable[int]) -> None:
         """Refuse the calls with these ``id()`` values if they wait for a thread, because the node drains."""
@@ -351,9 +361,10 @@ class ThreadLimiter:
             ResourceExhausted: too many threads wait already.
         """
         use = next((running for running in self._running if running.call_identity == id(call)), None)
-        if use is None:
+        has_few_waiting = 2 * (self._blocked + len(self._calling)) < self._config.max_threads
+        if use is None:  # the thread does not count against the limit
             yield
-        elif not interleave and 2 * (self._blocked + len(self._calling)) < self._config.max_threads:
+        elif not interleave and has_few_waiting:
             self._blocked += 1
             try:
                 yield
@@ -428,11 +439,20 @@ class ThreadLimiter:
         # Count the threads that may never become free by themselves. A calling stream is already among the streams.
         held = self._streams + self._blocked + sum(not use.is_stream for use in self._calling)
         is_stuck = self._calling and held >= max(len(self._running), self._config.max_threads)
-        return max(self._released_at, *self._calling.values()) if is_stuck else math.inf
+        if not is_stuck:
+            return math.inf
+        # The last progress was that a thread became free, or that a handler began to wait.
+        return max(self._released_at, *self._calling.values())
 
     def _end_stall(self, stalled: ThreadUse, now: float) -> None:
-        """Treat the waiting calls of a method as the deepest, unless they may just be queued behind slow calls."""
-        if self._config.deadlock_timeout or not any(use.number == stalled.number for use in self._calling):
+        """Treat the waiting calls of the method of ``stalled`` as the deepest calls, so that they get threads.
+
+        If handlers of that same method are calling, the waiting calls may simply be queued behind slow calls, and then
+        the limit must hold. The node cannot tell that from a deadlock, so it only warns, unless the application has
+        set a ``deadlock_timeout``.
+        """
+        is_method_calling = any(use.number == stalled.number for use in self._calling)
+        if self._config.deadlock_timeout or not is_method_calling:
             depth = 1 + max(use.depth for use in self._calling)
             for use in [waiter for waiter in self._waiting if waiter.number == stalled.number and waiter.depth < depth]:
                 self._leave_nested(use)
@@ -533,9 +553,13 @@ class ThreadLimiter:
             for use in tuple(self._returning):
                 if self._has_room(use.depth):
                     self._return(use)
-        while self._waiting and self._has_room(deepest := max(self._nested, default=0)):
-            # If there is no room for ordinary calls, only the deepest call can pass.
-            first = next(iter(self._waiting if self._has_room(0) else self._nested[deepest]))
+        while self._waiting:
+            deepest = max(self._nested, default=0)
+            if not self._has_room(deepest):
+                break
+            # If there is no room for ordinary calls, only the deepest calls can pass.
+            candidates = self._waiting if self._has_room(0) else self._nested[deepest]
+            first = next(iter(candidates))
             self._leave_queue(first)
             if self._drain.has_end and self._drain.is_too_late(first.caller, self.longest(first.number)):
                 first.refusal = DRAINING

@@ -359,7 +359,9 @@ class Job:
 
     def deadline(self) -> float:
         """Return the deadline in Trio time."""
-        return trio.current_time() + self.until - perf_counter() if self._turn is None else self.until
+        if self._turn is not None:
+            return self.until  # a simulation has only one clock
+        return trio.current_time() + self.until - perf_counter()
 
     def start_task(self, function: Callable[[], Awaitable[object]]) -> None:
         """Finish the job in a task, which has the context variables of the calling thread."""

@@ -118,7 +118,8 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         self._start_calls()
         # The window stays small until a worker has reported its capacity. Wait for that, and then fill the window.
         while self._window.farm.supply is None and self._items is not None and self._is_held_back():
-            next(iter(self._jobs.values()))[1].wait()  # any job will do, since they share the mailbox
+            _, any_job = next(iter(self._jobs.values()))
+            any_job.wait()  # this returns at the next message, whichever job it is from
         self._start_calls()
 
     def _is_held_back(self) -> bool:
@@ -155,7 +156,9 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         job.bridge.submit(job)
 
     def _job_for(self, slot: Slot, bridge: ThreadBridge, remote: RemoteMethod, until: float) -> Job:
-        if callable(request := prepare_call(remote, (*self._args, slot.item), self._kwargs, item_may_change=True)):
+        """Encode or copy an item, and return the job that sends it."""
+        request = prepare_call(remote, (*self._args, slot.item), self._kwargs, item_may_change=True)
+        if callable(request):  # the call needs a Trio task, for example because of middleware
             return BridgedTask(bridge, remote.name, until, partial(request, slot.watch), self._mailbox)
         slot.request = request
         if type(request) is not bytes:  # the request has long parts, such as arrays

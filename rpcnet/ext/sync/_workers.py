@@ -140,7 +140,7 @@ def start_workers(
     """
     _check_start(services)
     variables = Variables(env)
-    count = (variables.workers or "auto") if workers is None else workers
+    count = workers if workers is not None else (variables.workers or "auto")  # a list in `env` gives the number
     limits: dict[str, Any] = {"max_calls": max_calls, "max_memory_bytes": max_memory_bytes}
     pool = LocalPool(services, workers=count, arguments=arguments, warning_filters=warning_filters, **limits)
     client: dict[str, Any] = {"timeout": timeout, "config": config, "retry": retry}
