@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import importlib
 import threading
 import time
 from collections.abc import AsyncIterator
@@ -23,6 +24,9 @@ PATIENCE = 30
 
 @pytest.fixture(autouse=True)
 def quickly(monkeypatch: pytest.MonkeyPatch) -> None:
+    # These modules copy the constant. If a test here imported one first, it would keep the short value for later tests.
+    for module in ("rpcnet._assembly.server", "rpcnet._handlers.asyncio.dispatch", "rpcnet.testing._processes"):
+        importlib.import_module(module)
     monkeypatch.setattr(abandoning, "CLEANUP_TIMEOUT", 0.1)
     monkeypatch.setattr(abandoning, "_GRACE", 0.05)
 
