@@ -61,7 +61,8 @@ class _RecordingEnvironment(RealEnvironment):
         self.retry_reason: str | None = None
 
     async def bind(self, address: str) -> DatagramPort:
-        self.ports.append(port := cast("UdpPort", await super().bind(address)))
+        port = cast("UdpPort", await super().bind(address))
+        self.ports.append(port)  # Read the attribute only now: `note_connection` may have replaced the list meanwhile.
         return port
 
     def note_connection(self, connection: HasDescriptor) -> None:

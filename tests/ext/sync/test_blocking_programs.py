@@ -18,6 +18,7 @@ import pytest
 from _shop import PATIENCE, Shop, server
 
 import rpcnet
+from rpcnet.ext.sync._threads import _RecordingEnvironment
 
 HERE = Path(__file__).parent
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="needs fork and signals")]
@@ -279,3 +280,15 @@ finally:
         assert shop.next_event() == "cancelled"
         output, errors = process.communicate("\n", 4 * PATIENCE)
     assert output.split() == ["['2']", "KeyboardInterrupt", "['4']"], errors
+
+
+async def test_a_port_that_is_bound_while_a_tunnel_opens_is_recorded_for_a_fork(nursery):
+    async def note_tunnel():
+        environment.note_connection(tunnel)
+
+    environment = _RecordingEnvironment()
+    with socket.socket() as tunnel:
+        nursery.start_soon(note_tunnel)
+        port = await environment.bind("localhost:0")  # The lookup of the name lets the other task run.
+        port.close()
+    assert environment.ports == [tunnel, port]
