@@ -2,14 +2,16 @@
 
 Each task gets its own copy of the globals of the user's script, but ``caches.py`` lets cached functions keep their
 entries from task to task. That is only correct if an entry does not depend on one task's copy. So after a task has
-added entries, this file checks the cache. In four cases, each later task gets a new cache, which is always correct:
+added entries, this file checks the cache. A cached ``load_model(name)`` that only returns a new object passes. But in
+four cases, each later task gets a new, empty cache instead, which is always correct:
 
-* The task has changed something that the cached function uses. A cached ``setup()`` would otherwise be skipped by all
-  tasks but the first, and their globals would lack its effect.
-* An entry refers to a mutable object of the task. As a key, that object would never be found again. As a value, it
-  would not be the same object as the copy that a later task has.
-* An entry refers to a function of the script, which keeps the globals and the closure of the task that has made it.
-  The function's bytecode cannot prove that harmless, because any task may change those variables.
+* The task has changed a value that the cached function uses. For example, a cached ``setup()`` fills a global. If its
+  entry lasted, later tasks would skip ``setup()``, and their copies of that global would stay empty.
+* An entry refers to a mutable object of the task, such as one of its arguments. Later tasks have their own copies of
+  that object. So they would never find the entry if the object is its key, and would get a stale copy if it is its
+  value.
+* An entry refers to a function of the script. Later tasks that call this function would use the globals and the closure
+  of the task that has made the entry.
 * These checks take longer than the tasks that add entries, so the cache saves little.
 """
 
@@ -30,6 +32,7 @@ from .picklers import Pickler, has_identity
 from .references import kept_parts, reachable
 
 _MAX_ENTRY_OBJECTS = 100_000
+"""The most objects that a check follows from the entries of a cache."""
 
 
 class CacheUse:
@@ -38,11 +41,13 @@ class CacheUse:
     def __init__(self, *task: object) -> None:
         self._task = task
         self._globals = scopes.current.namespaces.get(scopes.MAIN, {})
+        """This task's copy of the script's globals."""
         self._before: list[tuple[Cache, object, int]] = []
         """Each cache, with this task's copy of its function, and its number of misses before the task."""
         for cache, function in scopes.current.caches.values():
-            cache.redirect(function)
+            cache.redirect(function)  # After a miss, the cache must call this task's copy.
             if cache.is_lasting and cache.state is None:
+                # Before the first task, record the digest with which later checks compare the function's values.
                 cache.state = _state_of(function)
             self._before.append((cache, function, cache.cached.cache_info().misses))
         self._values = self._globals.copy()
@@ -59,7 +64,7 @@ class CacheUse:
         lost = []
         for cache, function, misses in self._before:
             if cache.cached.cache_info().misses != misses:
-                cache.check_seconds += seconds
+                cache.check_seconds += seconds  # Checks may take as long in total as the tasks that add entries.
                 cache.is_lasting = cache.is_lasting and self._may_last(cache, function)
                 if seconds > SLOW_TASK and not cache.is_lasting and cache.cached.cache_info().currsize == 1:
                     lost.append(getattr(function, "__qualname__", ""))
@@ -92,7 +97,11 @@ class CacheUse:
 
 
 class _StatePickler(Pickler):
-    """Leaves out the globals of the initializer. Changes to them last, and they may hold connections."""
+    """Pickles a function for :func:`_state_of`, without the globals that the executor's initializer has set.
+
+    All tasks share those globals, so changes to them are not lost. They may also hold connections, which cannot be
+    pickled.
+    """
 
     def _reduce_function(self, function: FunctionType, reduced: Any) -> Any:
         for name in scopes.initialized.get(scopes.MAIN, ()):

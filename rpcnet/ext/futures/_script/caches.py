@@ -2,7 +2,8 @@
 
 Each task brings a new copy of the script's functions and globals. So a cached ``load_model()`` would run again for
 every task. Instead, the worker keeps the wrapper that holds the entries, and unpickling the function returns that same
-wrapper. A wrapper cannot be given another function, so it calls a ``partial``, which can::
+wrapper. But the wrapper must call each task's own copy of the function, and ``lru_cache`` offers no way to replace its
+function. So the wrapper calls a ``partial``, whose function can be replaced::
 
     wrapper from lru_cache  ->  partial ("target")  ->  load_model
     kept, with its entries      kept, and redirected    a new copy in each task
@@ -30,6 +31,7 @@ from . import scopes
 CachedFunction = type(functools.lru_cache(id))
 """The type of the wrappers from ``cache`` and ``lru_cache``, which has no public name."""
 MAX_CACHES = 64
+"""The most caches that a worker keeps."""
 
 
 class Version(NamedTuple):
@@ -81,6 +83,7 @@ def reduce_cache(cached: Any, version: Version | None) -> Any:
     the function itself, and passes them to :func:`_set_state`.
     """
     attributes = {name: value for name, value in vars(cached).items() if name != "cache_parameters"}
+    # The tuple has the form of `__reduce__`: (make, args, state, None, None, set_state).
     return _find, (version, cached.cache_parameters()), (version, attributes), None, None, _set_state
 
 
@@ -91,13 +94,15 @@ def _find(version: Version | None, parameters: dict[str, Any]) -> Any:
     cache = _caches.pop(version.address, None)
     is_new = cache is None or cache.version != version
     if cache is None or is_new or not cache.is_lasting:
-        # Start with no entries. A new version gets the chance to last, but a version that has failed a check does not.
+        # Start with no entries. The cache of a new version may last. If the same version has already failed a check in
+        # `cache_checks.py`, its cache is replaced for every task.
         cached = _find(None, parameters)
         cache = Cache(version, cached, cached.__wrapped__, is_lasting=is_new)
     _caches[version.address] = cache
     if len(_caches) > MAX_CACHES:
         del _caches[next(iter(_caches))]
-    # Register the cache with the task that is being loaded. `_set_state` replaces None with that task's function.
+    # Register the cache in the scope (the loaded globals and classes) of the task that is being loaded. `_set_state`
+    # replaces None with that task's copy of the function.
     scopes.current.caches[version.address] = cache, None
     return cache.cached
 

@@ -19,26 +19,20 @@ task. So they get pickles of their own, which travel with the function. Items re
 A supplement *continues* the function's pickle: both come from one pickler, and are loaded by one unpickler. They share
 pickle's *memo*, the table of the objects so far. So if ``area`` uses that dict too, the task gets only one dict.
 
-The rules of this file:
+Three rules keep a task correct:
 
-* An item has one supplement for all its classes that are not independent. Items with the same classes share their
-  supplement, and a task loads no unrelated supplement.
-* Several classes may read one large global. A supplement then continues the earlier supplement that has this global,
-  instead of repeating it.
+* An item has one supplement for all its classes that are not independent. Items with the same classes share it.
 * A task must get each definition only once, or ``is`` and dictionaries would tell the copies apart. So a definition
   that an item would bring a second time moves into the supplements.
-* As an exception, two independent pickles may contain the same definition. All subclasses of one base class contain
-  that base, and supplements for all their combinations would be too many.
-* Even a few classes have many combinations. So only the first supplements are *exact*, and later supplements have more
-  classes than their item needs. When no further pickle is allowed, the task is pickled as a whole, as by ``submit``.
-* A function in an item is pickled with that item. If its globals share a mutable object with the mapped function,
-  the task is pickled as a whole too.
+* If separate pickles would give a task two copies of a mutable object, or if no further pickle is allowed, the task is
+  pickled *as a whole*: the function together with the item, as by ``submit``.
 
-With ``keep_globals``, a worker loads a function once, and keeps it under the digest of its pickles. All classes and
-top-level functions of items then go into supplements, so that their globals are kept too. A worker loads all these
-supplements once, so each continues the previous one. :class:`RememberedFunctions` has the further rules.
+With the executor's option ``keep_globals``, a worker loads a function only once, and keeps it with its globals. That
+case is simpler: the classes and top-level functions of items are appended to the function's pickles
+(:meth:`FunctionPickler.include`), and the worker loads them all. :class:`RememberedFunctions` has the further rules.
 
-An *address* is the ``id()`` of an object in the user's program.
+Start reading at :meth:`ItemPickler.item`. An *address* is the ``id()`` of an object in the user's program (the
+*script*). A *namespace* is the dictionary of a module's globals.
 """
 
 from __future__ import annotations
@@ -71,7 +65,7 @@ _MAX_PICKLES = 64
 """How many supplements and independent classes a function may have."""
 _EXACT_SUPPLEMENTS = 16
 _EXACT_SUPPLEMENT_BYTES = 64 << 20
-"""Up to that number and this total size, a supplement has exactly the classes of its item."""
+"""Up to that number and this total size, supplements are exact; see :meth:`FunctionPickler.supplement_with`."""
 _MAX_SUPPLEMENT_BYTES = 512 << 20
 """The limit for all pickles of a function, because each call to a worker carries them all."""
 _LARGE_SUPPLEMENT_BYTES = 256 << 10
@@ -174,7 +168,10 @@ class FunctionPickler(TaskPickler):
         return self._numbers.setdefault(id(definition), (len(self._numbers), definition))[0]
 
     def include(self, definition: object) -> None:
-        """With ``keep_globals``: add a pickle with a definition, which all tasks then get, if there is room."""
+        """With ``keep_globals``: append a pickle with a definition, unless the function has too many pickles.
+
+        All tasks then get that definition, and the worker keeps its globals too.
+        """
         if not self._room:
             return
         self._room -= 1
@@ -189,7 +186,13 @@ class FunctionPickler(TaskPickler):
             raise
 
     def add(self, cls: type) -> None:
-        """Give a class an independent pickle, or else mark it for supplements. Without room, do nothing."""
+        """Give a class an independent pickle if it uses no mutable global, and else mark it for supplements.
+
+        If the function has too many pickles already, do nothing.
+
+        Two independent pickles may contain the same definition, as an exception to the rule of one copy. All subclasses
+        of one base class contain that base, and supplements for all their combinations would be too many.
+        """
         if not self._room:
             return
         pickler = _IndependentPickler(self)
@@ -216,7 +219,12 @@ class FunctionPickler(TaskPickler):
         )
 
     def supplement_with(self, definitions: Iterable[object]) -> _Supplement | None:
-        """Return an existing or new supplement that contains some definitions; None if there is no room for it."""
+        """Return an existing or new supplement that contains some definitions; None if there is no room for it.
+
+        A task should load no class that it does not need. So the first supplements are *exact*: they are made for just
+        the classes of one item. But even a few classes have many combinations. So each later supplement contains all
+        classes so far, and serves many items.
+        """
         wanted = frozenset(definitions)
         if wanted in self._supplements:
             return self._supplements[wanted]
@@ -241,7 +249,11 @@ class FunctionPickler(TaskPickler):
         return supplement
 
     def _shortest_supplement(self, wanted: frozenset[object]) -> tuple[Pickle, _Supplement]:
-        """Pickle definitions after the function, or after an earlier supplement that has most of their data."""
+        """Pickle some definitions as a supplement, in the shorter of two ways.
+
+        Usually, a supplement directly continues the function. But several classes may read one large global. If an
+        earlier supplement has that global, the new supplement continues the earlier one, instead of repeating the data.
+        """
         pickled, alone = self._pickle_supplement(wanted)
         # A supplement of similar size probably has the same large global. A much larger supplement would make the task
         # load data that it does not need.
@@ -315,12 +327,13 @@ class FunctionPickler(TaskPickler):
         self.result = FunctionPickles((*earlier, pickled), size + pickled.size, digest, independent)
         return len(earlier)
 
-    # --- The hooks of `TaskPickler`
+    # --- The methods that `TaskPickler` calls while it pickles, and that this class overrides
 
     def _forget_values(self) -> None:
         """Keep the memo, so that the next pickle continues this one."""
 
     def _shares(self, namespace: Namespace) -> bool:
+        """Make the functions from any module use one dictionary of globals in all pickles of a task."""
         return True
 
     def _choose_globals(self, namespace: Namespace, variables: Namespace) -> Namespace:
@@ -349,6 +362,7 @@ class FunctionPickler(TaskPickler):
 
 
 def _content(cell: CellType) -> object:
+    """Return the value of a closure variable, or ``_MISSING`` if it has none."""
     try:
         return cell.cell_contents
     except ValueError:
@@ -362,6 +376,7 @@ class ItemPickler(TaskPickler):
         super().__init__(function.contents, in_files=function.in_files)
         self.function = function
         self._is_kept = function.result.digest is not None
+        """Whether the executor has ``keep_globals``."""
         # The remaining attributes describe the current item.
         self._supplemented: list[object] = []
         """The definitions that need a supplement."""
@@ -409,6 +424,7 @@ class ItemPickler(TaskPickler):
         return repeated
 
     def _number(self, definition: Any, closure: Iterable[CellType]) -> None:
+        """Record that a definition goes into the item's own pickle. It needs no number: no other pickle uses it."""
         self._own[id(definition)] = definition
 
     def _whole(self, args: object) -> Item:
@@ -419,7 +435,7 @@ class ItemPickler(TaskPickler):
     def _reduce_definition(self, value: Any) -> Reduced:
         """Refer to a definition by its number if the function's pickles can provide it. Otherwise pickle it here."""
         if id(value) in self.contents.imported:
-            return NotImplemented
+            return NotImplemented  # Workers can import it, so pickle only writes its name.
         with self.function.lock:
             if id(value) in self.function.included or self._leave_to_function(value):
                 return scopes.definition, (self.function.number_of(value),)
@@ -433,6 +449,7 @@ class ItemPickler(TaskPickler):
             if self._is_for_all_items(value):
                 function.include(value)
             return address in function.included
+        # Decide how a class travels when the first item needs it. Then record what the current item depends on.
         is_new = address not in function.supplemented and address not in function.independent
         if is_new and self._is_for_all_items(value):
             function.add(value)
@@ -450,6 +467,7 @@ class ItemPickler(TaskPickler):
         return (isinstance(value, type) or (self._is_kept and is_top_level)) and is_definition(value)
 
     def _shares(self, namespace: Namespace) -> bool:
+        """Return whether the function's pickles use a namespace too, so that the task needs one dictionary for it."""
         return id(namespace) in self.function.globals
 
     def _choose_globals(self, namespace: Namespace, variables: Namespace) -> Namespace:
@@ -466,7 +484,11 @@ class ItemPickler(TaskPickler):
         self._shares_objects = bool(self._globals) and self._may_share_objects()
 
     def _may_share_objects(self) -> bool:
-        """Return whether the task could get two copies of one object, because its item has mutable globals."""
+        """Return whether the task could get two copies of one object.
+
+        A function in an item is pickled with that item, and so are its globals. If those are mutable, they may lead to
+        an object that the pickles of the mapped function contain too.
+        """
         objects = self.memo.copy()  # By address: the index in the memo, and the object.
         groups: list[set[int]] = []  # The addresses in each class of the item's supplement.
         for definition in self._supplemented:
@@ -484,7 +506,7 @@ class ItemPickler(TaskPickler):
 
 
 class _NotIndependent(Exception):
-    pass
+    pass  # Ends the pickling of a class that turns out to use a mutable global.
 
 
 class _IndependentPickler(TaskPickler):
@@ -536,12 +558,14 @@ def _owners(function: Any) -> Iterator[object]:
 class RememberedFunctions:
     """What an executor with ``keep_globals`` knows of its latest functions. Any thread may use it.
 
-    * ``first.train`` and ``second.train`` have equal pickles if the two objects are equal. A worker must still keep
-      them apart, because tasks may change them. So the digest of a function includes an *identity*: a serial number
-      for the objects that the function is bound to.
-    * ``submit`` reuses the pickle of a large function. It then misses only what a forked pool misses too: changes in
-      place to globals. Whatever a forked pool would pickle for each task, such as the arguments of a ``partial``, is
-      compared each time.
+    A worker keeps a function under the digest of its pickles. This class has two jobs:
+
+    * It tells equal functions apart. ``first.train`` and ``second.train`` have equal pickles if the two objects are
+      equal. A worker must still keep both, because tasks may change them. So the digest of a function includes an
+      *identity*: a serial number for the objects that the function is bound to.
+    * It lets ``submit`` reuse the pickle of a large function. The function is pickled again if the script has assigned
+      to one of its globals, or if the data that it is bound to has changed, such as the arguments of a ``partial``.
+      Only changes in place to globals are missed, as they are by a forked pool.
     """
 
     def __init__(self) -> None:
@@ -591,4 +615,5 @@ class RememberedFunctions:
 
 
 def _addresses(values: Iterable[object]) -> bytes:
+    """Return a key that identifies some objects by their addresses."""
     return repr([*map(id, values)]).encode()

@@ -1,8 +1,12 @@
 """How the global random generators of ``random`` and numpy travel from the user's program to a worker.
 
-Functions and objects refer to them unnoticed, as after ``from random import gauss``. A copy would give every task the
-same numbers, so such a reference means the worker's own generator. But a program that passes the generator itself as an
-argument wants its state, as scikit-learn does after ``numpy.random.seed``. That task gets a copy, as in any pool.
+``random`` and ``numpy.random`` each have one hidden generator object, to which their functions are bound. A task can
+refer to such a *global generator* in two ways:
+
+* Indirectly, as after ``from random import gauss``. If pickle copied the generator, every task would draw the same
+  numbers. So the reference loads as the worker's own global generator (:func:`reduce_by_name`).
+* As an argument, as scikit-learn passes it after ``numpy.random.seed``. Then the program wants the generator's state.
+  So the argument is replaced with a copy before the task is pickled (:class:`GeneratorCopies`), as in any other pool.
 """
 
 from __future__ import annotations
@@ -34,7 +38,7 @@ def _module_of(value: object) -> str | None:
 
 
 def reduce_by_name(value: object) -> Any:
-    """Reduce a global generator to a reference to the worker's own. Return ``NotImplemented`` for any other value."""
+    """Return how to pickle a global generator by name, in the form of ``__reduce__``; else ``NotImplemented``."""
     module = _module_of(value)
     return NotImplemented if module is None else (_global_generator, (module,))
 
@@ -49,6 +53,7 @@ class GeneratorCopies:
 
     def __init__(self) -> None:
         self._memo: dict[int, Any] = {}
+        """The memo of ``deepcopy``, which maps each generator to its copy."""
 
     def of(self, value: object) -> Any:
         """Return a copy of a global generator, and any other value as it is."""

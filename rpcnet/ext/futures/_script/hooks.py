@@ -18,27 +18,18 @@ attributes, and only then sets them. In between, the class is *open*. That is a 
 
 Loading ``is_known`` loads its global ``KNOWN``, and so hashes a ``Point`` while the class has no ``__hash__`` yet.
 The methods that unpickling an instance may call are the *hooks* of a class: ``__new__``, ``__setstate__``, ``__hash__``
-and ``__eq__``. A worker creates each class only once, and later pickles set its attributes again. So the solution is to
-load the same pickles several times (:func:`with_complete_classes`), and to stop at the first *attempt* that is right:
+and ``__eq__``.
 
-1. ``_Attempt``, for a new class. If instances were loaded without its hooks, the load starts again.
-2. ``_Attempt``, for a class from an earlier load. The class gets its new hooks before its other attributes, because the
-   old hooks read the globals of another task. This is almost always the last attempt.
-3. ``_Draft``. Hooks can also run too early: they may call a function that is not complete yet, or hash an object that
-   still waits for its attributes. Then the pickles are loaded without running any hook, just to get complete hooks.
-4. ``_AfterDraft`` loads with the hooks of the draft. An object that still lacks its attributes is *blank*, and cannot
-   be hashed. It gets a provisional hash.
-5. ``_AfterDraft`` runs once more if a hash was wrong. Each blank object now gets the final hash of its previous copy.
+A worker creates each class only once, and later pickles only set its attributes again. So the solution is to load the
+same pickles twice (:func:`with_complete_classes`). Each load is called an *attempt*. In the example:
 
-Each hash that is computed while its class is open is checked after the load, because a set would silently fail to find
-an object that was inserted with a wrong hash.
+1. The first attempt creates ``Point``, and fills ``KNOWN`` with a wrong hash. When the class has got its attributes,
+   the attempt raises ``_LoadAgain``.
+2. The second attempt finds the class with its hooks, so ``KNOWN`` is right. Later tasks need only this attempt.
 
-Known limits:
-
-* A ``__reduce__`` that calls the constructor fails. Other methods that a hook calls have the previous task's globals.
-* The hooks of a draft use the draft's globals, whose instances may be incomplete. Loading fails if the hooks read those
-  instances, and can fail if they call ``super().__hash__()``.
-* Loading can also fail if a hash depends on the address of an attribute, or on the object whose set holds the instance.
+A set would silently fail to find an object that was inserted with a wrong hash. So each hash that is computed while its
+class is open is checked after the load. If that check or a hook fails, the rare cases in ``_Draft`` and ``_AfterDraft``
+apply. The pickles report to the current attempt through the three functions at the end of this file.
 """
 
 from __future__ import annotations
@@ -56,9 +47,15 @@ _complete_classes: weakref.WeakSet[type] = weakref.WeakSet()
 
 
 def with_complete_classes(load: Callable[..., _T], *args: object) -> _T:
-    """Return ``load(*args)``, which unpickles something, and repeat that call as the top of this file describes.
+    """Return ``load(*args)``, which unpickles something, and repeat that call if a class lacked its hooks.
 
     Each new class can cause one repetition, and a draft causes up to three.
+
+    Known limits:
+
+    * A ``__reduce__`` that calls the constructor fails, because ``__init__`` is not a hook.
+    * If a hook calls another method, that method still has the globals of the previous task.
+    * Loading can fail if a hash depends on the address of an attribute, or on the object whose set holds the instance.
     """
     classes: list[type] = []  # Keeps the garbage collector from taking new classes between the attempts.
     while True:
@@ -73,10 +70,12 @@ def with_complete_classes(load: Callable[..., _T], *args: object) -> _T:
             if attempt.open_classes:  # A hook may have run too early.
                 break
             raise
+    # The hooks have run too early. Get complete hooks from a draft, and load with those.
     _Draft(classes).run(load, args)
     attempt = _AfterDraft(classes, [])
     with suppress(_WrongHash):
         return attempt.run(load, args)
+    # A provisional hash was wrong. Load once more, with the final hashes that the previous attempt has revealed.
     return _AfterDraft(classes, attempt.real_hashes()).run(load, args)
 
 
@@ -114,14 +113,17 @@ class _Attempt:
         return loaded
 
     def open(self, cls: Any, hook_names: list[str], *, needs_stand_ins: bool) -> None:
-        """Prepare a class whose attributes are about to be loaded."""
+        """Prepare a class whose attributes are about to be loaded; see :func:`open_class` for the arguments."""
         if cls in _complete_classes:
             self._note_hashes(cls)
         elif needs_stand_ins:
             _set_stand_ins(cls, hook_names)
 
     def renew(self, cls: type, hooks: dict[str, Any]) -> None:
-        """Handle the new hooks of an open class, which are loaded before its other attributes."""
+        """Give a class from an earlier load its new hooks, before its other attributes are loaded.
+
+        The old hooks must not be used, because they read the globals of another task.
+        """
         if cls in _complete_classes:
             _set_hooks(cls, hooks)
             self._note_hashes(cls)
@@ -149,11 +151,17 @@ class _Attempt:
             cls.__hash__ = noted_hash
 
     def _hash(self, own_hash: Callable[[object], int], instance: object) -> int:
+        """Compute the hash of an instance of an open class. ``own_hash`` is the class's real ``__hash__``."""
         return own_hash(instance)
 
 
 class _Draft(_Attempt):
-    """Runs no hook of an open class. The functions that it loads are complete, but its instances may be wrong."""
+    """An attempt whose only purpose is to give the classes complete hooks. Its result is thrown away.
+
+    A hook can run too early: it may call a function that is not completely loaded yet, or hash an object that still
+    waits for its attributes. So a draft runs no hook of an open class. The functions that it loads are complete, but
+    its instances may be wrong.
+    """
 
     def open(self, cls: Any, hook_names: list[str], *, needs_stand_ins: bool) -> None:
         for name in self.open_classes[cls]:
@@ -164,14 +172,21 @@ class _Draft(_Attempt):
             cls.__hash__ = object.__hash__
 
     def renew(self, cls: type, hooks: dict[str, Any]) -> None:
-        """Keep the stand-ins."""
+        """Do not install the hooks yet, because none may run while the class is open."""
 
     def replace_early_instances(self) -> None:
         """Leave that to the next attempt."""
 
 
 class _AfterDraft(_Attempt):
-    """Loads with the hooks of the previous attempt.
+    """Loads with the hooks of the previous attempt, which are complete.
+
+    An object that still lacks its attributes is *blank*, and its real hash cannot be computed yet. After a draft, such
+    an object gets a provisional hash. If that turns out to be wrong, a last attempt gives each blank object the final
+    hash that its copy had in the attempt before.
+
+    The hooks of a draft use the draft's globals, whose instances may be incomplete. So loading fails if the hooks read
+    those instances, and can fail if they call ``super().__hash__()``.
 
     Args:
         classes: a list to which the loaded classes are added, to keep them alive.
@@ -236,7 +251,7 @@ def _set_hooks(cls: type, hooks: dict[str, Any]) -> None:
 
 
 def _set_stand_ins(cls: Any, hook_names: list[str]) -> None:
-    """Give a class without its hooks placeholders, so that pickle can create its instances without an error."""
+    """Give a class *stand-ins*: placeholders for its missing hooks, with which pickle can create instances of it."""
     if "__new__" in hook_names and issubclass(cls, tuple):
         cls.__new__ = staticmethod(lambda kind, *fields: tuple.__new__(kind, fields))
     if "__setstate__" in hook_names and "__slots__" in vars(cls):
@@ -264,7 +279,10 @@ def renew_hooks(cls: type, hooks: dict[str, Any]) -> None:
 
 
 def close_class(cls: type, *, has_instances: bool) -> None:
-    """Note that a class has got all its attributes. ``has_instances`` says whether those have led to its instances."""
+    """Note that a class has got all its attributes.
+
+    ``has_instances`` says whether loading those attributes has also loaded instances of the class.
+    """
     attempt = _current()
     attempt.open_classes.pop(cls, None)
     attempt.classes.append(cls)

@@ -4,7 +4,8 @@ It also adopts two settings of the user's program (the *script*): the recursion 
 
 An initializer typically sets a global, such as ``model = load()``. But each task brings a new copy of the script's
 globals, in which ``model`` is still None. So the worker compares all variables before and after the initializer. Those
-that were assigned or changed in place go to ``scopes.initialized``, and replace the copies that tasks bring.
+that were assigned or changed in place are stored in the dictionary ``scopes.initialized``. When a task is loaded, they
+replace the copies that it brings.
 """
 
 from __future__ import annotations
@@ -25,15 +26,17 @@ from .picklers import Contents, ResultPickler, TaskPickler
 from .type_hints import despite_annotations
 
 _USUAL_DECIMALS = decimal.Context(28, decimal.ROUND_HALF_EVEN, -999_999, 999_999)
+"""Python's default context. Only the settings that differ from it are sent."""
 
 
 def pickled_initializer(initializer: object, args: Iterable[object], contents: Contents) -> list[bytes]:
-    """Return the parts of a message for :class:`Initializer`, in the script."""
+    """In the script: return the parts of the message from which a worker creates its :class:`Initializer`."""
     if initializer is not None and not callable(initializer):
         raise TypeError("initializer must be a callable")
     call = initializer, () if initializer is None else tuple(args)
     decimals = {name: getattr(decimal.getcontext(), name) for name in ("prec", "rounding", "Emin", "Emax")}
     changed = {name: value for name, value in decimals.items() if value != getattr(_USUAL_DECIMALS, name)}
+    # `despite_annotations` calls the pickler. If that fails, it tries again with unpicklable annotations as text.
     pickled = despite_annotations(TaskPickler(contents).pickled, call).for_sending(in_files=False)
     return list(map(bytes, pack([pickled], (changed, sys.getrecursionlimit()))))
 
@@ -46,6 +49,7 @@ class Initializer:
         sys.setrecursionlimit(max(recursion_limit, sys.getrecursionlimit()))
         for name, value in decimals.items():
             setattr(decimal.getcontext(), name, value)
+        # Unpickling puts the script's globals, classes and functions into the current *scope*. Keep this scope.
         scopes.current = scopes.initial = scopes.Scope()
         self._function: Callable[..., object] | None
         self._function, self._args = pickled.load(copies=True)
@@ -84,6 +88,8 @@ class _Snapshot:
 
 
 class _Content(NamedTuple):
+    """A summary of a value's pickle, which shows whether the value has been changed in place."""
+
     size: int
     digest: object
 
@@ -91,7 +97,8 @@ class _Content(NamedTuple):
 def _variables() -> Iterator[tuple[str, str, object]]:
     """Yield the initializer's globals, and the attributes of its classes and functions, as ``(owner, name, value)``.
 
-    The owner is a key of ``scopes.initialized``. Lambdas, local functions and special attributes are left out.
+    The owner is ``scopes.MAIN`` for a global, the unique id of a class, or the qualified name of a function. Lambdas
+    and local functions, which have "<" in their names, are left out. So are special attributes such as ``__doc__``.
     """
     scope = scopes.initial
     owners: dict[str, Mapping[str, object]] = {scopes.MAIN: scope.namespaces.get(scopes.MAIN, {})}
@@ -106,7 +113,10 @@ def _variables() -> Iterator[tuple[str, str, object]]:
 
 
 def _content(owner: str, value: object, max_bytes: float = math.inf) -> _Content | None:
-    """Return something that differs once a value has been changed in place; None for code, which is not compared."""
+    """Return the summary of a value, or None for code, which is not compared.
+
+    If the pickle fails or exceeds ``max_bytes``, the summary differs from all others, so the value counts as changed.
+    """
     is_method = owner != scopes.MAIN and hasattr(type(value), "__get__")
     if isinstance(value, (ModuleType, type, FunctionType, CachedFunction)) or is_method or value is vars(builtins):
         return None

@@ -1,4 +1,8 @@
-"""The LRU cache for functions of an executor with ``keep_globals``. Workers and their program use the same limits."""
+"""An LRU cache for the functions that workers keep between tasks, if the executor has ``keep_globals=True``.
+
+A worker stores its loaded functions in such a cache. The user's program uses the same class, with the same limits, to
+remember what it has pickled and sent.
+"""
 
 from __future__ import annotations
 

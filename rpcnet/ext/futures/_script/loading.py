@@ -1,8 +1,12 @@
-"""In a worker: gives each task its function, as a new copy, or with ``keep_globals`` as the worker has kept it.
+"""In a worker: gives each task its function.
 
-A function arrives as several pickles (``functions.py``). The first has the function itself. *Supplements* and
-*independent* pickles have classes that only some tasks need. Loading fills a *scope* (``scopes.py``), which holds the
-task's copy of the globals and classes of the user's script. The rules of this file:
+By default, each task gets a new copy of the function and its globals (:class:`Copies`). If the executor has
+``keep_globals=True``, the worker loads the function once, and all its tasks share it (:class:`KeptFunction`). Loading
+fills a *scope* (``scopes.py``), which holds the loaded globals and classes of the user's script.
+
+A function arrives as several pickles (``functions.py``). The first has the function itself. The others have classes
+that only the arguments of some tasks need. A *supplement* is such a pickle that is loaded right after the function. An
+*independent* pickle is loaded when an argument refers to its class. The rules of this file:
 
 * Each copy of a function gets buffers of its own, because a task may change its arrays. Buffers in files are mapped
   again, so a task pays only for the pages that it uses.
@@ -28,10 +32,11 @@ from .kept import Kept
 from .scopes import Scope
 
 _COPIED_BYTES = 2 << 20
-"""Buffers up to this total are copied, not mapped. A task that writes to all of a mapping pays six times as much."""
+"""If a pickle's buffers have at most this total size, each task gets plain copies of them instead of copy-on-write
+mappings. For a task that writes to all its pages, a mapping costs six times as much as a copy."""
 _COLLECTED_BYTES = 8 << 20
-"""The garbage collector runs after kept functions of this size were dropped. Functions and their globals form cycles,
-and the collector by itself does not count bytes."""
+"""After kept functions of this total size were evicted, the garbage collector is run. Functions and their globals form
+cycles, which only the collector frees. It would not start by itself in time, because it counts objects, not bytes."""
 
 
 class _Source:
@@ -40,6 +45,7 @@ class _Source:
     def __init__(self, pickled: Pickle) -> None:
         self.pieces = pickled.pieces
         self.originals: Sequence[Original] = pickled.buffers
+        """The long buffers of the pickle, such as the data of arrays. Each can make private copies of itself."""
         if sum(original.size for original in self.originals) <= _COPIED_BYTES:
             self.originals = [Original(original.private(is_last=True), maps=False) for original in self.originals]
 
@@ -48,7 +54,7 @@ class _Source:
         return [aligned(original.private(is_last=is_last)) for original in self.originals]
 
     def load(self, supplements: Sequence[_Source] = (), *, is_last: bool = False) -> Any:
-        """Return the value, after loading the pickles that continue it."""
+        """Unpickle the value, and then its supplements. ``is_last`` means that no further copy will be needed."""
         buffers = self.buffers(is_last=is_last) if self.originals else []
         if len(self.pieces) == 1 and not supplements:
             return pickle.loads(self.pieces[0], buffers=buffers)  # noqa: S301 - from the worker's own script
@@ -72,9 +78,10 @@ class Copies:
         self._classes = {number: self._sources[position].load for number, position in independent}
         """By the number of each independent class: the function that loads it."""
         self.further_positions = range(1, len(pickles))
+        """The positions of all pickles but the function's own."""
         self.size = sum(pickled.size for pickled in pickles)
         self.copied_bytes = sum(original.copied_bytes for source in self._sources for original in source.originals)
-        """The most that each task but the last has to copy, because it is not mapped."""
+        """How many bytes may have to be copied for each task but the last, because they are not in mappable files."""
 
     def load(self, supplements: Sequence[int], *, is_last: bool) -> Callable[..., Any]:
         """Return the function in a new scope, which becomes the current one, with the supplements at some positions."""
@@ -93,12 +100,16 @@ class KeptFunction:
     def __init__(self, copies: Copies) -> None:
         self._function = copies.load(copies.further_positions, is_last=True)
         self.scope = scopes.current
+        # The arguments of a task add entries to these three dictionaries. Save them as the function alone has them.
         self._watched = dict(self.scope.watched)
         self._classes = dict(self.scope.classes)
         self._caches = dict(self.scope.caches)
 
     def load(self, supplements: Sequence[int], *, is_last: bool) -> Callable[..., Any]:
-        """Return the function, and make its scope current, without what the arguments of earlier tasks have added."""
+        """Return the function, and make its scope current, without what the arguments of earlier tasks have added.
+
+        The parameters are unused. They are there so that this method can be called like :meth:`Copies.load`.
+        """
         scope = scopes.current = self.scope
         scope.watched = self._watched.copy()
         scope.classes = self._classes.copy()
@@ -107,7 +118,11 @@ class KeptFunction:
 
 
 class KeptFunctions:
-    """The functions that one worker keeps. Only one is active, because they may bind the same class differently."""
+    """The functions that one worker keeps, by the digests of their pickles.
+
+    A class exists only once in a process, but two functions may each have brought their own attributes for it. So only
+    one function is *active*, and switching to another function restores that function's attributes on its classes.
+    """
 
     def __init__(self) -> None:
         self._functions = Kept[KeptFunction]()

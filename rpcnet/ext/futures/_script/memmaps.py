@@ -1,13 +1,12 @@
 """Pickles numpy arrays on memory-mapped files, whose data numpy itself would copy into each pickle stream.
 
-The *script* is the user's program, which submits the tasks. The rules of this file:
+The *script* is the user's program, which submits the tasks. A read-only array on such a file travels in one of two
+ways:
 
-* A read-only ``memmap`` travels like an ordinary array if it is within the size limit of a pickle. So tasks share
-  equal copies, and the script may rewrite the file while its tasks wait.
-* A larger ``memmap`` may not fit into memory. Its task holds the open file instead, and a worker on this machine maps
-  it.
-* A plain ``ndarray`` on a part of such a large file also travels as a range of the file. Read-only arrays are never
-  copied at submission, so a copy would give it no protection.
+* As a copy. A ``memmap`` within the size limit of a pickle (``MAX_BYTES``) is copied when its task is submitted, like
+  an ordinary array. So tasks can share equal copies, and the script may rewrite the file while its tasks wait.
+* As a *range* of its file: an offset and a size. A larger ``memmap`` may not fit into memory. So its task holds the
+  file open instead, and a worker on this machine maps that range.
 """
 
 from __future__ import annotations
@@ -31,10 +30,10 @@ from .reducers import Reduced
 
 
 class _Origin(NamedTuple):
-    """A line of ``/proc/self/maps``."""
+    """The file behind a mapping, from a line of ``/proc/self/maps``."""
 
     zero: int
-    """The address at which the start of the file would be."""
+    """The memory address that corresponds to offset 0 of the file. Subtracting it from an address gives an offset."""
     inode: int
     path: str
 
@@ -43,7 +42,10 @@ _origins: weakref.WeakKeyDictionary[mmap.mmap, _Origin] = weakref.WeakKeyDiction
 
 
 def is_shared_for_writing(array: Any, owner: Any) -> bool:
-    """Return whether a forked process would write to the script's array. ``owner`` is the object behind its memory."""
+    """Return whether an array is writable shared memory, so that a forked process could change it for the script.
+
+    ``owner`` is the object behind the array's memory. A task only gets a copy of such an array, so its writes are lost.
+    """
     if type(owner) is not mmap.mmap:
         return isinstance(owner, ctypes.Array) and hasattr(owner, "_wrapper")  # from multiprocessing.sharedctypes
     if not array.flags.writeable:
@@ -54,7 +56,10 @@ def is_shared_for_writing(array: Any, owner: Any) -> bool:
 
 
 def reduce_read_only(array: Any, mapping: mmap.mmap, stand_in: Callable[[FileRange], object]) -> Reduced:
-    """Reduce an array on a read-only mapping. ``stand_in`` returns what to pickle for a range of a file."""
+    """Return how to pickle an array on a read-only mapping, like ``__reduce__``; or ``NotImplemented`` for numpy's way.
+
+    ``stand_in`` returns the placeholder that is pickled for a range of a file.
+    """
     if array.nbytes < SHARED_BYTES or array.dtype.hasobject or not memoryview(mapping).readonly:
         return NotImplemented
 
@@ -69,12 +74,14 @@ def reduce_read_only(array: Any, mapping: mmap.mmap, stand_in: Callable[[FileRan
     is_memmap = hasattr(array, "mode")
     is_file_too_large = len(mapping) > _pickles.MAX_BYTES
     if is_file_too_large and ((is_dense and not is_memmap) or array.nbytes > _pickles.MAX_BYTES):
-        # The array travels as a range of its file.
+        # The array travels as a range of its file. So does a plain `ndarray` on a small part of such a file. A copy
+        # would not protect it from changes to the file, because read-only arrays are only copied when they are sent.
         origin = _origin(array, mapping)
         with suppress(OSError):
             buffer = stand_in(FileRange(OpenFile.at(origin.path, origin.inode), start - origin.zero, size))
     if buffer is None and is_dense and is_memmap:
-        # This view of the memory seems writable, so it is copied at submission like any array.
+        # The memmap travels as a copy. Only writable buffers are copied at submission, so wrap its memory in a view
+        # that claims to be writable.
         memory: Any = (ctypes.c_ubyte * size).from_address(start)
         memory.array = array  # Keeps the mapping alive.
         buffer = pickle.PickleBuffer(memory)

@@ -1,7 +1,8 @@
 """Finds the names that a function uses, also in the functions, classes and comprehensions inside it.
 
-A function that is pickled by value takes along only the globals that its bytecode names. cloudpickle finds most of
-them. This file adds those in nested class bodies, and resolves lazy imports. The executor's warnings use it too.
+A function that workers cannot import is pickled with its code, and with only those globals that its bytecode names.
+cloudpickle finds most of them. This file adds the globals that class bodies inside the function read, and resolves lazy
+imports. The executor's warnings use it too.
 """
 
 from __future__ import annotations
@@ -17,9 +18,11 @@ from functools import lru_cache
 from types import CodeType, FunctionType
 
 LAZY_IMPORT: type | None = getattr(types, "LazyImportType", None)
+"""The type of the placeholder that ``lazy import`` binds to a name; None before Python 3.15."""
 _LOADS_IN_CLASSES = ("LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS")
+"""The opcodes with which a class body reads a name that may be a global."""
 _IMPLICIT = ("__name__", "__annotations__")
-"""The compiler makes class bodies read these."""
+"""The compiler makes class bodies read these names. They count as assigned, so that they are not taken for globals."""
 
 
 def names_in(code: CodeType) -> Iterator[str]:
@@ -30,7 +33,10 @@ def names_in(code: CodeType) -> Iterator[str]:
 
 @lru_cache(maxsize=1024)
 def globals_of_class_bodies(code: CodeType) -> tuple[str, ...]:
-    """Return the names that class bodies may read before they assign them. cloudpickle overlooks these globals."""
+    """Return the names that class bodies may read before they assign them. cloudpickle overlooks these globals.
+
+    For example, ``LIMIT`` is such a name if the function contains ``class Config: size = LIMIT``.
+    """
     names = []
     for inner_code in _with_nested(code):
         # Newer Pythons evaluate the annotations of a class in a separate function, which counts as its body here.
@@ -66,6 +72,7 @@ def resolve_lazy_imports(function: FunctionType) -> None:
 
 
 def _with_nested(code: CodeType) -> Iterator[CodeType]:
+    """Yield a code object, and the code of all functions, classes and comprehensions inside it."""
     yield code
     for constant in code.co_consts:
         if isinstance(constant, CodeType):

@@ -24,10 +24,16 @@ from . import type_hints
 from .scopes import make_class, own_classes
 
 Reduced: TypeAlias = Any
+"""What ``__reduce__`` returns: ``(make, args)``, or ``(make, args, state, None, None, set_state)``. Loading runs
+``value = make(*args)``, then loads ``state``, and then runs ``set_state(value, state)``."""
 SINGLE_DISPATCH_CODE: CodeType = typing.cast("Any", functools.singledispatch(id)).__code__
+"""All functions from ``singledispatch`` have this code, by which they can be recognized."""
 _SIMPLE_BASES: tuple[Any, ...] = (object, int, float, str, bytes)
+"""The data types of enums whose members :func:`_new_member` can rebuild."""
 _HOOKS = ("__new__", "__setstate__", "__hash__", "__eq__")
+"""The methods of a class that unpickling one of its instances may call."""
 _DISPATCH_ATTRIBUTES = ("register", "dispatch", "registry", "_clear_cache")
+"""The attributes that ``singledispatch`` itself adds to its function, and so creates again in the worker."""
 _PYDANTIC_COMPLETE = "__pydantic_complete__"
 _REUSING_PYDANTIC_CORES = ("2.33.0", "2.33.1")
 """The versions of pydantic-core in pydantic 2.11.0 to 2.11.3. If a model is marked as complete, they ignore a pickled
@@ -35,7 +41,7 @@ validator, and reuse the validator that the model's class already has."""
 
 
 class ReducedClass(NamedTuple):
-    """A class that is pickled by value."""
+    """A class that is pickled *by value*: with all its attributes, because the receiver cannot import it."""
 
     key: str
     """cloudpickle's unique id for the class, which is the same in all processes."""
@@ -43,12 +49,16 @@ class ReducedClass(NamedTuple):
     """The function that creates the class without its attributes, and its arguments."""
     set_state: Callable[[Any, Any], object]
     state: Any
+    """The attributes, which ``set_state(cls, state)`` sets on the empty class."""
     hooks: dict[str, Any]
-    """The attributes that loading an instance may use."""
+    """The methods from ``_HOOKS`` that the class defines, by name."""
 
 
 def corrected_class(cls: type, reduced: Reduced, can_travel: Callable[[object], bool]) -> ReducedClass:
-    """Add slots, and the attributes and aliases of an enum's members, to what cloudpickle has made of a class."""
+    """Correct the tuple ``reduced``, which cloudpickle has made of a class, for enums, slots and pydantic models.
+
+    ``can_travel`` returns whether a value can be pickled.
+    """
     # cloudpickle's `args` are (metaclass, name, bases, body, ..., key, extra). Its state begins with the attributes.
     make, args, state, _, _, set_state = reduced
     body = args[3]  # The namespace with which the empty class is created.
@@ -82,7 +92,11 @@ def corrected_class(cls: type, reduced: Reduced, can_travel: Callable[[object], 
 
 
 def _make_model(key: str, make: Callable[..., type], args: tuple[Any, ...]) -> type:
-    """Create the class of a pydantic model, and keep it from reusing its first validator, which knows no fields."""
+    """Create the class of a pydantic model, so that it will use the validator from its pickle.
+
+    The class is created empty, so pydantic first gives it a validator that knows no fields. Some versions would reuse
+    that validator. ``own_classes`` has the original classes of this process, which must not be changed.
+    """
     cls = make_class(key, make, args)
     version = getattr(sys.modules.get("pydantic_core"), "__version__", None)
     if version in _REUSING_PYDANTIC_CORES and key not in own_classes:
@@ -95,12 +109,14 @@ def _enum_body(cls: type[enum.Enum]) -> dict[str, Any]:
 
     The enum's own ``__new__`` and ``__init__`` must not run, because the arguments from its definition are lost.
     """
-    base = vars(cls)["_member_type_"]
+    base = vars(cls)["_member_type_"]  # The data type of the members, such as `int`; `object` if there is none.
     values = {name: member._value_ for name, member in cls.__members__.items()}
+    # `enum` stores the `__new__` from a class body under the name `__new_member__`.
     makers = [parent for parent in cls.__mro__ if "__new_member__" in vars(parent) and parent.__module__ != "enum"]
     if not makers or base not in _SIMPLE_BASES:
         return values
-    # The enum has its own `__new__`, so a member's data may differ from its value. `_new_member` restores both.
+    # The enum has its own `__new__`, so a member's data may differ from its value: the member may be the int 1, but
+    # have the value "low". Each entry of the body then has the arguments with which `_new_member` restores both.
     members = cls.__members__.items()
     data = {name: (values[name], base, () if base is object else base.__getnewargs__(item)) for name, item in members}
     return {"__new__": _new_member, "__init__": _skip_init, **data}
@@ -117,7 +133,10 @@ def _skip_init(*_: object) -> None:
 
 
 def _own_attributes(member: enum.Enum, can_travel: Callable[[object], bool]) -> dict[str, Any]:
-    """Return the attributes that the program has given a member, which excludes those like ``_value_``."""
+    """Return the attributes that the program has given a member, if they can be pickled.
+
+    Names that begin and end with an underscore, such as ``_value_``, belong to ``enum`` itself.
+    """
     attributes = {
         name: value for name, value in vars(member).items() if name == "__doc__" or name[0] + name[-1] != "__"
     }
@@ -125,6 +144,7 @@ def _own_attributes(member: enum.Enum, can_travel: Callable[[object], bool]) -> 
 
 
 def _set_enum_state(cls: type[enum.Enum], state: tuple[Any, ...]) -> None:
+    """Complete an enum: first the class, with cloudpickle's ``set_state``, and then the attributes of its members."""
     set_state, rest, members = state
     set_state(cls, rest)
     for name, attributes in members.items():
@@ -134,7 +154,7 @@ def _set_enum_state(cls: type[enum.Enum], state: tuple[Any, ...]) -> None:
 def _code(code: CodeType) -> Reduced:
     """Reduce code with the name of its file, which cloudpickle drops and a traceback needs."""
     try:
-        # Format 2 gives equal bytes for equal code. Later formats depend on reference counts.
+        # Version 2 of marshal's format gives equal bytes for equal code. Later versions depend on reference counts.
         return _loaded_code, (marshal.dumps(code, 2),)
     except ValueError:  # Format 2 has no slices, which are constants since Python 3.14.
         return _code_with, (code.replace(co_consts=()), code.co_consts)
@@ -148,12 +168,14 @@ def _code_with(code: CodeType, constants: tuple[object, ...]) -> CodeType:
 def _loaded_code(data: bytes) -> CodeType:
     """Return code that all tasks share, so that each does not have to build and specialize it again."""
     code: CodeType = marshal.loads(data)  # noqa: S302 - from a pickle, which could run anything
+    # On a host that has the script's files in another directory, the code must name its file there.
     return in_file(code, paths.on_host(code.co_filename)) if paths.tree else code
 
 
 def single_dispatch(function: Any) -> Reduced:
     """Reduce a function from ``functools.singledispatch``, whose closure has weak references."""
     attributes = {name: value for name, value in vars(function).items() if name not in _DISPATCH_ATTRIBUTES}
+    # `id` is only a placeholder for the default implementation, which `_set_dispatch_state` registers.
     return functools.singledispatch, (id,), (dict(function.registry), attributes), None, None, _set_dispatch_state
 
 
@@ -166,6 +188,7 @@ def _set_dispatch_state(function: Any, state: tuple[dict[type, Any], dict[str, A
 
 
 def _cached_property(value: Any) -> Reduced:
+    """Reduce a ``cached_property`` without its lock, which it has before Python 3.12, and which cannot be pickled."""
     return type(value), (value.func,), {name: item for name, item in vars(value).items() if name != "lock"}
 
 
@@ -175,3 +198,4 @@ BY_TYPE: dict[type, Callable[[Any], Reduced]] = {
     functools.cached_property: _cached_property,
     **type_hints.REDUCERS,
 }
+"""The reducers for the instances of exactly these types."""

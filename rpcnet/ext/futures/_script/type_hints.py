@@ -3,10 +3,12 @@
 Functions and classes of the user's script *travel* to workers by value, that is, pickled with all their attributes.
 The rules of this file:
 
-* Libraries such as pydantic do read annotations. So an annotation travels as an object if it can.
+* An annotation travels as an object if it can, because libraries such as pydantic do read annotations.
 * An annotation that cannot be pickled travels as text, as with ``from __future__ import annotations``. Testing each
-  annotation would slow down all programs, so that happens only in a second attempt, after a pickle has failed.
-* From Python 3.14 on, annotations are evaluated when they are read, and may name what only a type checker imports.
+  annotation would slow down all programs. So :func:`despite_annotations` first pickles everything unchanged. Only if
+  that fails does it make a *second attempt*, in which each annotation is tested.
+* From Python 3.14 on, annotations are evaluated when they are read. That fails if they name something that only a type
+  checker imports. Such names travel as forward references.
 """
 
 from __future__ import annotations
@@ -143,6 +145,7 @@ def _reduce_alias(alias: Any) -> Any:
     except NameError as error:  # The value names something that only a type checker imports. Use that name as text.
         value = error.name
     if alias.__type_params__:
+        # A generic alias. If it is recursive, its value travels as text.
         if _contains(value, alias):
             value = repr(value)  # The constructor needs the value before the alias exists.
         return partial(alias.__class__, type_params=alias.__type_params__), (alias.__name__, value)
@@ -153,6 +156,7 @@ def _reduce_alias(alias: Any) -> Any:
 
 
 def _contains(hint: object, alias: object) -> bool:
+    """Return whether a type hint uses a generic alias, as ``list[Tree[T]]`` uses ``Tree``."""
     return typing.get_origin(hint) is alias or any(_contains(inner, alias) for inner in typing.get_args(hint))
 
 
