@@ -1,6 +1,12 @@
-"""The project's files, for tasks on hosts.
+"""Deals with the files of the user's program (the *script*) when its tasks run on other hosts.
 
-In a worker, ``paths.py`` and ``texts.py`` translate paths into the mirror, and ``watch.py`` notes which files tasks
-use. In the script, ``strays.py`` warns where those are not the script's, and ``outputs.py`` where a mirror is not
-enough. ``files.py`` connects the dispatcher with ``_hosts/mirror/``, and ``parcels.py`` has the outcomes that wait.
+With ``mirror=``, each host has a copy of some of those files, called the *mirror*, and its changes come back.
+
+* In a worker, ``paths.py`` and ``texts.py`` translate the script's paths into paths of that copy.
+* In a worker, ``watch.py`` notes which files tasks use, in the form that ``accesses.py`` defines. ``announcer.py``
+  tells the mirror which files they change.
+* In the script, ``strays.py`` warns if a task has used other files than it would on the script's machine.
+  ``outputs.py`` warns of two cases in which a mirror is not enough.
+* In the script, ``files.py`` connects the executor with the code that copies files (``_hosts/mirror/``).
+  ``parcels.py`` holds the outcomes of tasks until their files are back.
 """

@@ -3,7 +3,7 @@
 A task may read a file that exists only on the machine of the *script* (the user's program), or write a file that stays
 on the host. To warn of that, the worker (``watch.py``) reports each :class:`Access` with a :func:`fingerprint` of what
 it has found. The script (``strays.py``) takes the fingerprint of its own file, and compares the two. The *mirror* is
-the set of files from ``mirror=``, which are copied in both directions.
+the set of files from ``mirror=``, which are copied in both directions. The *project* is the script's own directories.
 """
 
 from __future__ import annotations
@@ -20,9 +20,11 @@ from typing import NamedTuple
 from rpcnet._hosts.record_locks import RecordLocks, open_keeping_locks
 
 LOCKED = "locked"
-"""The fingerprint of a file that cannot be compared."""
+"""The fingerprint of a file that has a record lock, and so is not read for a comparison."""
 _COMPARED_BYTES = 64 << 10
+"""How much of each end of a file goes into its fingerprint."""
 _COMPARED_NAMES = 10_000
+"""A directory with this many entries counts as huge."""
 
 
 class Use(enum.Enum):
@@ -58,14 +60,15 @@ class Access(NamedTuple):
 
 
 class FileReport(NamedTuple):
-    """The files that a chunk of tasks has used. It travels in the reply of that chunk."""
+    """The files that a chunk (the tasks of one RPC call) has used. It travels in the reply of that call."""
 
     host: str
     accesses: list[Access]
     missing: Access | None
     """The access that has ended the chunk with a ``FileNotFoundError``, if any."""
     outputs: Mapping[str, str] = {}
-    """On a host that uses the script's own files: the mirrored files that the chunk has written, with their stamps."""
+    """On a host that uses the script's own files: the mirrored files that the chunk has written. Each has its *stamp*,
+    which is its file status as text."""
     untranslated: str = ""
     """An absolute path that a task has received as a string, and that is not valid on the host."""
 
@@ -73,7 +76,8 @@ class FileReport(NamedTuple):
 def fingerprint(path: str, use: Use) -> object:
     """Return a small value that summarizes what a use of a path finds, or None if the path does not exist.
 
-    To bound the time, reading only compares the size and both ends of a file, and all huge directories count as equal.
+    To bound the time, the fingerprint for reading covers only the size and both ends of a file. For the same reason,
+    all huge directories have the same fingerprint.
     """
     try:
         status = os.stat(path)
@@ -89,6 +93,7 @@ def fingerprint(path: str, use: Use) -> object:
             return status.st_size
         if RecordLocks().is_locked(status):
             return LOCKED
+        # Closing an ordinary file object would release the record locks that this process has on the file.
         with open_keeping_locks(path) as file:
             first = zlib.crc32(file.read(_COMPARED_BYTES))
             file.seek(max(status.st_size - _COMPARED_BYTES, file.tell()))
@@ -98,7 +103,7 @@ def fingerprint(path: str, use: Use) -> object:
 
 
 class Identity(NamedTuple):
-    """What shows whether two machines have the same file, as on a network file system."""
+    """The facts that show whether two machines see the very same file, as they do on a network file system."""
 
     directory_inode: int | None = None
     inode: int | None = None

@@ -23,8 +23,9 @@ from rpcnet._hosts.mirror.stamps import Stamp
 from rpcnet._hosts.project import Project, is_within, parents_of
 
 _MAX_FILES = 500_000
-"""As many as a mirror can have."""
+"""The most paths in each set of this file. A mirror cannot have more files."""
 _MAX_OUTPUTS = 10_000
+"""The most files that :meth:`Announcer.take_outputs` reports at a time."""
 begun_files: set[str] = set()
 """The files that the current task has created or truncated. Files that it only appends to are excluded, because they
 may contain the output of other tasks."""
@@ -105,6 +106,7 @@ class Announcer:
             self._note_birth(path)
 
     def _before_remove(self, path: Any, *, dir_fd: int | None = None) -> None:
+        """On a host with a tree, note that a task is about to delete a file."""
         if not (self._tree and (path := self._path_of(path, dir_fd))):
             return
         # Tell the mirror if the task removes a file that it has created itself, so that the script keeps no copy of it.
@@ -138,6 +140,6 @@ class Announcer:
         path = os.path.abspath(path)
         if not path.startswith(self._tree):
             return ""
-        # `name` is the file's path on the script's machine, in the spelling that the mirror uses.
+        # `name` is the file's path on the script's machine, with the symbolic links to project directories resolved.
         name = self._project.without_alias(path.removeprefix(self._tree))
         return self._tree + name if is_within(name, self._project.mirrored) else ""

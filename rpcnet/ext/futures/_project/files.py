@@ -1,8 +1,15 @@
 """The dispatcher's interface to the mirror: it requests transfers of files, and passes on their errors.
 
 The *mirror* (``_hosts/mirror/``) copies the files from ``mirror=`` between the user's program (the *script*) and the
-hosts. A *round* lasts from the first task of an idle executor until no task is left. A *parcel* holds the outcomes of
-a chunk of tasks until their files are back. A *moment* is a reading of the mirror's clock.
+hosts. The *dispatcher* is the executor's thread, which sends tasks to the hosts in *chunks*. The ordinary path is:
+
+1. :meth:`ProjectFiles.submitted` marks new tasks with the present *moment*, a reading of the mirror's clock. The
+   dispatcher sends a task once :meth:`ProjectFiles.sent` says that the hosts have the files of that moment.
+2. When a chunk has run, its *outcomes* wait in a *parcel*, and :meth:`ProjectFiles.request_files` fetches its files.
+   An outcome is either a result (a ``Pickle``), or a function that returns an exception.
+3. When those files are back, :meth:`ProjectFiles.hand_over` releases the outcomes.
+
+A *round* lasts from the first task of an idle executor until no task is left.
 
 The script must not go on with incomplete files, so no error of the mirror may get lost:
 
@@ -36,6 +43,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("rpcnet.client")
 _MAX_UNSEEN = 10
+"""The most unseen errors that are kept for ``shutdown``. If another comes, the latest kept error is logged instead."""
 
 
 class ProjectFiles:
@@ -46,17 +54,21 @@ class ProjectFiles:
         self.is_shutdown_awaited = False
         """Whether the script waits in ``shutdown``, which then raises the unseen errors."""
         self._strays = Strays(project)
+        """Warns of tasks that have used files which are not mirrored."""
         self._outputs = None if self.mirror is None else Outputs(self.mirror)
+        """Warns of outputs that a mirror cannot bring back correctly."""
         self._errors: list[OSError] = []
+        """The errors that may still be unseen."""
         self._deliveries: dict[Batch, int] = {}
-        """For the two latest batches (such as calls of ``map``): the moment of their last outcome, the newest last."""
+        """A *batch* is one call of ``submit``, of ``map`` or of joblib. For the two batches that have most recently
+        delivered an outcome, this has the moment of that delivery. The newest batch comes last."""
 
     @property
     def is_in_round(self) -> bool:
         return self.mirror is not None and self.mirror.is_in_round
 
     def open(self) -> None:
-        """Fetch what earlier runs have left, or raise ``OSError``."""
+        """Fetch the outputs that earlier runs of the script have left on the hosts, or raise ``OSError``."""
         if self.mirror is not None:
             _raise(self.mirror.open())
 
@@ -83,7 +95,10 @@ class ProjectFiles:
         return self._error(problems, is_wanted=not self.mirror.stop_sending.is_set())
 
     def end_round(self, last: Parcel | None) -> None:
-        """Fetch the remaining changes of the hosts. If that fails, the error replaces the last result in ``last``."""
+        """Fetch the remaining changes of the hosts. ``last`` is the last parcel of the round, if one still waits.
+
+        If fetching fails, the error replaces the last result in that parcel. Without such a result, it is logged.
+        """
         if self.mirror is None or self._outputs is None:
             return
         problems = _problems_of(self.mirror.end_round)
@@ -112,9 +127,13 @@ class ProjectFiles:
         return [task._replace(submitted_at=moment) for task in tasks]
 
     def sent(self) -> tuple[float, str]:
-        """Return the moment before which tasks have had their transfer, and the error text of that transfer, if any."""
+        """Return how far the transfers to the hosts have got, as ``(moment, problem)``.
+
+        The transfer has ended for all tasks that were submitted before that moment. ``problem`` is the text of its
+        error, or empty if it has succeeded.
+        """
         if self.mirror is None or not self.mirror.is_in_round:
-            return math.inf, ""  # The first chunk begins a round.
+            return math.inf, ""  # No task has to wait here: the first chunk begins a round, which sends all files.
         return self.mirror.sent
 
     def error_of_sending(self, problem: str) -> Callable[[], BaseException]:
@@ -139,8 +158,9 @@ class ProjectFiles:
             return parcel.outcomes
         batch = parcel.group.batch
         # Keep this batch, and the latest other batch. `submitted` needs no more than these two.
-        of_other_batches = [(other, moment) for other, moment in self._deliveries.items() if other is not batch]
+        of_other_batches = [(earlier, moment) for earlier, moment in self._deliveries.items() if earlier is not batch]
         self._deliveries = dict([*of_other_batches[-1:], (batch, self.mirror.ledger.now())])
+        # `receipt` describes the latest fetch from the host. If that has failed, its error replaces all results.
         if parcel.remote is None or not (problem := parcel.remote.receipt.problem):
             return parcel.outcomes
         error = self._error([problem])
@@ -149,7 +169,7 @@ class ProjectFiles:
     def _error(self, problems: list[str], *, is_wanted: bool = True) -> Callable[[], BaseException]:
         """Return an ``OSError`` in the form of an outcome.
 
-        If it ``is_wanted``, remember it until it has been raised.
+        If ``is_wanted`` is true, the error counts as unseen until it has been raised.
         """
         error = OSError("\n".join(problems))
         self._errors = self._unseen()

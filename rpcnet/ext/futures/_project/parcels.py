@@ -1,8 +1,11 @@
-"""A *parcel* holds the outcomes of a chunk of tasks until the files that those tasks have written are back.
+"""A *parcel* holds the outcomes of some tasks until the files that those tasks have written are back.
+
+The tasks of a parcel are one *chunk*, which means that they have run in one RPC call.
 
 With ``mirror=``, a program that gets a result may rely on the task's output files being on its own machine. So the
-dispatcher keeps the outcomes in a parcel while the mirror fetches the files. The workers do not wait for that, and go
-on with their next tasks. But if a host is lost, so are its parcels. So a host must not run too far ahead of its files.
+executor keeps the outcomes in a parcel while the mirror fetches the files. The workers do not wait for that, and go
+on with their next tasks. But if a host is lost, so is the work in its parcels. To limit that loss, a host gets no new
+tasks while its files are far behind (:func:`hosts_far_ahead`).
 """
 
 from __future__ import annotations
@@ -21,8 +24,8 @@ if TYPE_CHECKING:
     from rpcnet._hosts.mirror.remote import Remote
 
 _MAX_LEAD = 5.0
-"""Seconds by which a host may run ahead of its files. That is the work that its loss costs beside the running tasks.
-With less, workers would wait for each scan of a large tree."""
+"""For how many seconds a parcel may wait before its host has to pause. Losing the host then costs about this much
+finished work. With a shorter time, workers would pause whenever the mirror scans a large directory tree."""
 
 
 class Progress(enum.Enum):
@@ -38,8 +41,10 @@ class Parcel:
     """The outcomes of one chunk."""
 
     group: Group
+    """The ``submit`` or ``map`` to which the tasks belong."""
     tasks: list[Task]
     outcomes: dict[int, Outcome]
+    """The results and exceptions, by the position of each task in its group."""
     remote: Remote | None
     """The mirror's state for the host. None if no files have to come back, as from a host that uses the originals."""
     moment: int
@@ -54,7 +59,7 @@ class Parcel:
             return Progress.ARRIVED
         if self.is_of_former_host:
             return Progress.LOST
-        if self.remote.receipt.moment > self.moment:
+        if self.remote.receipt.moment > self.moment:  # `receipt` describes the latest fetch from the host.
             return Progress.ARRIVED
         return Progress.LOST if self.remote.link.is_closed else Progress.TRAVELLING
 
@@ -66,5 +71,5 @@ def hosts_far_ahead(parcels: Sequence[Parcel], workers_per_host: float) -> set[s
         return set()
     waiting = [(parcel.remote.host, parcel.ended_at) for parcel in parcels if parcel.remote is not None]
     counts = Counter(host for host, _ in waiting)
-    # However long a transfer takes, each worker may run one task beside it.
+    # A host with no more parcels than workers is not paused. So each worker can run a task even during a long transfer.
     return {host for host, ended_at in waiting if ended_at <= long_ago and counts[host] > workers_per_host}

@@ -18,6 +18,7 @@ from rpcnet._services import layout
 tree = ""
 """The directory of the tree. It is empty in the script, and in a worker without a tree."""
 project = Project("/")
+"""Says which of the script's directories form the project, and which are mirrored. :func:`use_mirror` sets it."""
 shares_project = False
 """Whether the script's own paths are valid on this host too."""
 
@@ -40,10 +41,11 @@ def on_host(path: str) -> str:
     """
     if path.startswith(f"{tree}/"):
         return path
-    name = project.without_alias(os.path.normpath(path))
+    name = project.without_alias(os.path.normpath(path))  # This resolves symbolic links to the project's directories.
     if not (project.mirrors(name) or (is_within(name, project.roots) and os.path.exists(tree + name))):
         return path
-    # Keep the original spelling, unless its ".." passes through a directory that the tree lacks.
+    # Keep the path as the script has written it, if possible. But "a/../b" only works if the tree has a directory "a".
+    # If it does not, use the normalized name.
     return tree + (path if os.path.isdir(tree + path.rpartition("/..")[0]) else name)
 
 
@@ -53,7 +55,7 @@ def on_script(path: str) -> str:
 
 
 def move_script(variables: dict[str, Any]) -> None:
-    """Make ``__file__`` in the globals of a function lead into the tree, as that of a module does."""
+    """Translate ``__file__`` in the globals of a function, so that it leads into the tree like a module's does."""
     if type(file := variables.get("__file__")) is str:
         variables["__file__"] = on_host(file)
 
@@ -63,7 +65,8 @@ def reduce_path(path: PosixPath) -> tuple[Any, ...]:
     text = on_script(str(path))
     if text[0] != "/":
         return PosixPath, (text,)
-    # Drop the leading slash. Otherwise `texts.py` would take the text for a path in one of the program's strings.
+    # Drop the leading slash. Otherwise `texts.py`, which looks for absolute paths in all strings of a pickle, would
+    # take this text for one of the program's own strings.
     return _absolute_path, (text[1:],)
 
 

@@ -2,7 +2,12 @@
 
 A task may look for a file that only the script has, read a file that differs from the script's, or write a file that
 stays on the host. Workers report such accesses (``accesses.py``). This file compares each access with the script's own
-file, and logs a warning with the remedy, which is usually an entry in ``mirror=``.
+file, and logs a warning with the remedy. For example::
+
+    a task on gpu1 has read 'data/a.csv', which only the script's machine has; with mirror=['data'], hosts get ...
+
+The *project* is the script's own directories, and ``mirror=`` lists the parts of it that are copied to the hosts and
+back. In an access, ``name`` is the path on the script's machine, and ``path`` is the path on the host.
 """
 
 from __future__ import annotations
@@ -16,7 +21,9 @@ from .accesses import LOCKED, Access, Area, FileReport, Identity, Use, fingerpri
 
 log = logging.getLogger("rpcnet.client")
 _MAX_WARNINGS = 5
+"""The most warnings for each key of ``Strays._warned``."""
 AS_TEXT = "an absolute path in a str needs translate_text=True; or use a pathlib.Path or a relative path"
+"""The remedy for a task that has missed a mirrored file, because it got the script's absolute path as a string."""
 
 
 class Strays:
@@ -33,7 +40,8 @@ class Strays:
             self._warn(report.host, access)
         if (missing := report.missing) is None:
             return ""
-        if missing.use is Use.WRITE:  # What a write can miss is its directory.
+        if missing.use is Use.WRITE:
+            # A write raises FileNotFoundError if the directory is missing, so check that directory instead.
             missing = missing._replace(name=os.path.dirname(missing.name), use=Use.LOOK)
         if not os.path.exists(missing.name):
             return ""  # The task would have failed on the script's machine too.
@@ -44,9 +52,11 @@ class Strays:
         return self._text(report.host, missing, problem)
 
     def _warn(self, host: str, access: Access) -> None:
+        """Log a warning if an access has a problem, unless an earlier warning covers its path."""
         warned = self._warned.setdefault((access.use is Use.WRITE, access.area), set())
         if len(warned) >= _MAX_WARNINGS:
             return
+        # A warning covers everything below its subject. The project's directory only covers the files directly in it.
         if is_within(access.name, warned - {self._project.directory}):
             return  # An earlier warning covers this file.
         problem = self._problem(host, access)
@@ -70,7 +80,8 @@ class Strays:
 
     def _problem(self, host: str, access: Access) -> str:
         """Return what is wrong with an access, as a clause for the warning; or an empty string if it is harmless."""
-        # `access.found` describes the host's file: it is an `Identity`, a fingerprint, or None if there is no file.
+        # `access.found` describes the host's file. It is None if there is no file, an `Identity` (inode, size, time)
+        # after a write outside the project, and otherwise a fingerprint (a small summary of the content).
         if access.area is Area.MIRROR:
             return ""
         if isinstance(access.found, Identity):
@@ -111,7 +122,10 @@ class Strays:
 
 
 def _stays_behind(theirs: Identity, ours: Identity) -> bool:
-    """Return whether a host has written a file that the script does not see, although it has that directory too."""
+    """Return whether a file that a host has written is invisible to the script, although the script has its directory.
+
+    ``theirs`` is the host's view of the path, and ``ours`` is the script's view. An inode of None means "not there".
+    """
     if theirs.inode is None or ours.directory_inode is None:
         return False
     if ours.inode is None:

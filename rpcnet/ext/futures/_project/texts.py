@@ -20,25 +20,29 @@ from typing import Any
 from . import paths
 
 _STRINGS = ("SHORT_BINUNICODE", "BINUNICODE")
+"""The opcodes with which pickle writes a ``str``."""
 _LONGEST_PATH = 4096
 _SEARCHED_BYTES = 64 << 10
+"""How much of a pickle is searched for the sake of a warning."""
 untranslated: list[str] = []
 """Without ``translate_text``: the first string in a task that is a path of the script and is not valid on this host."""
 
 
 def arriving(pieces: Sequence[Any]) -> Sequence[Any]:
-    """Return the stream of a pickle from the script as this worker must load it."""
+    """Return the stream of a pickle from the script as this worker must load it. A stream is a list of pieces."""
+    # Paths of the project begin with one of its directories, or with a symbolic link to such a directory.
     beginnings = _beginnings(*paths.project.roots, *paths.project.aliases)
     if paths.project.translates_text:
         return _rewritten(pieces, beginnings, paths.on_host)
     if not untranslated:
+        # Only note the first string that would have needed translating, if there is one.
         untranslated.extend(itertools.islice(filter(_is_missed, _short_strings(pieces[0], beginnings)), 1))
     return pieces
 
 
 def leaving(pieces: Sequence[Any]) -> Sequence[Any]:
-    """Return the stream of a result with the paths of the script."""
-    return _rewritten(pieces, _beginnings(paths.tree), paths.on_script)
+    """Return the stream of a result, with the host's paths turned back into the script's paths."""
+    return _rewritten(pieces, _beginnings(paths.tree), paths.on_script)  # `tree` is the directory of the host's copy.
 
 
 @functools.cache
@@ -60,6 +64,7 @@ def _rewritten(pieces: Sequence[Any], beginnings: re.Pattern[bytes], translate: 
     stream = b"".join(pieces)
     parts: list[bytes] = []
     copied = 0  # Up to this offset, the stream is in `parts`.
+    # Go through the opcodes. Each ends where the next one starts, so they are taken in pairs.
     for (opcode, value, start), (_, _, end) in itertools.pairwise(pickletools.genops(stream)):
         if opcode.name == "FRAME":
             replacement = b""  # Its length would be wrong, and frames are optional.
@@ -74,9 +79,12 @@ def _rewritten(pieces: Sequence[Any], beginnings: re.Pattern[bytes], translate: 
 
 
 def _short_strings(stream: Any, beginnings: re.Pattern[bytes]) -> Iterable[str]:
-    """Guess which strings of a pickle have some beginnings, without parsing it. That is good enough for a warning."""
-    for found in beginnings.finditer(stream, 2, _SEARCHED_BYTES):
-        start = found.start()
+    """Yield the short strings in a pickle that start with one of ``beginnings``.
+
+    This guesses, instead of parsing the pickle. That is good enough for a warning.
+    """
+    for match in beginnings.finditer(stream, 2, _SEARCHED_BYTES):
+        start = match.start()
         # A short string is its opcode, one byte with its length, and its text.
         if stream[start - 2] == pickle.SHORT_BINUNICODE[0]:
             yield str(stream[start : start + stream[start - 1]], errors="replace")

@@ -3,14 +3,20 @@
 On another machine, a task may miss a file of that program (the *script*), or write a file that never comes back. The
 worker reports the accesses of each *chunk* (the tasks of one call), and the script decides on warnings (``strays.py``).
 The *mirror* is the set of files from ``mirror=``. A host keeps its copy of them under a directory called the *tree*.
+The *project* is the script's own directories.
+
+This file wraps the few functions through which Python reaches files, such as ``open`` and ``os.stat``.
+
+For example, a task calls ``open("data.csv")``. The wrapper of ``open`` calls :meth:`FileWatch.note`, which works out
+the path that the script would have used, and records an ``Access``. When the chunk ends, :meth:`FileWatch.end` adds a
+fingerprint of the host's file, which the script then compares with its own file.
 
 The rules of this file:
 
 * Watching only leads to warnings. It changes no call of a task, and its own errors never reach a task.
-* It wraps the few functions through which Python reaches files. An audit hook would slow down every ``id()`` and every
-  pickle. It would also miss ``stat``, through which ``exists`` and ``glob`` find nothing without raising an error.
-* With a mirror, the same wrappers run the hooks of ``announcer.py``, even on a host that needs no watching.
-* Files are examined when their chunk ends, so that a temporary file is not reported.
+* Files are examined only when their chunk ends, so that a temporary file is not reported.
+* With a mirror, the same wrappers also run the hooks of ``announcer.py``, which tell the mirror what a task changes.
+  Those hooks are needed even on a host that needs no watching.
 """
 
 from __future__ import annotations
@@ -36,9 +42,11 @@ from .accesses import Access, Area, FileReport, Use, fingerprint, identity
 from .announcer import Announcer, begun_files, removed_inputs
 
 _CALLS_PER_CHUNK = 4096
+"""After this many calls of the wrapped functions, watching pauses for the rest of the chunk."""
 _USES_PER_CHUNK = 32
-"""Watching pauses for the rest of a chunk after that many calls, or after this many new accesses in the project."""
+"""It also pauses after this many new accesses in the project."""
 _MAX_REPORTED = 1024
+"""About how many accesses outside the mirror a process reports in its life."""
 _MAX_OUTSIDE = 64
 """The paths outside the project that a process reports for each kind of use."""
 _SYSTEM = re.compile(r"^/(dev|etc|lib\w*|nix|opt|proc|run|snap|sys|usr|Library|System)(/|$)|/\.|/s?bin/|-packages")
@@ -48,7 +56,7 @@ _MACHINERY = frozenset({"importlib", "importlib_metadata", "pkg_resources", "pkg
 
 
 class FileWatch:
-    """The watch of one worker process."""
+    """Records the accesses of one worker process. ``host`` describes the directories of its host."""
 
     def __init__(self, host: layout.Layout) -> None:
         self._host = host
@@ -59,10 +67,13 @@ class FileWatch:
         self.announcer = None if self._marker is None else Announcer(self._marker, self._project, host.tree)
         self._has_raised = False
         """Whether the current chunk has ended with an error that may have cut a write short."""
+        # `aliases` are symbolic links to the project's directories, and `host.shared` has the directories that this
+        # host sees under the same path as the script, as on a shared disk.
         roots = [root for root in (*self._project.roots, *self._project.aliases) if root != "/"]
         self._foreign_roots = [root for root in roots if root not in host.shared]
         """The directories of the project that this host does not share with the script."""
         self._ignored = (*roots, sys.prefix, sys.base_prefix)
+        """Paths below these directories are never reported as being outside the project."""
         self._is_at_home = self._project.directory in host.shared and os.path.samefile(".", self._project.directory)
         """Whether the working directory is the script's own project directory."""
         self._calls: set[tuple[object, Use]] = set()
@@ -81,11 +92,12 @@ class FileWatch:
         """The access that has ended the current chunk with ``FileNotFoundError``."""
         self.room = 0
         """How many more calls of the current chunk are looked at."""
+        # `host.homes` is empty if the host only has the program's code, and not the data files beside that code.
         self.is_needed = bool(self._foreign_roots) or not self._is_at_home or not host.homes
         """Whether a path may mean another file on this host than on the script's machine."""
 
     def begin(self) -> None:
-        """Begin a chunk. If it never ends, its mark tells the mirror that files may be half written."""
+        """Begin a chunk. If the chunk never ends, its marker tells the mirror that files may be half written."""
         if self._marker is not None:
             self._marker.begin()
         self._has_raised = False
@@ -94,7 +106,7 @@ class FileWatch:
             self.room = _CALLS_PER_CHUNK
 
     def note(self, given: Any, use: Use) -> None:
-        """Note a call with a path or a descriptor."""
+        """Note a call of a wrapped function. ``given`` is its path or descriptor, exactly as the task has passed it."""
         if self.room <= 0:
             return
         self.room -= 1
@@ -140,6 +152,7 @@ class FileWatch:
             # In the script, a relative path would start in the project's directory.
             name = os.path.normpath(f"{project.directory}/{given}")
         elif not self._is_of_project(path):
+            # The path means the same on both machines, and is outside the project.
             if _SYSTEM.search(path) or is_within(path, self._ignored):
                 return None
             area = Area.OUTSIDE
@@ -162,12 +175,12 @@ class FileWatch:
             with suppress(Exception):
                 # Without a `filename`, take the longest path that the chunk has used and that the message mentions.
                 named = (path for path, _ in self._calls if isinstance(path, str) and path in str(error))
-                given = os.fsdecode(error.filename or max(named, key=len))
-                is_read = self._calls.isdisjoint([(given, Use.WRITE), (given, Use.APPEND)])
-                self._missing = self._access(given, Use.READ if is_read else Use.WRITE)
+                missing_path = os.fsdecode(error.filename or max(named, key=len))
+                is_read = self._calls.isdisjoint([(missing_path, Use.WRITE), (missing_path, Use.APPEND)])
+                self._missing = self._access(missing_path, Use.READ if is_read else Use.WRITE)
 
     def note_repetition(self) -> None:
-        """Tell the mirror which files a failed task has begun or removed, before it gets a second run."""
+        """Tell the mirror which files a failed task has begun or removed, before it runs again on another host."""
         if self._marker is not None and (begun_files or removed_inputs):
             self._marker.note_repetition(begun_files.copy(), removed_inputs.copy())
 
@@ -184,6 +197,7 @@ class FileWatch:
             self._marker.end(has_raised=self._has_raised)
         elif not (accesses or missing):
             return None
+        # `texts.untranslated` has at most one item: a path in a string that the task could not use on this host.
         return FileReport(self._host.host, self._examined(accesses), missing, outputs, *texts.untranslated)
 
     def _examined(self, accesses: list[Access]) -> list[Access]:
@@ -194,6 +208,7 @@ class FileWatch:
             others = [access for access in accesses if access.area is not Area.MIRROR]
         self._reported.update(others)
         self._written.update(access.path for access in others if access.use is Use.WRITE)
+        # The working directory, if the user has chosen it for this host.
         chosen = [self._directory] if self._host.has_chosen_directory and not self._host.tree else []
 
         def is_intended(access: Access) -> bool:
@@ -227,12 +242,16 @@ interest, such as those with ``dir_fd``."""
 
 
 def _wrap_functions(watch: FileWatch) -> None:
-    """Replace ``open`` and the functions of ``os`` in this process with wrappers that inform ``watch``."""
+    """Replace ``open`` and the functions of ``os`` in this process with wrappers that inform ``watch``.
+
+    An audit hook is no alternative. It would slow down every ``id()`` and every pickle. It would also miss ``stat``,
+    through which ``exists`` and ``glob`` find nothing without raising an error.
+    """
 
     def opened(file: Any, mode: str = "r", *_: object, **__: object) -> tuple[Any, Use]:
         if "a" in mode:
             return file, Use.APPEND
-        return file, Use.WRITE if mode.strip("rbt") else Use.READ
+        return file, Use.WRITE if mode.strip("rbt") else Use.READ  # Any other letter is "w", "x" or "+".
 
     of_os: dict[str, _Describe] = {
         "open": lambda path, flags, *_: (path, Use.WRITE if flags & (os.O_WRONLY | os.O_RDWR) else Use.READ),
@@ -240,7 +259,8 @@ def _wrap_functions(watch: FileWatch) -> None:
         **dict.fromkeys(("listdir", "scandir"), lambda path=".": (path, Use.LIST)),
         **dict.fromkeys(("rename", "replace"), lambda _, target: (target, Use.WRITE)),
     }
-    # Modules may hold the original `open`, which pickle must still find by name. Since Python 3.12, it has this module.
+    # Modules may still hold the original `open`, and pickle must be able to find it by name. It stays in `_io`, which
+    # is its `__module__` anyway since Python 3.12.
     open.__module__ = "_io"
     before_open = None if watch.announcer is None else watch.announcer.before_open
     hooks = {} if watch.announcer is None else watch.announcer.hooks_of_os
@@ -263,6 +283,11 @@ class _Watched:
 
     A plain function would differ from the original in three ways. It would become a method when it is stored in a
     class, would not be found in sets such as ``os.supports_fd``, and could not be pickled under the original's name.
+
+    Args:
+        owner: the module or class that has the function, under ``name``.
+        describe: finds the path and the use in the arguments of a call; None if calls are not watched.
+        hook: a hook of the announcer, which gets the same arguments before each call.
     """
 
     def __init__(

@@ -1,1 +1,4 @@
-"""Notices where a script behaves differently than with a forked pool. Nothing in here changes a result."""
+"""Warns where the user's script behaves differently with the executor than with a pool of forked processes.
+
+Nothing in this directory changes a result.
+"""

@@ -3,6 +3,12 @@
 Each task gets copies of the globals of the user's program (the *script*), which is not how a forked pool works. That
 can make a correct script slow, or silently lose a change. The advisor collects evidence from the script and from the
 replies of workers (``watches.py``). It logs each warning once, with a remedy, and only if there is evidence of harm.
+
+For example, a function uses a large global table. If copying that table for each task takes longer than running the
+tasks, a warning names the global. It suggests ``keep_globals=True``, with which each worker loads a function only once.
+
+In this file, a ``Contents`` lists the globals, code and modules that the pickles of some tasks have taken from the
+script. A ``FileRange`` is a part of the file of a large memmap, which tasks read without a copy.
 """
 
 from __future__ import annotations
@@ -26,12 +32,15 @@ COPY_SECONDS = 3.0
 WAITING_BYTES = 2 << 30
 """Waiting tasks that hold more memory than this get a warning."""
 _LARGE_BYTES = 32 << 10
-"""Copying less is not what makes a task slow."""
+"""The times of tasks whose pickles are smaller than this are ignored, because copying is not what makes them slow."""
 _MEASURED_BYTES = 100_000
-"""A smaller global may only seem large, because it has completed a frame of the pickle."""
+"""A warning names no smaller global. Sizes are measured in pickle's frames of 64 KiB, so a small global seems to have
+that size if it happens to complete a frame."""
 _MAX_WARNINGS = 100
 _MAX_STATES = 1024
+"""The most entries in ``Advisor._advanced``."""
 _LEAST_REFILLS = 4
+"""A warning about a global or a cache needs more than this many tasks that have computed it again."""
 
 
 class Advisor:
@@ -41,6 +50,7 @@ class Advisor:
         self._keeps_globals = keeps_globals
         self._modules = Modules()
         self._warned: set[object] = set()
+        """The subjects of the warnings so far. A subject is any hashable value, such as a string or a class."""
         self._copy_seconds = self._run_seconds = 0.0
         self._patience = COPY_SECONDS
         """The copying time at which the next comparison is due."""
@@ -49,6 +59,7 @@ class Advisor:
         self._advanced: dict[tuple[int, bytes], list[Advanced]] = {}
         """The reports of tasks that got equal copies of a random generator, by its serial number and initial state."""
         self._bytes_until_check = WAITING_BYTES
+        """How many more bytes of tasks may be submitted before :meth:`check_memory` is due."""
 
     def warn(self, subject: object, text: str, *args: object) -> None:
         """Log a warning, unless there was one about this subject."""
@@ -57,7 +68,10 @@ class Advisor:
             log.warning(text, *args)
 
     def check_modules(self, contents: Contents) -> list[Setting]:
-        """Warn of reloaded modules, and return the variables that the workers should check."""
+        """Warn of modules that the script has reloaded. Return the variables of modules that the script has changed.
+
+        Workers import modules from their files, so they may miss such changes. They check the returned variables.
+        """
         reloaded, settings = self._modules.differences(contents)
         for name in reloaded:
             text = "the module %s has changed since the executor started, so tasks may run its old code; %s"
@@ -78,7 +92,8 @@ class Advisor:
         return self._bytes_until_check < 0 and "memory" not in self._warned
 
     def check_memory(self, pickles: list[Pickle]) -> None:
-        """Warn if the pickles of the waiting tasks are large, although they share what is equal."""
+        """Warn if the pickles of the waiting tasks take much memory, even though equal parts are stored only once."""
+        # Check again after a quarter more, so that the checks of a growing queue become rarer.
         self._bytes_until_check = max(WAITING_BYTES, sum(pickled.size for pickled in pickles)) // 4
         parts = (
             part
@@ -106,7 +121,8 @@ class Advisor:
             return
         function_size, arguments_size = sizes
         if self._copy_seconds > self._run_seconds:
-            # Only warn if there is a remedy: the cost must come from a large global, or else from the function.
+            # Only warn if there is a remedy. That needs either a global with at least an eighth of a task's bytes, or a
+            # function that is larger than its arguments.
             size, name = contents.largest_global
             if size >= max(sum(sizes) / 8, _MEASURED_BYTES):
                 self._warn_of_copies(f"the largest global is {name!r}", size)
@@ -130,7 +146,7 @@ class Advisor:
                     self._note_generator(report, contents)
                 case Refilled(what):
                     self._refills[what] += 1
-                    # Even with keep_globals, each worker would fill it once.
+                    # Even with keep_globals, each worker would fill it once. So only many more refills are evidence.
                     if self._refills[what] > max(_LEAST_REFILLS, 2 * workers) and not self._keeps_globals:
                         text = "each task fills %s again, because it has its own copy of the globals; %s"
                         self.warn(report, text, what, "ClusterExecutor(keep_globals=True) keeps them in each worker")
@@ -145,12 +161,12 @@ class Advisor:
         """Record that a task has used its copy of a random generator, and warn if tasks draw the same numbers."""
         if len(self._advanced) >= _MAX_STATES:
             del self._advanced[next(iter(self._advanced))]
-        same = self._advanced.setdefault((report.serial, report.before), [])
-        if Advanced in self._warned or len(same) >= WATCHED_TASKS:
+        equal_copies = self._advanced.setdefault((report.serial, report.before), [])
+        if Advanced in self._warned or len(equal_copies) >= WATCHED_TASKS:
             return
-        same.append(report)
+        equal_copies.append(report)
         with suppress(Exception):  # loading a generator may run code of the application
-            if _draw_equal_numbers(same, contents):
+            if _draw_equal_numbers(equal_copies, contents):
                 name = name_of(report.serial)
                 self.warn(
                     Advanced,
@@ -167,6 +183,7 @@ def _draw_equal_numbers(reports: list[Advanced], contents: Contents) -> bool:
     names = {name for code in contents.code.copy() for name in names_in(code)}
     if reports[0].can_be_seeded_by(names):
         return False  # Equal seeds give equal numbers in a plain loop too.
-    # Either all watched tasks have left the generator in the same state, or at least two have certainly drawn numbers.
+    # There are two kinds of evidence. Either as many tasks as a worker watches in one call have all left the generator
+    # in the same state, or at least two tasks have certainly drawn numbers from it.
     have_ended_alike = reports == [reports[0]] * WATCHED_TASKS
     return have_ended_alike or sum(map(Advanced.has_drawn, reports)) > 1

@@ -1,11 +1,15 @@
 """Notices that a module of the user's program differs between that program (the *script*) and the executor's workers.
 
 Workers import such a module from its file. So they miss it if the script sets ``config.DEBUG = True``, and may keep old
-code if the script reloads an edited module. The advisor warns of both. The rules of this file:
+code if the script reloads an edited module. This file finds both cases, and ``advisor.py`` warns of them.
+
+For example, ``config.py`` has the line ``DEBUG = False``, and a task's function reads ``config.DEBUG``. :class:`_Uses`
+follows the names in the task's code to that variable, and :func:`_literals` finds its default in the module's source.
+If the script's value differs from that default, the variable is returned as a ``Setting``. The rules of this file:
 
 * A module or variable only counts if the code of a task names it, directly or through other functions of the program.
-* A variable counts as changed if its module assigns it a literal, and it now has another value. An import or the
-  initializer may make the same change in the workers. So this file only finds candidates, which a worker must confirm.
+* A changed variable is only a candidate for a warning, because an import or the executor's initializer may make the
+  same change in the workers. A worker must confirm that it still sees the default.
 """
 
 from __future__ import annotations
@@ -31,16 +35,20 @@ from rpcnet.ext.futures._script.scopes import MAIN
 from .watches import Setting, has_default
 
 _LIBRARIES = tuple(f"{Path(library.__file__ or '').parent}{os.sep}" for library in (os, rpcnet))
+"""The directories of the standard library and of rpcnet."""
 _CACHE = re.compile("cache|memo", re.IGNORECASE)
 """Empty dictionaries with such names are ignored, because a task that finds a cache empty computes the same result."""
 _MAX_SEARCHED = 1000
+"""The most objects that one search visits."""
 _MAX_LITERAL_LINES = 100
 _MAX_SOURCE_BYTES = 256 << 10
+"""Longer assignments and larger files are not searched for defaults."""
 _MAX_USES = 256
+"""The most searches whose results are cached."""
 
 
 class Modules:
-    """The program's own modules, since the start of an executor."""
+    """Tracks changes to the program's own modules, since the start of an executor."""
 
     def __init__(self) -> None:
         self._started = time.time()
@@ -50,7 +58,10 @@ class Modules:
         """Caches the search for each combination of imported objects and code."""
 
     def differences(self, contents: Contents) -> tuple[list[str], list[Setting]]:
-        """Return the modules of some tasks that were edited and reloaded, and the variables that were changed."""
+        """Return the names of the modules that were edited and reloaded, and the variables that were changed.
+
+        ``contents`` has the code of some tasks, and the modules, functions and classes that their pickles import.
+        """
         imported = [value for value in list(contents.imported.values()) if _own_module(value)]
         if not imported:
             return [], []
@@ -65,6 +76,7 @@ class Modules:
         return reloaded, changed
 
     def _is_reloaded(self, name: str) -> bool:
+        """Return whether a module was reloaded, and its file was modified after the module became known here."""
         variables = _variables(name)
         spec, since = self._loaded.setdefault(name, (variables.get("__spec__"), time.time()))
         # IPython may replace the code of functions without a reload.
@@ -75,7 +87,9 @@ class Modules:
 
 
 class _Uses:
-    """Searches the program's modules, and their variables with literal defaults, that a task may use.
+    """One search for the program's modules and variables that a task may use. The constructor does the search.
+
+    Afterwards, ``modules`` has the names of those modules, and ``settings`` the variables that have a literal default.
 
     Args:
         start: the modules, functions and classes that the task imports.
@@ -85,6 +99,7 @@ class _Uses:
     def __init__(self, start: Iterable[object], names: set[str]) -> None:
         self.modules: set[str] = set()
         self._variables: set[tuple[str, str]] = set()
+        """The variables that the task may use, as pairs of module and name."""
         self._start = list(start)  # Keeps them alive, because `Modules._uses` has their addresses in a key.
         seen: dict[object, object] = {}
         unread = [(imported, frozenset(names)) for imported in self._start]
@@ -111,6 +126,7 @@ class _Uses:
             self._variables.update((module, name) for name in names if name in variables)
             inner_values = [variables[name] for name in names if name in variables]
         elif type(value) in (FunctionType, CachedFunction):
+            # A function leads to its own module, in which only the names that the function uses are followed.
             names = frozenset(names_in(value.__code__) if type(value) is FunctionType else ())
             inner_values = [sys.modules[module], vars(value).get("__wrapped__")]
         elif issubclass(type(value), type):
@@ -121,6 +137,7 @@ class _Uses:
 
 
 def _variables(module: str) -> dict[str, Any]:
+    """Return the globals of a module; empty unless it is an ordinary module that has been imported."""
     loaded = sys.modules.get(module)
     return vars(loaded) if type(loaded) is ModuleType else {}  # any access would make a lazy module load
 
@@ -140,7 +157,7 @@ def _own_module(value: Any) -> str | None:
 @lru_cache(maxsize=256)
 def _literals(file: str) -> dict[str, object]:
     """Return the variables to which a module assigns a literal at its top level."""
-    found: dict[str, object] = {}
+    defaults: dict[str, object] = {}
     with suppress(OSError, SyntaxError, ValueError, RecursionError):
         source = Path(file).read_bytes() if Path(file).stat().st_size <= _MAX_SOURCE_BYTES else b""
         for statement in ast.parse(source, file).body:
@@ -149,5 +166,5 @@ def _literals(file: str) -> dict[str, object]:
                 with suppress(ValueError, TypeError):
                     if (statement.end_lineno or 0) - statement.lineno < _MAX_LITERAL_LINES:
                         value = ast.literal_eval(statement.value)
-                        found |= {target.id: value for target in targets if isinstance(target, ast.Name)}
-    return {name: value for name, value in found.items() if not (value == {} and _CACHE.search(name))}
+                        defaults |= {target.id: value for target in targets if isinstance(target, ast.Name)}
+    return {name: value for name, value in defaults.items() if not (value == {} and _CACHE.search(name))}

@@ -1,4 +1,6 @@
-"""Reports the failures of tasks that nobody has read, as of a ``map`` that is only called for its files.
+"""Warns of failed tasks whose exceptions nobody has read.
+
+That happens, for example, if a program calls ``map`` only for the files that its tasks write, and ignores the results.
 
 The user's program (the *script*) may still read its futures after the executor's ``with`` block. So the shutdown only
 reports failures whose future or iterator no longer exists. The end of the program reports the rest.
@@ -16,6 +18,7 @@ from collections.abc import Callable
 
 log = logging.getLogger("rpcnet.client")
 _MAX_TEXT = 500
+"""The most characters of an error that the warning quotes."""
 
 
 class Failures:
@@ -27,6 +30,7 @@ class Failures:
         self.reader: Callable[[], object] | None = None
         """A weak reference to the future or the iterator, once that exists."""
         self.is_read = is_read
+        """Whether the script has seen an error of these tasks, or has said that it wants no further results."""
         self.machines: dict[str, int] = {}
         """How many tasks have failed on each machine."""
         self.first = ""
@@ -46,9 +50,11 @@ class UnreadFailures:
         self._open: list[Failures] = []
         """The failures that the script may still read."""
         self._sweep_at = 64
+        """The length of ``_open`` at which it is swept next."""
         self._machines = Counter[str]()
         """How many failures on each machine will never be read."""
         self._first = ""
+        """The summary of the first error that will never be read."""
 
     def add(self, failures: Failures, machine: str, summary: str, count: int = 1) -> None:
         """Note failed tasks."""
@@ -76,8 +82,11 @@ class UnreadFailures:
                 self._open.append(failures)
 
     def report(self, *, is_final: bool = False) -> None:
-        """Log one warning, after the last task has ended."""
-        if os.getpid() != self._pid:
+        """Log one warning for all failures that will never be read, after the executor's last task has ended.
+
+        With ``is_final``, the program is ending, so that includes the failures whose futures still exist.
+        """
+        if os.getpid() != self._pid:  # A forked child must not repeat its parent's warning.
             return
         with self._lock:
             self._sweep(is_final=is_final)

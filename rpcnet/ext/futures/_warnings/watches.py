@@ -2,7 +2,10 @@
 
 For example, all tasks that draw from a global ``rng`` get equal copies of it, and so draw the same numbers. To notice
 that, the script gives each random generator and each array in shared memory a *serial* number when it pickles it. The
-worker compares these values before and after a task, and returns a ``Report``. The rules of this file:
+worker compares these values before and after a task. Its ``Report`` of a change travels back with the result. The
+worker also reports a global that a task has loaded lazily, because the next task has to load it again.
+
+The rules of this file:
 
 * A worker watches only the first tasks of each call, to limit the cost. The script (``advisor.py``) decides on
   warnings.
@@ -36,9 +39,13 @@ SLOW_TASK = 0.05
 SHARED_ARRAY = -1
 """The highest serial of an array. So a negative serial means an array, and any other serial means a generator."""
 _SEEDING = {"seed", "manual_seed", "setstate", "set_state", "bit_generator"}
+"""The attributes through which a task can set the state of a generator."""
 _MAX_VALUES = 8
+"""The most generators and arrays that are watched in one task."""
 _MAX_SERIALS = 1024
+"""The most generators whose serials the script remembers."""
 _SEARCHED_BYTES = 1 << 20
+"""How many random bytes :meth:`Advanced.has_drawn` generates for its search."""
 _CHECKED_ARRAY_TASKS = 16
 """For how many tasks in its life a worker checks arrays. Each check reads the whole array."""
 
@@ -52,25 +59,30 @@ class Advanced(NamedTuple):
     """The pickles of the generator before and after the task."""
 
     def can_be_seeded_by(self, names: set[str]) -> bool:
-        """Return whether one of some names is a method that sets the state of this generator."""
+        """Return whether a task may have set the state of this generator, judging by the names that its code uses."""
         generator = pickle.loads(self.before)  # noqa: S301 - from the script's worker
         return any(hasattr(generator, name) for name in names & _SEEDING)
 
     def has_drawn(self) -> bool:
-        """Return whether the task has certainly drawn numbers. Otherwise it has set a seed, or has drawn very many."""
+        """Return whether the task has certainly drawn numbers from the generator.
+
+        False means that the task has set a seed, or has drawn too many numbers to tell.
+        """
         before = pickle.loads(self.before)  # noqa: S301 - from the script's worker
         after = pickle.loads(self.after)  # noqa: S301 - as above
         if not hasattr(before, "seed"):
             return True  # Only drawing can have changed it.
-        # If the task has only drawn, the output of `after` occurs somewhere in the output of `before`.
+        # Drawing only moves a generator forward in its sequence. So if the task has only drawn, the next 16 bytes from
+        # `after` occur somewhere in the output of `before`.
         draw = "randbytes" if isinstance(before, random.Random) else "bytes"
         return hasattr(before, draw) and getattr(after, draw)(16) in getattr(before, draw)(_SEARCHED_BYTES)
 
 
 class Refilled(NamedTuple):
-    """A task has computed something that the next one will compute again."""
+    """A task has computed something that the next task will compute again."""
 
     what: str
+    """A phrase for the warning, such as "the global 'model'"."""
 
 
 class Overwritten(NamedTuple):
@@ -80,7 +92,10 @@ class Overwritten(NamedTuple):
 
 
 class Setting(NamedTuple):
-    """A variable of a module that the script has changed. As a report, it says that a task has seen the default."""
+    """A variable of a module that the script has changed. ``default`` is the value that the module's file gives it.
+
+    The script sends these to the worker. The worker returns one as a report if its task has seen the default.
+    """
 
     module: str
     name: str
@@ -107,6 +122,7 @@ def is_generator(kind: type) -> bool:
 def serial_of(generator: object) -> int:
     """Return the serial of a generator, which no other generator has."""
     with _lock:
+        # Removing the entry and adding it again keeps the least recently used generator first.
         entry = _serials[id(generator)] = _serials.pop(id(generator), (next(_next_serial), generator))
         if len(_serials) > _MAX_SERIALS:
             del _serials[next(iter(_serials))]
@@ -126,6 +142,7 @@ def name_of(serial: int) -> str | None:
 # --- in a worker
 
 _array_checks = itertools.count()
+"""Counts the tasks of this worker that had shared arrays."""
 
 
 class Watch:
@@ -133,26 +150,28 @@ class Watch:
 
     def __init__(self, settings: Iterable[Setting]) -> None:
         self._scope = scopes.current
+        """What the worker has loaded for the task: its globals, its functions, and the values to watch."""
         self._globals = self._scope.namespaces.get(scopes.MAIN, {})
         self._empty = [name for name, value in self._globals.items() if value is None]
         """The globals that are None before the task, and which it may load lazily."""
         self._settings = settings
-        # Record the state of the first few generators and shared arrays, as pairs of serial and value.
+        # Record the state of the first few generators and shared arrays, from the initializer and from the task.
         values = list(itertools.islice((scopes.initial.watched | self._scope.watched).items(), _MAX_VALUES))
         if any(serial <= SHARED_ARRAY for serial, _ in values) and next(_array_checks) >= _CHECKED_ARRAY_TASKS:
             values = [(serial, value) for serial, value in values if serial > SHARED_ARRAY]  # Only the generators.
         self._values = [(serial, value, _state(serial, value)) for serial, value in values]
+        """For each watched value: its serial, the value itself, and its state before the task."""
         self._begun = time.perf_counter()
 
     def reports(self) -> list[Report]:
         """Return what the task has done."""
-        found: list[Report] = [setting for setting in self._settings if has_default(setting)]
+        changes: list[Report] = [setting for setting in self._settings if has_default(setting)]
         for serial, value, before in self._values:
             if (after := _state(serial, value)) != before:
-                found.append(Overwritten(value.shape) if serial <= SHARED_ARRAY else Advanced(serial, before, after))
+                changes.append(Overwritten(value.shape) if serial <= SHARED_ARRAY else Advanced(serial, before, after))
         if time.perf_counter() - self._begun > SLOW_TASK:
-            found += [Refilled(f"the global {name!r}") for name in self._empty if self._was_loaded_lazily(name)]
-        return found
+            changes += [Refilled(f"the global {name!r}") for name in self._empty if self._was_loaded_lazily(name)]
+        return changes
 
     def _was_loaded_lazily(self, name: str) -> bool:
         """Return whether the task has filled a global with the idiom ``if model is None: model = load()``."""
@@ -189,7 +208,8 @@ class _GlobalUses(NamedTuple):
 @lru_cache(maxsize=256)
 def _global_uses(code: CodeType) -> _GlobalUses:
     """Find in bytecode which globals a function tests in a condition, and which it assigns."""
-    # A global counts as tested if a jump, a conversion to bool or None follows it. EXTENDED_ARG may be in between.
+    # A global counts as tested if the next instruction is a jump, converts it to bool, copies it (for `or` and `and`),
+    # or loads None. EXTENDED_ARG is removed first, because it may be in between.
     instructions = [instruction for instruction in dis.get_instructions(code) if "ARG" not in instruction.opname]
     tested = {
         first.argval
