@@ -4,14 +4,16 @@ The executor pickles each task when it is submitted. If a thousand tasks have th
 that consists of many small arrays, their pickles would hold a thousand copies of it until the tasks are sent.
 
 A pickler writes its stream in *pieces*: frames of about 64 KiB, and each long string by itself. A *block* is a long
-piece that is stored only once, however many streams contain it. This file has three parts:
+piece that is stored only once, however many streams contain it. For example, with the blocks A and B::
+
+    first task    A  B  a short piece with the rest of the first task
+    second task   A  B  a short piece with the rest of the second task
+
+This file has three parts:
 
 * :func:`shared` replaces the long pieces of a stream with blocks, for the time that the task waits.
 * :func:`joined` puts the pieces together for sending, and :class:`Reader` presents pieces to an unpickler.
-* :class:`Repeats` makes equal pieces likely. Two pickles of the same value only have equal frames if everything before
-  the value has the same length and the same number of objects. In the tasks ``(1, model)`` and ``(1000, model)``, the
-  frames of ``model`` would be shifted. So the values that a task has in common with the previous task are pickled
-  first.
+* :class:`Repeats` reorders the values of a task, so that its pieces are likely to equal those of the previous task.
 """
 
 from __future__ import annotations
@@ -35,11 +37,13 @@ _FEW_FRAMES = 8
 """If a stream has more pieces than this, its last piece is sent separately."""
 _SAMPLES = 64
 """About how many bytes of a piece are used to look up an equal block."""
+# Three limits for the search for repeated values in a task:
 _MAX_VALUES = 64
+"""The most values that the search collects."""
 _MAX_ITEMS = 16
+"""A container with more items counts as one value, and is not searched."""
 _MAX_LEVELS = 4
-"""These three limit the search for repeated values in a task: the values in all, the length of a container that is
-searched, and the depth of nested containers."""
+"""The depth to which nested containers are searched."""
 
 
 class Block:
@@ -55,8 +59,8 @@ class Block:
 
 
 _blocks: weakref.WeakValueDictionary[tuple[int, bytes, int], Block] = weakref.WeakValueDictionary()
-"""The blocks that are in use. The key is the size, a sample of the bytes, and a rank. The rank tells apart the pieces
-of one stream that have the same size and the same sample."""
+"""The blocks that are in use. The key is the size, a sample of the bytes, and a rank. If several pieces of one stream
+have the same size and the same sample, their ranks are 1, 2, 3 and so on, so that each piece has its own key."""
 
 
 def shared(pieces: Iterable[bytes]) -> Iterator[bytes | Block]:
@@ -66,6 +70,7 @@ def shared(pieces: Iterable[bytes]) -> Iterator[bytes | Block]:
         if len(piece) < _LEAST_BYTES:
             yield piece
             continue
+        # Look the piece up by a few evenly spaced bytes. Only a block that is found is compared in full.
         odd_step = len(piece) // _SAMPLES | 1
         sample = len(piece), piece[::odd_step]
         ranks[sample] += 1
@@ -79,7 +84,7 @@ def shared(pieces: Iterable[bytes]) -> Iterator[bytes | Block]:
 def joined(pieces: Iterable[Any]) -> Iterator[Any]:
     """Yield a stream in fewer pieces, by joining short neighbours.
 
-    A piece of ``SHARED_BYTES`` or more is not copied.
+    A piece of ``SHARED_BYTES`` (128 KiB) or more is yielded by itself, so that it is not copied.
     """
     plain_pieces = [piece.data if isinstance(piece, Block) else piece for piece in pieces]
     # The last piece usually differs between tasks. Keeping it apart lets the joined parts before it be equal.
@@ -122,18 +127,27 @@ class Reader(io.RawIOBase):
 
 
 def one_copy_of(piece: Any) -> Any:
-    """Return a full part from :func:`joined` in memory that all equal parts share. Return other pieces unchanged."""
+    """Let tasks that are being sent share the memory of their equal parts.
+
+    If :func:`joined` has filled a part up to ``_JOINED_BYTES``, return the one copy that ``unchanging`` keeps of that
+    content. Return any other piece unchanged.
+    """
     if type(piece) is bytes and _JOINED_BYTES <= len(piece) < _JOINED_BYTES + SHARED_BYTES:
         return unchanging(memoryview(bytearray(piece)))
     return piece
 
 
 class Repeats:
-    """Remembers the values in a task with a long stream, because the next task may contain the same objects."""
+    """Remembers the values in a task with a long stream, because the next task may contain the same objects.
+
+    Two pickles of the same value only have equal frames if everything before the value has the same length and the same
+    number of objects. In the tasks ``(1, model)`` and ``(1000, model)``, the numbers differ in length, which would
+    shift the frames of ``model``. So the values that a task has in common with the previous task are pickled first.
+    """
 
     def __init__(self, task: object) -> None:
         self._values = {id(value): value for value in islice(_values_in(task, _MAX_LEVELS), _MAX_VALUES)}
-        """By address. The references keep the addresses from being reused."""
+        """The values, by their ``id``. Holding them keeps those ids from being reused."""
 
     def put_first(self, task: object) -> object:
         """Return what to pickle for the next task, so that its pickle begins with the values that both tasks contain.

@@ -7,10 +7,16 @@
                         +-- not started +  +------------------- reply ------------------+
                                         +-> future, or iterator of the map
 
-The *script* is the user's program. A *task* is one call of its function, and the task's *outcome* is a result or an
-exception. A *group* holds the tasks of one ``submit`` or ``map``. A *chunk* is one or more tasks of a group that travel
-in one RPC *call*. The *farm* is the scheduler in the client, which assigns each call to a free worker process (a
-*slot*). A *host* is a machine from ``hosts=``, and the *roster* lists the hosts with their states.
+For example, ``pool.map(f, items)`` adds one task for each item. The thread packs some of those tasks into one RPC call,
+and a free worker process runs them. The thread then gives their results to the iterator that ``map`` has returned.
+
+The words of this file:
+
+* The *script* is the user's program. A *task* is one call of its function. Its *outcome* is a result or an exception.
+* A *group* holds the tasks of one ``submit`` or ``map``. A task's *position* is its index in the group.
+* A *chunk* is one or more tasks of a group that travel in one RPC *call*.
+* The *farm* is the scheduler in the client, which assigns each call to a free worker process (a *slot*).
+* A *host* is a machine from ``hosts=``, and the *roster* lists the hosts with their states.
 
 Start reading at ``_step``, the body of the thread's loop. An ordinary chunk passes through ``_next_chunk``, ``_send``,
 ``_receive``, ``_after_reply`` and ``_finish``. Most other methods deal with failures, or with the *mirror*, which
@@ -25,9 +31,9 @@ The rules of this file:
   farm, because a held task can be cancelled, and delays no other task.
 * With a mirror, the outcomes of a chunk wait in a *parcel* until the files that its tasks have written are back.
 * A task is always in exactly one place: waiting in its group, held, in a call, in a parcel, or finished.
-* A task is sent again only if it has not started, or if the executor is idempotent.
-* An ``OSError`` or ``ImportError`` may be the fault of the host. So an idempotent executor gives such a task a *second
-  run* on another host. ``_unequal_hosts.py`` says which hosts a task must avoid.
+* A task is sent again only if it has not started, or if the executor has ``idempotent=True``, by which the user allows
+  tasks to run twice. Such an executor also gives a task a *second run* on another host after an ``OSError`` or
+  ``ImportError``, because those may be the fault of the host.
 * Other threads only add tasks and cancel them. Code of the application never runs under the lock.
 """
 
@@ -118,6 +124,7 @@ class Options(NamedTuple):
     idempotent: bool
     task_timeout: float | None
     keeps_globals: bool
+    """Whether workers keep a function and its globals between tasks, instead of loading a copy for each task."""
     uses_files: bool
     """Whether the workers can open files of the script, because all are on this machine."""
     counts_calls: bool
@@ -150,6 +157,7 @@ class Dispatcher:
         self._files = files
         self._roster = roster
         self._hosts = UnequalHosts(roster, self.advisor.warn, idempotent=options.idempotent)
+        """Records which hosts fail tasks, and says which hosts a task must avoid."""
         self._pid = os.getpid()
         self._lock = threading.RLock()  # the garbage collector may close a map in any thread
         self._mailbox: Mailbox = SimpleQueue()
@@ -157,12 +165,15 @@ class Dispatcher:
         self._queue: deque[Group] = deque()
         """The groups with waiting tasks. Chunks are taken from the first group."""
         self._held: dict[Group, list[Task]] = {}
+        """The tasks that no running host may take, by group."""
         self._calls: dict[Job, _Chunk] = {}
         """The calls in flight. A ``Job`` is the blocking client's handle for a call."""
         self._parcels: list[Parcel] = []
+        """The outcomes that wait for their files, the oldest first."""
         self._ended: deque[Job] = deque()
         """The calls whose response or error has arrived, but has not been processed yet."""
         self._second_runs: set[Job] = set()
+        """Those calls in flight that are the second run of a task."""
         self._method: Method = getattr(cluster.stub(Tasks), "run_idempotent" if options.idempotent else "run")
         self._finished = self._failed = 0
         self._unread = UnreadFailures()
@@ -229,7 +240,7 @@ class Dispatcher:
         is_over = self._over.is_set()
         states = {name: entry.state for name, entry in self._roster.hosts.items()}
         states |= dict.fromkeys(self._files.left_out(), HostState.LEFT_OUT)
-        # After the shutdown, a host that was running or starting is reported as "stopped".
+        # The executor expects hosts that are running or starting. After the shutdown, it reports them as "stopped".
         hosts = {name: "stopped" if is_over and state.is_expected else state.value for name, state in states.items()}
         with self._lock:
             queued = sum(group.count_waiting() for group in self._queue)
@@ -368,6 +379,7 @@ class Dispatcher:
         while self._ended:
             if (job := self._ended.popleft()) in self._calls:
                 self._receive(job)
+        # Once the hosts have changed, there may be a host for the held tasks.
         if self._hosts.take_news():
             self._release_held()
         self._send_chunks()
@@ -455,9 +467,9 @@ class Dispatcher:
             # No host runs yet, so tasks have to wait. The exception is a group whose future was cancelled: it needs no
             # host, and taking its task removes it from the queue.
             return not group.count_waiting()
-        far_ahead = self._far_ahead()
+        far_ahead = self._far_ahead()  # The hosts that must pause until more of their output files are back.
         if far_ahead and self._hosts.running() <= far_ahead | self._hosts.left_out:
-            return False  # Each running host either has to wait for the mirror, or has no disk space for it.
+            return False  # Each running host must pause, or is left out because its disk has no room for the mirror.
         is_large = group.waiting[0].arguments.size >= _LARGE_CALL
         # A second run may wait for a particular host, so some second runs do not count as calls in flight. Otherwise a
         # few bad inputs could use up the limit, and leave a healthy host idle.
@@ -486,10 +498,11 @@ class Dispatcher:
         if avoided and self._hosts.running() <= avoided:
             self._hold(group, tasks)
             return
-        far_ahead = self._far_ahead()
-        # Also avoid the hosts that should wait for the mirror, but only if some other host remains.
+        far_ahead = self._far_ahead()  # The hosts that should pause until more of their output files are back.
+        # Avoid those hosts too, but only if some other host remains.
         if far_ahead and self._hosts.running() - avoided - far_ahead:
             avoided |= far_ahead
+        # With several hosts, the chunk gets a verdict, through which the farm will learn whether its host has failed.
         if len(self._roster.hosts) > 1:
             earlier_verdict = None if first_run is None else first_run.verdict
             chunk = chunk._replace(avoided=avoided, verdict=Verdict(earlier_verdict))
@@ -531,6 +544,7 @@ class Dispatcher:
         if verdict is not None:  # There are several hosts, so this call gets its own choice among them.
             target = remote.target.changed(where=all_but(avoided), hold_verdict=verdict.hold)
             remote = RemoteMethod.of(remote.caller, target, remote.config)
+        # `limits` is the header of the chunk: when the worker must stop, and what else it has to know.
         limits = group.limits(self.workers)._replace(
             digest=function.digest,
             settings=group.settings,
@@ -598,18 +612,18 @@ class Dispatcher:
             return
         remote = None
         is_of_former_host = False
-        # `prefix` is the directory of the host's copy. Without one, the host works on the script's own files, and
-        # nothing has to come back.
+        # `remote` is the mirror's state for the host, and its `prefix` is the directory of the host's copy. Without a
+        # prefix, the host works on the script's own files, and nothing has to come back.
         if node is not None and mirror.remotes[node.name].prefix:
             remote = mirror.remotes[node.name]
-            # The host may have been lost or restarted since it ran the chunk.
+            # The host may have been lost since it ran the chunk, or restarted, which gives it another boot id.
             is_of_former_host = self._roster.hosts[node.name] != Entry(HostState.RUNNING, node.boot_id)
         tasks = [task for task in chunk.tasks if task.position in outcomes]
         with self._lock:
             self._parcels.append(Parcel(chunk.group, tasks, outcomes, remote, mirror.ledger.now(), is_of_former_host))
 
     def _pass_on(self, group: Group, outcomes: dict[int, Outcome]) -> None:
-        """Count the results, and give all outcomes to their future or ``map``."""
+        """Count the results, which are the outcomes of type ``Pickle``, and give all outcomes to their group."""
         self._count(finished=sum([type(outcome) is Pickle for outcome in outcomes.values()]))
         group.finish(outcomes)
 
@@ -637,6 +651,7 @@ class Dispatcher:
         # The task has failed. `stage` says whether that was while it ran, or in a step before or after that.
         stage, failure = reply.failed
         may_be_fault_of_host = self._idempotent and stage is Stage.RUNNING and failure.may_be_of_host
+        # A failure outside the task's own code says nothing about the host, so the farm is then told None.
         self._report_to_farm(chunk, has_failed=may_be_fault_of_host if stage is Stage.RUNNING else None)
         if (retry := self._after_refusal(group, task, node, stage, failure)) is not None:
             return self._record_outcomes(chunk, node.name, results[:-1], reply.files), [retry, *rest]
@@ -658,9 +673,10 @@ class Dispatcher:
     def _record_outcomes(
         self, chunk: _Chunk, host: str, in_order: Sequence[Outcome], files: FileReport | None
     ) -> dict[int, Outcome]:
-        """Return the outcomes of a chunk's first tasks by position, given those outcomes in the order of the tasks.
+        """Return a dictionary from position to outcome. ``in_order`` has the outcomes of the chunk's first tasks.
 
-        This also records that the host has succeeded, if it has, and checks its report of the files that were used.
+        If the first task has a result, also record that the host works. ``files`` is the worker's report of the files
+        that the tasks have used, which may lead to warnings.
         """
         outcomes = {task.position: outcome for task, outcome in zip(chunk.tasks, in_order, strict=False)}
         if in_order and isinstance(in_order[0], Pickle):
@@ -689,6 +705,7 @@ class Dispatcher:
             group.measure(reply, results)
             if function.digest is not None:
                 self._kept_functions.put(function.digest, function.size, function.size)
+        # The advisor warns if copying the data of tasks takes longer than running them.
         copying = reply.copy_seconds + group.pickling_seconds
         group.pickling_seconds = 0
         sizes = function.size, chunk.tasks[0].arguments.size
@@ -708,6 +725,7 @@ class Dispatcher:
         # * The chunk has several tasks. Only one of them may be the cause, so each is sent alone.
         # * The host was lost. The farm gives up when no host runs, but new hosts may come, as when the allocations of a
         #   batch system expire together.
+        # A host counts as lost if its state differs from the state that it had when the chunk was sent.
         is_host_lost = host is not None and hosts.get(host) != chunk.hosts.get(host)
         may_go_on = len(tasks) > 1 or (is_host_lost and tasks[0].lost_calls + 1 < _MAX_CALLS)
         if self._idempotent and may_go_on and not isinstance(error, NoWorkers):
@@ -727,6 +745,7 @@ class Dispatcher:
         suspects = tasks[len(outcomes) : end]
         not_started = tasks[end:]
         if remains.hung_at is not None and len(suspects) == 1:
+            # The task that has timed out is known, so only that task fails.
             error = partial(timeout_error, self._options.task_timeout, _machine(host), remains.hung_at)
             summary = summary_of(error())
             self._hosts.note_failure(host, summary)
@@ -754,7 +773,9 @@ class Dispatcher:
 
         Return None if the task has run, or if no host is left that could start it.
         """
-        if stage is Stage.OPENING_FILES:  # An earlier task has changed the user of the worker, for example.
+        if stage is Stage.OPENING_FILES:
+            # The worker cannot open the files in memory that hold the task's long buffers, for example because an
+            # earlier task has changed its user. So all further calls carry the buffers themselves.
             log.debug("the executor uses no files from now on, because a worker cannot open one: %s", failure.summary)
             self.uses_files = False
             return task

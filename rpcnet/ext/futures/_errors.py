@@ -29,7 +29,9 @@ LOCAL_MANAGERS = (
     "the objects of a multiprocessing.Manager() work only on the script's machine, without hosts or on 'localhost': "
     "return the values instead, and combine them in the script"
 )
+"""The note for an exception for which :func:`is_from_manager_proxy` is true."""
 _MAX_TEXT = 100_000
+"""The most characters of a summary or a traceback."""
 _WITHOUT_SOURCE = re.compile(r'^  File "(.+)", line (\d+), in .+\n(?!    )', re.MULTILINE)
 """Matches a frame of a formatted traceback that no line of source code follows. The groups are its file and line."""
 
@@ -63,7 +65,10 @@ class Failure(NamedTuple):
     """Whether it is an ``OSError`` or an ``ImportError``, which another machine may not raise."""
 
     def error(self, pickled: Pickle, machine: str) -> BaseException:
-        """Load the exception in the script, with the worker's traceback as its cause."""
+        """Load the exception in the script, with the worker's traceback as its cause.
+
+        ``pickled`` is the pickle from :func:`failure_of`, and ``machine`` is the name of the worker's machine.
+        """
         error: BaseException
         try:
             error = pickled.load(copies=True)
@@ -71,7 +76,7 @@ class Failure(NamedTuple):
             error = RuntimeError(self.summary)
             error.add_note(f"the exception itself cannot be loaded here: {summary_of(cause)}")
         cause_text = f"in process {self.pid} on {machine}:\n{_WITHOUT_SOURCE.sub(_with_source, self.traceback)}"
-        explain_missing_name(error, self.summary, cause_text)
+        explain_missing_name(error, self.summary, cause_text)  # Adds a note if the task has missed a global.
         BaseException.__setattr__(error, "__cause__", RemoteTraceback(cause_text))  # the class may be frozen
         return error
 
@@ -138,7 +143,10 @@ def _survives(value: object, pickler: ResultPickler) -> bool:
 
 
 def _builtin_form(error: BaseException) -> tuple[Any, tuple[object, ...]]:
-    """Return the nearest built-in class, and arguments from which it sets fields such as ``errno`` and ``filename``."""
+    """Return the first built-in base class of an exception, and the arguments for that class's constructor.
+
+    From those arguments, the constructor sets fields such as ``errno`` and ``filename``.
+    """
     base: Any = next(cls for cls in type(error).__mro__ if cls.__module__ == "builtins")
     return base, base.__reduce__(error)[1]
 
@@ -148,8 +156,10 @@ class _Rebuilt(NamedTuple):
 
     cls: type
     base: type
+    """The built-in base class, whose constructor runs instead, with ``args``."""
     args: tuple[object, ...]
     state: dict[str, object]
+    """The attributes of the exception."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _rebuild, tuple(self)

@@ -3,9 +3,9 @@
 The dispatcher (``_dispatcher.py``) then sends the tasks from a thread of its own. *The script* is the user's program,
 which owns the executor. When the script ends, :func:`_finish_at_exit` waits for the remaining tasks.
 
-Importing the client takes half of the time of all imports. So ``rpcnet.ext.sync`` and the dispatcher are only imported
-when the first executor starts. Meanwhile, the process from which the workers are forked imports their code on another
-core.
+``rpcnet.ext.sync`` and the dispatcher are imported inside functions, to shorten the start. They need the RPC client,
+which takes half of the time of all imports. So an executor first launches the process from which its workers are
+forked, and then imports the client while that process imports the workers' code on another core.
 """
 
 from __future__ import annotations
@@ -58,11 +58,13 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("rpcnet.client")
 _LONGEST_TIMEOUT = 1e9
-"""Thirty years. The timers of Python overflow not much later."""
+"""In seconds, about thirty years. The timers of Python overflow not much later."""
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
 _dispatchers: weakref.WeakSet[Dispatcher] = weakref.WeakSet()
+"""The dispatchers of all executors, for :func:`_finish_at_exit`."""
 _exiting = threading.Event()
+"""Set when the interpreter has begun to shut down."""
 
 
 class ClusterExecutor(Executor):
@@ -126,11 +128,11 @@ class ClusterExecutor(Executor):
         self._max_tasks_per_child = _checked_count("max_tasks_per_child", max_tasks_per_child)
         _check_not_exiting()
         task_timeout = _checked_timeout(task_timeout)
-        contents = Contents()
-        # The workers' service unpickles what it is sent, so it refuses to start without this permission.
+        contents = Contents()  # Records which classes and globals of the script the initializer's pickle contains.
+        # The workers' service unpickles what it is sent, so it only starts with a `Grant`, which is its permission.
         grant = Grant(_pickled_initializer(initializer, initargs, contents), task_timeout)
         self._latest_long_task: Callable[[], Submission | None] = lambda: None
-        """A weak reference to the latest task with a long pickle, whose values the next task may repeat."""
+        """A weak reference to the latest task with a long pickle. The next task may have the same large values."""
 
         # Start the workers.
         # `project` describes the script's directories, `files` mirrors them, and `roster` follows the hosts' states.
@@ -244,13 +246,19 @@ class ClusterExecutor(Executor):
         *,
         batch: Batch | None = None,
     ) -> Submission:
-        """Pickle a task and queue it, for ``submit`` and for joblib. An error of pickling goes to ``future``."""
+        """Pickle a task and queue it, for ``submit`` and for joblib. An error of pickling goes to ``future``.
+
+        Return the task's *group*: the object in which the dispatcher keeps the task, and which sets the future.
+        ``failures`` records an error of the task, for a warning if the script never reads it. ``batch`` marks the tasks
+        of one call of joblib, which do not need each other's files.
+        """
         self._check_open()
         group = Submission(future)
         begun = time.perf_counter()
         group.failures = failures or Failures(is_read=True)  # joblib always reads the results of its futures.
         group.batch = batch or group.batch
         try:
+            # This calls `_pickle`. If that fails, it tries again with unpicklable annotations as text.
             pickled = despite_annotations(self._pickle, group, fn, args, kwargs)
         except Exception as error:  # noqa: BLE001 - pickling runs code of the application
             error.add_note("the function or the arguments of the task cannot be pickled")
@@ -260,12 +268,14 @@ class ClusterExecutor(Executor):
         else:
             group.size = pickled.size
             group.pickling_seconds = time.perf_counter() - begun
+            # Workers import modules from their files, so look for changes by the script that they would miss.
             group.settings = self._dispatcher.advisor.check_modules(group.contents)
             self._dispatcher.add(group, [Task(0, pickled)])
         return group
 
     def _pickle(self, group: Submission, fn: object, args: object, kwargs: object) -> Pickle:
         """Return the pickle of a task. With ``keep_globals``, its function gets a separate pickle in ``group``."""
+        # An argument that is the global generator of `random` or numpy must travel as a copy, with its present state.
         fn, args, kwargs = GeneratorCopies().in_call(fn, args, kwargs)
         dispatcher = self._dispatcher
 
@@ -274,7 +284,8 @@ class ClusterExecutor(Executor):
         if (previous := self._latest_long_task()) is not None:
             repeats = previous.repeats
             previous.repeats = None
-        task = [None, args, kwargs] if dispatcher.keeps_globals else (fn, args, kwargs)  # See `Task.arguments`.
+        # In the list, None stands for the function that has a separate pickle; see `Task.arguments`.
+        task = [None, args, kwargs] if dispatcher.keeps_globals else (fn, args, kwargs)
         ordered = task if repeats is None else repeats.put_first(task)
 
         if dispatcher.keeps_globals:
@@ -372,6 +383,7 @@ def _checked_timeout(seconds: float | None) -> float | None:
 
 
 def _pickled_initializer(initializer: object, args: Iterable[object], contents: Contents) -> Hidden[list[bytes]]:
+    """Return the pickle of the initializer. ``Hidden`` keeps it out of ``repr``, because it may contain secrets."""
     try:
         return Hidden(pickled_initializer(initializer, args, contents))
     except Exception as error:

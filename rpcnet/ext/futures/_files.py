@@ -4,8 +4,12 @@ The script (the program that owns the executor) has to copy the arrays of a task
 while the task waits. If that copy is a file, the call only has to name the file, and the worker maps it. Sending the
 bytes instead would take the script several times as long as copying them, all in one thread.
 
-In the script, :class:`BufferFile` is such a copy. :class:`FileRange` is a part of an existing file on disk, for a
-``numpy.memmap`` that is too large to copy. A call names either by a :class:`FileAddress`, which the worker opens.
+For example, for ``submit(f, array)``, the script writes the array into a :class:`BufferFile`. The call carries only a
+:class:`FileAddress`, which is the script's process id and the file's descriptor. The worker opens that file through
+``/proc`` and maps it. :class:`Original` does the same for a buffer that several tasks need.
+
+A ``numpy.memmap`` may be too large to copy. It is already a part of a file on disk, so the script only holds that file
+open (:class:`OpenFile`), and sends the address of that part (:class:`FileRange`).
 
 The rules of this file:
 
@@ -52,7 +56,8 @@ class FileAddress(NamedTuple):
     pid: int
     descriptor: int
     identity: tuple[int, int]
-    """The device and the inode. After a call is cancelled, its descriptor may belong to any other file."""
+    """The device and the inode, which the worker checks. After a call is cancelled, the script closes the file, and
+    the same descriptor may then belong to any other file."""
     span: tuple[int, int] | None = None
     """The offset and the size, if the address refers to only a part of the file."""
 
@@ -62,7 +67,7 @@ class FileAddress(NamedTuple):
         return cls(os.getpid(), descriptor, _identity(descriptor))
 
     def mapped(self) -> memoryview:
-        """Return the content, in memory that the caller may change; or raise ``OSError``."""
+        """In a worker: return the content as a private copy, which the caller may change; or raise ``OSError``."""
         if self.span is not None:
             return memoryview(Original(self).private(is_last=True))
         return SealedPart(self.open(os.O_RDONLY)).private()
@@ -94,6 +99,7 @@ class BufferFile:
         self.address = FileAddress.of(descriptor)
         self._size = len(memory)
         self._mapping: mmap.mmap | None = None
+        """A mapping of the file that :meth:`equals` has kept, if any."""
 
     def __len__(self) -> int:
         return self._size
@@ -111,7 +117,8 @@ class BufferFile:
             # Keep the mapping for the next comparison, because mapping the file takes as long as comparing it.
             self._mapping = content
             _holders.add(content)
-        if not memory.readonly:  # ctypes only gives the address of writable memory.
+        # Compare with C's `memcmp` if possible. ctypes only gives the address of writable memory.
+        if not memory.readonly:
             starts = [ctypes.byref(ctypes.c_char.from_buffer(buffer)) for buffer in (content, memory)]
             return not _libc().memcmp(*starts, ctypes.c_size_t(self._size))
         pieces = (slice(start, start + _COMPARED_BYTES) for start in range(0, self._size, _COMPARED_BYTES))
@@ -176,7 +183,7 @@ class Original:
 
     Args:
         place: the memory of the buffer, or the address of its file.
-        maps: whether to use the file behind that memory, if the buffer has arrived in a sealed file.
+        maps: whether to map that memory's file. The RPC transport delivers some long buffers in sealed files.
 
     Raises:
         OSError: the file cannot be opened.
@@ -185,15 +192,17 @@ class Original:
     def __init__(self, place: bytes | memoryview | FileAddress, *, maps: bool = True) -> None:
         self._memory: bytes | memoryview | None = None
         self._file: tuple[int, int, int] | None = None
-        """The descriptor, the offset and the size."""
+        """The descriptor, the offset and the size; None if copies have to be made from ``_memory``."""
         if not isinstance(place, FileAddress):
+            # The buffer has arrived in the call. `_part` is the transport's sealed file behind it, if there is one.
             self._memory = place
             self._part = part_behind(memoryview(place)) if maps else None
             if self._part is not None:
                 self._file = self._part.descriptor, 0, len(place)
         elif place.span is None and not has_spare_descriptors():
-            self._memory = place.mapped()
+            self._memory = place.mapped()  # The file cannot stay open, so map it once, and copy from that mapping.
         else:
+            # Keep the file open, so that each task can map it again.
             descriptor = place.open(os.O_RDONLY)
             weakref.finalize(self, os.close, descriptor)
             offset, size = place.span or (0, os.fstat(descriptor).st_size)
@@ -227,7 +236,7 @@ def _map_privately(descriptor: int, offset: int, size: int) -> memoryview:
     access = mmap.PROT_READ | mmap.PROT_WRITE
     flags = mmap.MAP_PRIVATE | _NO_RESERVE
     start = _libc().mmap(None, padding + size, access, flags, descriptor, offset - padding)
-    if start == ctypes.c_void_p(-1).value:
+    if start == ctypes.c_void_p(-1).value:  # This is `MAP_FAILED`.
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     memory = _array_type(size).from_address(start + padding)
     _mapped[start] = weakref.ref(memory, partial(_unmap, start, padding + size))
@@ -235,6 +244,7 @@ def _map_privately(descriptor: int, offset: int, size: int) -> memoryview:
 
 
 def _unmap(start: int, size: int, _: object) -> None:
+    """Remove a mapping. This is the callback of a weak reference, which is passed as the last argument."""
     with suppress(Exception):  # the interpreter may be ending
         del _mapped[start]
         _libc().munmap(start, size)
@@ -260,6 +270,7 @@ def file_of(memory: memoryview) -> BufferFile | None:
     """Return a new or existing file with the present content of a long buffer, or None if no file can be created."""
     if sys.platform != "linux":
         return None
+    # Look for an equal file by a few evenly spaced bytes. Only a file that is found is compared in full.
     odd_step = len(memory) // _SAMPLES | 1
     key = os.getpid(), len(memory), memory[::odd_step].tobytes()
     try:

@@ -4,9 +4,8 @@ A *task* is one call of the user's function, and its *outcome* is a result or an
 than a short task, so the dispatcher (``_dispatcher.py``) sends several tasks in one call, as a *chunk*. A chunk that is
 too long would leave other workers idle at the end. The rules of this file:
 
-* A chunk should run for ``CHUNK_SECONDS``, judging by how long the tasks of the latest chunk took. The first chunk has
-  one task. With many workers, chunks are longer, because each call costs the user's program (*the script*) about
-  1.5 ms under its one GIL.
+* A chunk should run for ``CHUNK_SECONDS``, judging by how long the tasks of the latest chunk took. For example, tasks
+  of 1 ms go in chunks of 150. The first chunk has one task, because nothing has been measured yet.
 * A chunk has at most one worker's share of the waiting tasks, so the last tasks spread over all workers. This is guided
   self-scheduling (Polychronopoulos and Kuck, 1987).
 * A worker may return the rest of a chunk without running it. Those tasks are sent before all later tasks, because the
@@ -35,21 +34,25 @@ if TYPE_CHECKING:
     from rpcnet._clients.verdicts import Verdict
 
 POLL_INTERVAL = 0.1
-"""The longest single wait. If another thread receives a signal such as Ctrl-C, the main thread is not woken."""
+"""The longest single wait for a result, in seconds. Waiting in steps lets the main thread notice Ctrl-C, which does not
+wake it if another thread receives the signal."""
 CHUNK_SECONDS = 0.15
 _SECONDS_PER_WORKER = 0.01
-"""A chunk should also run for at least this long, multiplied by the number of workers."""
+"""A chunk should also run for at least this long, multiplied by the number of workers. Each call costs the user's
+program (the *script*) about 1.5 ms under its one GIL, so many workers need longer chunks to stay busy."""
 _OVERRUN = 1.5
 """A worker stops a chunk after this multiple of its planned time. A slightly longer chunk should not cost another
 call."""
 _MAX_TASKS = 10_000
+"""The most tasks in a chunk, unless the application has chosen a ``chunksize``."""
 _CHUNK_BYTES = 2 << 20
 """The limit for the arguments of a chunk, and for its results. Sending this much takes as long as the call itself."""
 _MAX_CHUNK_BYTES = 32 << 20
 """Replaces ``_CHUNK_BYTES`` if the application has chosen a ``chunksize``."""
 _MAX_COPIED_BYTES = 16 << 20
-"""In a chunk of several tasks, the worker copies the function's arrays for each task, unless it can map them. Beyond
-this size, a copy costs as much as a call. So each task is then sent alone, and needs no copy."""
+"""The limit for the function's arrays in a chunk of several tasks. Each task needs its own copy of those arrays, which
+the worker has to make if they are not in files. Beyond this size, a copy costs as much as a call. So each task is then
+sent alone, and uses the arrays that its call has brought."""
 
 Outcome: TypeAlias = Pickle | Callable[[], BaseException]
 """A result, or a function that makes the exception."""
@@ -60,8 +63,11 @@ class FirstRun(NamedTuple):
 
     host: str
     summary: str
+    """The class and the message of the exception."""
     error: Outcome
+    """The outcome that the task gets if there is no host for its second run."""
     verdict: Verdict | None
+    """The report of this failure to the client's scheduler, which pauses hosts that keep failing."""
 
 
 class Task(NamedTuple):
@@ -73,7 +79,8 @@ class Task(NamedTuple):
     """The pickle of either the tuple ``args`` for the group's function, or the list ``[function, args, kwargs]``. In
     such a list, a function of None means the group's function."""
     supplement: tuple[int, ...] | None = None
-    """The indices of further pickles in ``Group.function``, with classes that the arguments need."""
+    """If the arguments need classes that the function's own pickle lacks: the indices of the pickles in
+    ``Group.function`` that have those classes. Such a further pickle is called a *supplement*."""
     refused_by: frozenset[str] = frozenset()
     """The hosts that cannot load the task, or on which its first run has failed."""
     is_alone: bool = False
@@ -89,7 +96,7 @@ class Task(NamedTuple):
 
     def for_sending(self, *, in_files: bool) -> Task:
         """Return the task in the form that is sent. Keep it until the call ends, because it holds its files open."""
-        if self.arguments.size < SHARED_BYTES:
+        if self.arguments.size < SHARED_BYTES:  # A short pickle is sent as it is.
             return self
         return self._replace(arguments=self.arguments.for_sending(in_files=in_files))
 
@@ -106,7 +113,11 @@ def value_of(outcome: Outcome) -> Any:
 
 
 class Batch:
-    """Identifies one ``submit``, one ``map`` or one call of joblib, whose tasks do not need each other's files."""
+    """Identifies one ``submit``, one ``map`` or one call of joblib.
+
+    With ``mirror=``, a task gets the files that earlier batches have written. But the tasks of one batch do not need
+    each other's files.
+    """
 
     has_begun = False
     """Whether the mirror, which copies files to the hosts, has been told of the first task of the batch."""
@@ -117,11 +128,13 @@ class Group:
 
     def __init__(self, function: FunctionPickles, contents: Contents, chunksize: int | None) -> None:
         self.function = function
-        """A ``map`` replaces this value before it adds tasks that need further supplements."""
+        """The pickles of the function. A ``map`` replaces this value when its items need further supplements."""
         self.contents = contents
+        """The classes, globals and modules of the script that the pickles of the group refer to."""
         self.settings: list[Setting] = []
         """The variables of modules that the script has changed, and that workers should check for a warning."""
         self.failures = Failures()
+        """Counts the failed tasks, for a warning if the script never reads their results."""
         self.pickling_seconds = 0.0
         """The time that the script has spent on pickling the function. The first reply resets it to 0."""
         self.waiting: list[Task] = []
@@ -155,13 +168,14 @@ class Group:
         while len(tasks) < count and self.waiting and not first.is_alone and self.waiting[0].submitted_at < before:
             following = self.waiting[0]
             room -= following.arguments.size
+            # The tasks of a chunk go to one host together, so they must all avoid the same hosts.
             if room < 0 or following.is_alone or following.refused_by != first.refused_by:
                 break
             tasks.append(heapq.heappop(self.waiting))
         return tasks
 
     def _count(self, workers: int) -> int:
-        """Return how many tasks the next chunk should have. Before the first measurement, that is 0."""
+        """Return how many tasks the next chunk should have. The result may be 0; ``take`` still takes one task."""
         if self._chunksize is not None:
             return self._chunksize
         if self._copied_bytes > _MAX_COPIED_BYTES:
@@ -200,7 +214,8 @@ def chunk_seconds(workers: int) -> float:
 
 
 CALL = FunctionPickles((TaskPickler().pickled(call),))
-"""The function of every ``submit`` without ``keep_globals``. The user's function travels as its first argument."""
+"""The function of every ``submit`` group without ``keep_globals``: the pickle of ``call(function, args, kwargs)``.
+So the user's function travels as the first argument of the task."""
 
 
 class Submission(Group):
@@ -209,14 +224,18 @@ class Submission(Group):
     def __init__(self, future: Future[Any]) -> None:
         super().__init__(CALL, Contents(), 1)
         self.repeats: Repeats | None = None
-        """The values in the task, until the next task has been pickled or this task has ended."""
+        """The values in the task's long pickle. If the next task has them too, both pickles can share memory. This is
+        reset to None when the next task has been pickled, or when this task has ended."""
         self._future = future
         self.size = 0
         """The size of the task's pickle in bytes."""
 
     @property
     def seconds_if_small(self) -> float | None:
-        """How long the task has run in its worker. None if it has not run, or if sending it may have taken longer."""
+        """How long the task has run in its worker, for sizing joblib's batches.
+
+        None if the task has not run, or has so much data that sending it may have taken longer than running it.
+        """
         is_small = self.size + self._result_bytes < _CHUNK_BYTES
         return self._task_seconds if is_small and self._task_seconds < math.inf else None
 

@@ -31,7 +31,12 @@ _R = TypeVar("_R")
 
 
 class InterruptibleFuture(Future[_R]):
-    """The future of a ``submit``."""
+    """The future of a ``submit``.
+
+    Args:
+        dispatcher: the executor's thread, which sends the tasks and can stop them.
+        failures: records whether the program has read the task's exception. If it never does, the executor warns.
+    """
 
     def __init__(self, dispatcher: Dispatcher, failures: Failures) -> None:
         super().__init__()
@@ -43,7 +48,7 @@ class InterruptibleFuture(Future[_R]):
 
     def result(self, timeout: float | None = None) -> _R:
         try:
-            self.exception(timeout)
+            self.exception(timeout)  # This does the interruptible wait.
             return super().result()
         finally:
             del self  # Avoid a reference cycle: the traceback of the future's exception refers to this frame.

@@ -1,22 +1,15 @@
 """A backend for joblib that runs its jobs in a ``ClusterExecutor``.
 
 A ``joblib.Parallel`` object groups its *jobs* (calls of the user's function) into *batches*, and submits each batch to
-its backend. This backend makes each batch one task of the executor. The rules of this file:
+its backend. This backend makes each batch one task of the executor. An ordinary call of a ``Parallel`` object runs so:
 
-* Several ``Parallel`` objects may use one backend concurrently. Each gets its own copy of the backend, so that an error
-  in one of them does not stop the others.
-* joblib submits twice as many batches as ``n_jobs``. If ``n_jobs`` is below the number of workers, only ``n_jobs``
-  batches go to the executor, and the others wait here.
-* joblib fixes the number of batches in flight at the start of a call. If a host with more workers joins later, the
-  backend makes joblib dispatch further batches.
-* When a batch ends, joblib's callback takes further jobs from the user's iterable. That iterable may itself wait for
-  the same executor, so the callbacks must not run in the executor's thread. Each ``Parallel`` has a thread for them.
-* joblib enlarges its batches until they take 0.2 s from dispatch to result. If the user's program is the bottleneck,
-  even tiny batches wait that long, and so would never grow. So the backend reports how long a batch has run in its
-  worker instead, unless the batch carries much data.
-* joblib cuts its last jobs into as many as 20 batches for each worker. The backend merges those batches again, each
-  time to at most one worker's share of the remaining jobs, as ``map`` does.
-* As with joblib's own processes, an error or a timeout kills the batches that still run.
+1. joblib calls ``configure``, which gives that object its own copy of the backend, and then ``start_call``.
+2. joblib passes each batch to ``submit``. The batch waits here until ``n_jobs`` lets ``_start_batches`` pass it on.
+3. The executor's *dispatcher*, which is its own thread, sends the task to a worker, and sets the batch's future.
+4. ``_on_done`` runs joblib's callback in a further thread. That callback takes the results, and submits the next batch.
+
+As with joblib's own processes, an error or a timeout kills the batches that still run. The remaining methods adapt
+joblib's batch sizes, and use the workers of hosts that join during a call.
 """
 
 from __future__ import annotations
@@ -44,6 +37,7 @@ _LEAST_SECONDS = 0.1
 """The shortest time that a batch should run. With joblib's own processes, a batch waits for half of its 0.2 s."""
 Callback: TypeAlias = Callable[[Future[Any]], object]
 Submit: TypeAlias = Callable[..., Submission]
+"""``ClusterExecutor._submit``. It returns the dispatcher's handle for the task, which is called its *group*."""
 
 
 class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
@@ -66,6 +60,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         self._latest_seconds: float | None = None
         """How long the latest batch has run in its worker; None if joblib's own measurement should count."""
         self._callbacks = ThreadPoolExecutor(1, "rpcnet joblib")
+        """The thread for joblib's callbacks; see :meth:`_hand_over`."""
         self._lock = threading.RLock()
         self._waiting: deque[tuple[Future[Any], object]] = deque()
         """The batches that the executor has not got yet, each with its future."""
@@ -83,13 +78,15 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         # For a result of 1, joblib would run the jobs in the user's program. That is wrong for -1 ("all workers"),
         # because the only worker may be on another machine.
         least = 2 if n_jobs == -1 and self.parallel is not None else 1
+        # As everywhere in joblib, -1 means all workers, -2 means all but one, and so on.
         return n_jobs if n_jobs > 0 else max(self._dispatcher.workers + 1 + n_jobs, least)
 
     def configure(self, n_jobs: int = 1, parallel: Any = None, **options: Any) -> int:
         if options.get("initializer") is not None:
             raise ValueError("the workers have already started: pass the initializer to ClusterExecutor instead")
         if self.parallel is not parallel:
-            # This exception makes joblib use another backend, here the copy for this `Parallel` object.
+            # Several `Parallel` objects may use one backend concurrently. Each gets its own copy, so that an error in
+            # one of them does not stop the others. `FallbackToBackend` makes joblib switch to that copy.
             private_backend = type(self)(
                 submit=self._submit, dispatcher=self._dispatcher, nesting_level=self.nesting_level
             )
@@ -101,13 +98,15 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
 
     def start_call(self) -> None:
         self._call = Batch()
-        self._dispatcher.remembered.clear()  # Like a `map`, each call must see globals that were changed in place.
+        # With `keep_globals`, the executor reuses the pickles of functions. Drop them, so that this call sees globals
+        # that were changed in place.
+        self._dispatcher.remembered.clear()
         # After an error, joblib 1.6 keeps batches that it has not dispatched, and adds their results to the next call.
-        # If that queue changes, this does nothing, and a call behaves as it does with joblib's own backends.
+        # So empty its private queue. If a later joblib has no such queue, this does nothing.
         stale = getattr(self.parallel, "_ready_batches", None)
         while isinstance(stale, Queue) and not stale.empty():
             stale.get_nowait()
-        self._dispatcher.on_more_workers[self._on_more_workers] = None
+        self._dispatcher.on_more_workers[self._on_more_workers] = None  # This dictionary is a set of callbacks.
 
     def stop_call(self) -> None:
         self._dispatcher.on_more_workers.pop(self._on_more_workers, None)
@@ -117,7 +116,11 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             self._callbacks.submit(self._use_all_workers)
 
     def _use_all_workers(self) -> None:
-        """Run more batches concurrently if the executor has gained workers during the current call."""
+        """Run more batches concurrently if the executor has gained workers during the current call.
+
+        joblib fixes the number of batches in flight at the start of a call. So if a host with more workers joins later,
+        joblib must be made to dispatch further batches.
+        """
         if not self._running:
             return
         more = self.effective_n_jobs(self._asked_n_jobs) - self._n_jobs
@@ -136,7 +139,9 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
     def compute_batch_size(self) -> int:
         """Return joblib's batch size, and merge small prepared batches up to that size.
 
-        joblib calls this just before it takes the first batch from its queue of prepared batches.
+        joblib cuts its last jobs into as many as 20 batches for each worker. This method merges those batches again,
+        each time to at most one worker's share of the remaining jobs, as ``map`` does. joblib calls it just before it
+        takes the first batch from its queue of prepared batches.
         """
         size: int = super().compute_batch_size()
         ready = getattr(self.parallel, "_ready_batches", None)
@@ -162,6 +167,12 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         return out.result()
 
     def batch_completed(self, batch_size: int, duration: float) -> None:
+        """Tell joblib how long a batch has taken, from which it computes the size of later batches.
+
+        joblib enlarges its batches until they take 0.2 s from dispatch to result. If the user's program is the
+        bottleneck, even tiny batches wait that long, and so would never grow. So this method reports how long the batch
+        has run in its worker instead, unless the batch carries much data.
+        """
         if self._latest_seconds is not None:
             # joblib doubles its batches while they take less than MIN_IDEAL_BATCH_DURATION. The duration is scaled, so
             # that this happens while they run for less than `least`.
@@ -184,7 +195,11 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         ended.shutdown(wait=False)
 
     def _hand_over(self, callback: Callback | None, future: Future[Any]) -> None:
-        """Move the processing of a finished batch from the executor's thread to the thread for callbacks."""
+        """Move the processing of a finished batch from the executor's thread to the thread for callbacks.
+
+        joblib's callback takes further jobs from the user's iterable. That iterable may itself wait for the same
+        executor, so the callback must not run in the executor's thread.
+        """
         try:
             self._callbacks.submit(self._on_done, callback, future)
         except RuntimeError:  # the program is ending
@@ -223,7 +238,8 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
     def _next_batch(self) -> tuple[Future[Any], object] | None:
         """Move the first waiting batch to ``_running``, and return it with its future; None if no batch may start."""
         with self._lock:
-            # If `n_jobs` covers all workers, the executor's own limit is enough.
+            # joblib submits twice as many batches as `n_jobs`, so the others must wait here. But if `n_jobs` covers all
+            # workers, the executor's own limit is enough.
             is_at_limit = len(self._running) >= self._n_jobs and self._n_jobs < self._dispatcher.workers
             if not self._waiting or is_at_limit:
                 return None
@@ -241,10 +257,11 @@ def _copy_generators(batch: Any) -> None:
 
 
 def _for_kept_function(batch: Any) -> tuple[object, tuple[object, ...]]:
-    """Return a function and arguments that run a batch with ``keep_globals``.
+    """Return a function and arguments that run a batch, for an executor with ``keep_globals``.
 
-    A job is a tuple ``(function, args, kwargs)``. If all jobs have the same function, it is taken out of the jobs, and
-    becomes a part of the task's function. Only then can the workers keep it.
+    With that option, workers keep the function of a task and its globals for later tasks. A job is a tuple
+    ``(function, args, kwargs)``. If all jobs have the same function, it is taken out of the jobs, and becomes a part of
+    the task's function. Only then can the workers keep it.
     """
     parts = batch.batches if isinstance(batch, _MergedBatch) else [batch]
     batches = [copy.copy(part) for part in parts]

@@ -13,11 +13,6 @@ The rules of this file:
   without a result may have started. The tasks after it have not, and never will.
 * A chunk with a single task records no results, because there is no doubt which task has crashed. The file is then
   empty after a crash, and the call ends with an ordinary error, so that the client can retry it.
-* A task that hangs may hold the GIL and block signals. The watchdog of ``faulthandler`` works even then: it appends the
-  stacks to the file, and ends the process.
-* A process has only one such watchdog, and a task may cancel it, as pytest does. So the node enforces the deadline too.
-* If a task returns after its deadline, the process exits. The node may be about to kill the process, which would
-  otherwise hit the next task.
 """
 
 from __future__ import annotations
@@ -37,6 +32,7 @@ from rpcnet._processes.journals import NO_DEADLINE, TIMED_OUT, set_deadline
 from ._pickles import Pickle
 
 _BEGUN = b"chunk\n"
+"""The first record of a journal in which results are recorded."""
 _FRAMES_OF_TASK = re.compile(r"^((?:  File .*\n)*?)  File .*_service\.py.* in _run_task$", re.MULTILINE)
 """Captures the frames above ``_run_task`` in a dump of ``faulthandler``, which lists the innermost frame first."""
 
@@ -48,6 +44,7 @@ class Journal:
         self._file = file
         self._task_timeout = task_timeout
         self._has_begun = False
+        """Whether results are being recorded."""
         self._deadline = NO_DEADLINE
         self._pid = os.getpid()
         self._now = time.monotonic
@@ -73,7 +70,12 @@ class Journal:
             return False
 
     def start_clock(self) -> None:
-        """Start the timeout of a task, if the executor has a ``task_timeout``."""
+        """Start the timeout of a task, if the executor has a ``task_timeout``.
+
+        A task that hangs may hold the GIL and block signals. The watchdog of ``faulthandler`` works even then: it
+        appends the stacks to the file, and ends the process. But a process has only one such watchdog, and a task may
+        cancel it, as pytest does. So ``set_deadline`` also tells the supervising node when to kill the process.
+        """
         if self._task_timeout is not None:
             self._deadline = self._now() + self._task_timeout
             set_deadline(self._file, self._deadline)
@@ -87,6 +89,7 @@ class Journal:
         faulthandler.cancel_dump_traceback_later()
         set_deadline(self._file, NO_DEADLINE)
         if self._now() >= self._deadline:
+            # The node may be about to kill this process, which would hit the next task if the worker went on.
             self._write(TIMED_OUT)
             os._exit(1)
 
@@ -115,7 +118,7 @@ class Remains(NamedTuple):
             results = list[Pickle]()
             end = file.tell()
             with suppress(EOFError, pickle.UnpicklingError):  # A crash may have cut off the last result.
-                while content.startswith(pickle.PROTO, end):
+                while content.startswith(pickle.PROTO, end):  # Each pickle begins with this opcode.
                     results.append(Pickle(*pickle.load(file)))  # noqa: S301 - from the program's own worker
                     end = file.tell()
         cause = str(response[1], "utf-8")

@@ -1,7 +1,8 @@
 """``ClusterExecutor.map``: turns the items of the iterables into tasks, and yields their results in order.
 
-The dispatcher's thread (``_dispatcher.py``) sends the tasks, and stores their *outcomes* (results or exceptions) here.
-Everything else happens in the application's thread. The rules of this file:
+A map is a ``Group``: a set of tasks with one function, which the executor's dispatcher (``_dispatcher.py``) sends to
+the workers, several tasks (a *chunk*) at a time. The dispatcher's thread stores their *outcomes* (results or
+exceptions) here. Everything else happens in the application's thread. The rules of this file:
 
 * The thread that calls ``map`` or reads its results takes the items. It pickles each item before it takes the next,
   so an iterable may change and reuse one object.
@@ -53,10 +54,12 @@ class Map(Group):
         chunksize: int | None,
         buffersize: float,
     ) -> None:
+        # Pickle the function once, for all tasks. `contents` records the globals, classes and modules that it uses.
         contents = Contents()
         begun = time.perf_counter()
         try:
             make_pickler = dispatcher.remembered.pickler if dispatcher.keeps_globals else FunctionPickler
+            # `despite_annotations` calls `make_pickler`. If that fails, it tries again with annotations as text.
             pickler = despite_annotations(
                 make_pickler, GeneratorCopies().in_function(function), contents, in_files=dispatcher.uses_files
             )
@@ -101,10 +104,11 @@ class Map(Group):
             self._abandon(error)
             raise
         results = self._results(until, None if self._items is None else owner)
-        self.failures.read_through(results)
+        self.failures.read_through(results)  # If this iterator is dropped unread, the executor warns of failed tasks.
         return results
 
     def _results(self, until: float, _owner: object) -> Iterator[Any]:
+        """Yield the results in order. ``until`` is the deadline, and ``_owner`` is only here to be kept alive."""
         try:
             while self._read < self._taken:
                 while self._read not in self._outcomes:
@@ -119,7 +123,7 @@ class Map(Group):
 
     def _wait(self, until: float) -> None:
         """Wait briefly for further outcomes, or raise ``TimeoutError`` if the time ``until`` has passed."""
-        if self._dispatcher.is_inherited:
+        if self._dispatcher.is_inherited:  # In a forked child, no outcome would ever arrive, so raise an error.
             self._dispatcher.check_open()
         if (left := until - time.monotonic()) <= 0:
             raise TimeoutError
@@ -163,15 +167,18 @@ class Map(Group):
                 self._end_items()
 
     def _end_items(self) -> None:
+        """Take no further items, and release what was needed to pickle them."""
         self._items = self._repeats = None
         vars(self).pop("_pickler", None)  # The pickler keeps all objects of the function alive.
 
     def _pickle(self, args: tuple[Any, ...], tasks: list[Task]) -> None:
         """Append the task for an item to ``tasks``, or record the error of pickling as the item's outcome."""
         try:
-            if has_global_generator(args):
+            if has_global_generator(args):  # The generator of `random` or numpy travels as a copy, with its state.
                 args = tuple(map(GeneratorCopies().of, args))
             ordered = args if self._repeats is None else self._repeats.put_first(args)
+            # If the item needs classes that the function's pickle lacks, the function gains a further pickle with them.
+            # `supplement` then says which of the function's pickles this task must load.
             pickled, supplement = despite_annotations(self._pickler.item, ordered)
             self.function = self._pickler.function.result
             check_size(pickled.size + self.function.size)
@@ -183,6 +190,7 @@ class Map(Group):
             self._outcomes[self._taken] = _returning(error)
             return
         self._repeats = Repeats(args) if pickled.has_long_stream else None
+        # If the item refers to further modules, check whether the script has changed them, which workers would miss.
         if len(self.contents.imported) != self._checked_imports:
             self._checked_imports = len(self.contents.imported)
             self.settings = self._dispatcher.advisor.check_modules(self.contents)

@@ -1,7 +1,8 @@
-"""Tells libraries inside a task that their process is one worker of many.
+"""Adapts two libraries to running inside a task, in a process that is one worker of many.
 
-Otherwise joblib would start a process for every core in every worker. And when a worker ends, ``multiprocessing`` would
-delete the shared memory of the script, which is the program that owns the executor.
+* joblib would start a process for every core in every worker. So it is made to use threads.
+* When a worker ends, ``multiprocessing`` would delete the shared memory that its tasks have opened. That memory belongs
+  to the *script*, which is the program that owns the executor. So the worker does not track it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """The executor's pickles, and how they become the parts of an RPC message.
 
-A :class:`Pickle` uses protocol 5: long buffers, such as the data of arrays, stay *out of band*, beside the stream. In
-the *script* (the program that owns the executor), the pickle of a task goes through these steps:
+A :class:`Pickle` uses protocol 5: long buffers, such as the data of arrays, stay *out of band*, beside the stream.
+*Long* means at least ``SHARED_BYTES`` (128 KiB). In the *script* (the program that owns the executor), the pickle of a
+task goes through these steps:
 
 1. A pickler creates it. Its buffers are still the memory of the original value.
 2. :meth:`Pickle.captured` copies the buffers, because the script may change the value while the task waits. Pickles
@@ -43,7 +44,7 @@ class Pickle(NamedTuple):
     """A pickled value. Its parts are memory; in the script, those of a task may also be files or blocks."""
 
     pieces: Sequence[Any]
-    """The stream, cut between frames and around long strings."""
+    """The stream, as the pickler has written it: frames of about 64 KiB, and each long string by itself."""
     buffers: Sequence[Any]
     """The long buffers, which are out of band."""
     size: int
@@ -57,7 +58,7 @@ class Pickle(NamedTuple):
         return pickle.load(io.BufferedReader(Reader(self.pieces)), buffers=buffers)  # noqa: S301 - as above
 
     def captured(self, *, in_files: bool = False) -> Pickle:
-        """Return a pickle that stays the same if the value changes."""
+        """Return a pickle that stays the same if the value changes. With ``in_files``, buffers are copied to files."""
         if self.size < SHARED_BYTES:
             return self
         pieces = [*shared(self.pieces)]
@@ -82,7 +83,7 @@ def _captured(memory: memoryview | FileRange, *, in_file: bool) -> Buffer | _Fil
     # Read-only memory may be a mapped file that is larger than the RAM. So it is only copied when its task is sent.
     if in_file and not memory.readonly and (file := file_of(memory)):
         return file
-    return unchanging(memory, SHARED_BYTES - 1)
+    return unchanging(memory, SHARED_BYTES - 1)  # This copies writable memory. Equal long buffers share one copy.
 
 
 def _in_file(buffer: Buffer | _File) -> Buffer | _File:
@@ -93,6 +94,7 @@ def _in_file(buffer: Buffer | _File) -> Buffer | _File:
 
 
 def _in_memory(buffer: Buffer | _File) -> Any:
+    """Return the bytes of a file, or else the buffer, which may then share its memory with equal buffers."""
     return buffer.content() if isinstance(buffer, _File) else one_copy_of(buffer)
 
 
@@ -129,13 +131,19 @@ def check_size(size: int) -> None:
 def pack(pickles: Iterable[Pickle], header: object = None) -> list[memoryview]:
     """Return the parts of a message with some pickles and a header, which may be any simple value.
 
-    Part 0 is a pickle of ``(entries, header)``. Each further part is one long buffer. The entry for a small pickle is
-    just its bytes. The entry for any other pickle is ``(pieces, buffers, size)``, where each piece and buffer is given
-    by its *place*: the bytes themselves, the index of a part, or the address of a file.
+    Part 0 is a pickle of ``(entries, header)``, with one entry for each pickle. Each further part is one long buffer.
+    For example, a small pickle and a pickle with one large array give::
+
+        part 0   ([bytes of the small pickle, ([bytes of the stream], [1], size)], header)
+        part 1   the data of the array
+
+    So the entry for a small pickle is just its bytes. Any other entry is ``(pieces, buffers, size)``, where each piece
+    and buffer is given by its *place*: the bytes themselves, the index of a part, or the address of a file.
     """
     parts: list[Buffer] = [b""]
 
     def placed(buffer: Buffer | _File) -> Buffer | FileAddress | int:
+        """Return the place of a piece or a buffer, after adding it to ``parts`` if it needs a part of its own."""
         if isinstance(buffer, _File):
             return buffer.address
         if type(buffer) is bytes and len(buffer) < SHARED_BYTES:
@@ -181,6 +189,7 @@ def unpack(
             pieces = [*map(_memory_of, resolved(places_of_pieces))]
             buffers = [*map(buffer_from, resolved(places_of_buffers))]
             pickles.append(Pickle(pieces, buffers, size))
-    if paths.tree:  # This is a worker with a mirror of the script's files, so paths in strings may need translating.
+    # On a host that has its copy of the script's files in another directory, paths in strings may need translating.
+    if paths.tree:
         pickles = [pickled._replace(pieces=texts.arriving(pickled.pieces)) for pickled in pickles]
     return pickles, header

@@ -7,15 +7,16 @@ runs the initializer if it has not yet, finds the function, and then loads and r
 
 The rules of this file:
 
-* Unpickling can run any code. So the service cannot be created without a :class:`Grant`, which no command line, file or
-  environment variable can express: naming the service is not enough to make a node serve it. The nodes of
-  ``start_workers`` only accept callers with the secret of their run.
+* Unpickling can run any code, so a node must never serve this service by accident. Its constructor requires a
+  :class:`Grant`, a Python object that no command line, file or environment variable can express. And the nodes that an
+  executor starts only accept callers with the secret of their run.
 * Whatever a task raises is a part of the reply, and not an error of the RPC call. So the client neither retries the
   call, nor blames the process for it.
-* Each task gets its own context variables, in which NumPy and ``decimal`` keep their settings. Each RPC call starts
-  with a new context, so the variables that the initializer has set are set again.
+* Each task gets its own context variables, in which NumPy and ``decimal`` keep their settings.
 * A chunk ends early when its time is over, when its results are large, and after an exception. The script sends the
   remaining tasks again.
+* Each task gets a new copy of the function and its globals (``Copies``). If the executor has ``keep_globals=True``, the
+  worker loads the function only once instead (``KeptFunction``).
 """
 
 from __future__ import annotations
@@ -58,7 +59,7 @@ from ._warnings.watches import WATCHED_TASKS, Refilled, Report, Setting, Watch
 
 @attrs.frozen
 class Grant:
-    """The permission of one executor for its own workers."""
+    """The permission to run the service, which an executor creates for its own workers."""
 
     initializer: Hidden[list[bytes]]
     """The parts of a message with the initializer and its arguments."""
@@ -66,18 +67,21 @@ class Grant:
 
 
 class Limits(NamedTuple):
-    """The header of a chunk: when it starts no further task, and what else its worker must know."""
+    """The header of a chunk: the limits at which it ends early, and what else its worker must know."""
 
     seconds: float
+    """After this time, the worker starts no further task of the chunk."""
     result_bytes: int
+    """Nor does it start another task once the results have this total size."""
     digest: bytes | None = None
     """With ``keep_globals``: the key under which the worker keeps the function. The call may then lack the function."""
     settings: Sequence[Setting] = ()
-    """The variables of modules that the script has changed. The worker reports those that it sees unchanged."""
+    """The variables of modules that the script has changed. The worker reports those that still have their default."""
     may_repeat: bool = False
     """Whether a task that fails may get a second run on another host."""
     supplements: Sequence[tuple[int, ...] | None] = ()
-    """For each task: the positions of further pickles of the function, with classes that its arguments need."""
+    """For each task: its *supplement*, or None. A function may come with further pickles, which have classes that only
+    some arguments need. A supplement lists the positions of those pickles that the task must load."""
 
 
 class Stage(enum.Enum):
@@ -94,6 +98,7 @@ class Stage(enum.Enum):
 
 
 INSTALL = "to get a package that a host lacks, name it in install=[...]; install=True misses later imports"
+"""The note for a ``ModuleNotFoundError`` on another host."""
 LOADING = (Stage.LOADING_INITIALIZER, Stage.LOADING_FUNCTION, Stage.LOADING_ARGUMENTS)
 
 
@@ -101,15 +106,19 @@ class Reply(NamedTuple):
     """The header of a response, which has a pickle for each of the first tasks of the chunk."""
 
     seconds: float
+    """How long all these tasks have taken, including loading and pickling."""
     failed: tuple[Stage, Failure] | None
     """If a task has failed: where and how. The last pickle is then its exception."""
     copy_seconds: float = 0
     """How long it took to load functions and arguments, where that has imported no module."""
     run_seconds: float = 0
+    """How long the function itself has run."""
     copied_bytes: int = 0
     """How many bytes of the function's buffers have to be copied for each task, if a chunk has several tasks."""
     reports: Sequence[Report] = ()
+    """Observations from which the script may conclude that a task has lost a change to its copy of a value."""
     files: FileReport | None = None
+    """On another host: the files that the tasks have used."""
 
 
 @rpcnet.service(name="ExecutorTasks", concurrency=1)
@@ -128,7 +137,9 @@ class Tasks:
         keep_joblib_in_threads()
         leave_shared_memory_to_script()
         self._journal = Journal(journals.inherited(), grant.task_timeout)
+        """Saves each result in a file, so that it survives a crash of this process. It also enforces the timeout."""
         self._files = watch_files()
+        """On another host: notes which files the tasks use. None if that is not needed."""
 
     @rpcnet.rpc
     def run(self, function: list[memoryview], chunk: list[memoryview]) -> list[memoryview]:
@@ -137,7 +148,7 @@ class Tasks:
 
     @rpcnet.rpc(idempotent=True)
     def run_idempotent(self, function: list[memoryview], chunk: list[memoryview]) -> list[memoryview]:
-        """Do the same; the farm repeats this call if its process is lost."""
+        """Do the same; the client repeats this call if its process is lost."""
         return self._run(function, chunk)
 
     def _run(self, function: list[memoryview], parts: list[memoryview]) -> list[memoryview]:
@@ -152,6 +163,7 @@ class Tasks:
             if self._files is not None:
                 self._files.note_error(error)
                 if chunk.limits.may_repeat and chunk.stage is Stage.RUNNING and isinstance(error, OF_A_HOST):
+                    # The task will run again on another host, which must not get its half-written files.
                     self._files.note_repetition()
             chunk.fail(error)
         finally:
@@ -169,6 +181,7 @@ class Tasks:
             after = copy_context().items()
             # `self` only serves as a default that equals no value.
             self._initialized_variables = {key: value for key, value in after if before.get(key, self) is not value}
+        # Each RPC call starts with a new context, so the initializer's variables must be set again for every chunk.
         for variable, value in self._initialized_variables.items():
             variable.set(value)
             if isinstance(value, decimal.Context) and value is decimal.getcontext():
@@ -226,10 +239,11 @@ class _RunningChunk:
             result = copy_context().run(self._run_task, function, task, supplement)
             room -= result.size
             is_last = task is self._tasks[-1] or room <= 0 or time.perf_counter() >= until
+            # The journal must have this result before the next task starts. If writing it fails, the chunk ends here.
             if is_last or not self._journal.append(result):
                 self._results.append(result)
                 return
-            self._results.append(result.captured())  # the next task may change an array that this one has returned
+            self._results.append(result.captured())  # Copy its arrays, because the next task may change them.
 
     def _load(
         self, source: Copies | KeptFunction, task: Pickle, supplement: tuple[int, ...] | None
@@ -251,25 +265,30 @@ class _RunningChunk:
         return partial(function if own_function is None else own_function, **keywords), args
 
     def _run_task(self, source: Copies | KeptFunction, task: Pickle, supplement: tuple[int, ...] | None) -> Pickle:
+        """Load one task, run it, and return the pickle of its result."""
         if self.decimals is not None:
             decimal.setcontext(self.decimals.copy())
+
+        # Load the task. `with_complete_classes` calls `_load`, and repeats that if a class was used while incomplete.
         begun = time.perf_counter()
         modules = len(sys.modules)
         function, args = with_complete_classes(self._load, source, task, supplement)
         loaded = time.perf_counter()
         if len(sys.modules) == modules:  # The time of an import must not count as the cost of copying.
             self._copy_seconds += loaded - begun
+
+        # Run it. `watch` collects evidence for warnings, and `caches` checks what the task adds to a `functools.cache`.
         self.stage = Stage.RUNNING
         watch = Watch(self.limits.settings) if len(self._results) < WATCHED_TASKS else None
         caches = CacheUse(function, args) if scopes.current.caches else None
-        begin_task()
+        begin_task()  # Resets the record of the files that the current task has written.
         self._journal.start_clock()
         try:
             value = function(*args)
         finally:
             self._journal.stop_clock()
             self._run_seconds += time.perf_counter() - loaded
-            dropped = () if caches is None else caches.end()
+            dropped = () if caches is None else caches.end()  # The functions whose entry the next task will not get.
             if watch is not None:
                 self._reports += watch.reports() + [Refilled(f"the cache of {name}()") for name in dropped]
         self.stage = Stage.PICKLING_RESULT
@@ -280,6 +299,7 @@ class _RunningChunk:
         with suppress(Exception):  # the class may be frozen
             if self.stage.value:
                 error.add_note(self.stage.value)
+            # `layout.current` is only set in a worker on a host from `hosts=`.
             if layout.current is not None and is_from_manager_proxy(error):
                 error.add_note(LOCAL_MANAGERS)
             elif self.stage in LOADING and not isinstance(error, (ImportError, OSError, MemoryError)):
@@ -293,6 +313,7 @@ class _RunningChunk:
         self._results.append(pickled)
 
     def close(self) -> None:
+        """Release the last task's copy of the script's globals."""
         scopes.current = scopes.Scope()
 
     def reply(self, files: FileReport | None) -> list[memoryview]:
@@ -302,5 +323,8 @@ class _RunningChunk:
 
 
 def call(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Make the call of a ``submit``. It is pickled as a whole, so the function and its arguments may share objects."""
+    """Make the call of a ``submit``.
+
+    The three arguments are in one pickle, so an object that both ``function`` and ``args`` refer to stays one object.
+    """
     return function(*args, **kwargs)

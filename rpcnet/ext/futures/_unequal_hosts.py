@@ -1,21 +1,17 @@
 """What an executor has learned about its hosts: which hosts a task must avoid, and which hosts deserve a warning.
 
 A host is a machine from ``hosts=``. One host may lack a package or a file that the others have. Its tasks then fail
-quickly, so it would take, and fail, most of the work. The dispatcher reports outcomes here, and asks which hosts a task
-must avoid. The client's scheduler chooses among the remaining hosts. Pausing a host for all tasks is not decided here,
-but in ``_core/balancing/places.py``.
+quickly, so it would take, and fail, most of the work. The executor's dispatcher (the thread that sends the tasks)
+reports outcomes here, and asks which hosts a task must avoid. The client's scheduler chooses among the remaining hosts.
+That scheduler may also pause a host for all tasks; see ``_core/balancing/places.py``.
 
 If the executor is idempotent, a task that raises ``OSError`` or ``ImportError`` gets a *second run* on another host. A
 host is *trusted* if it has returned a result, and none of its failed tasks has succeeded elsewhere since then.
 
-The rules of this file:
+For example, host A lacks an input file. A task fails there, and its second run succeeds on host B. A is then no longer
+trusted, and a warning names it. The rules for choosing hosts are in :meth:`UnequalHosts.avoided_by`.
 
-* A task avoids the hosts that cannot load it or cannot run the initializer, as long as another host runs or is expected
-  to start. Otherwise the task goes to any host, and fails with the error that it meets there.
-* A second run avoids the host of the first run. There is no third run, so it also avoids hosts that keep failing,
-  unless no other host runs.
-* If no other host runs, a second run waits for one only if the first host is not trusted. A task whose input is missing
-  must not wait for the queue of a batch system. But a broken host that is alone for a while must not fail all tasks.
+The *roster* lists the hosts with their states. A host is *expected* if it runs, or is starting or restarting.
 """
 
 from __future__ import annotations
@@ -38,13 +34,13 @@ _AVOIDED_AFTER = 2
 _NAMED_AFTER = 5
 """After this many failures in a row, a host becomes a suspect for a warning."""
 _NAMED_AFTER_IF_TRUSTED = 20
-"""The same for a trusted host. Even if half of all inputs are bad, a healthy host gets there once in a million
-tasks."""
+"""The same limit for a trusted host. It is high, so that bad inputs do not put the blame on a healthy host: even if
+half of all inputs are bad, 20 failures in a row happen once in a million tasks."""
 
 
 @attrs.define
 class _Record:
-    """The recent outcomes of one host. Its times are serial numbers that count the failures of all hosts."""
+    """The recent outcomes of one host. A *time* here is a serial number, which counts the failures of all hosts."""
 
     is_trusted: bool = False
     failures: int = 0
@@ -58,7 +54,10 @@ class _Record:
 
 
 class UnequalHosts:
-    """The records of one executor's hosts. Only the dispatcher's thread uses this object."""
+    """The records of one executor's hosts. Only the dispatcher's thread uses this object.
+
+    ``warn(subject, text, *args)`` logs a warning, once for each subject.
+    """
 
     def __init__(self, roster: Roster, warn: Callable[..., None], *, idempotent: bool) -> None:
         self._roster = roster
@@ -70,8 +69,8 @@ class UnequalHosts:
         self._suspects: set[str] = set()
         """The hosts with many failures in a row. A warning names them as soon as another host does better."""
         self._uninitialized: dict[str, int] = {}
-        """The hosts on which the initializer has failed, with the boot id of that start. After a restart, the entry no
-        longer counts, because a batch system may have chosen another machine."""
+        """The hosts on which the initializer has failed, each with its boot id, which changes when the host restarts.
+        After a restart, the entry no longer counts, because a batch system may have chosen another machine."""
         self.left_out: frozenset[str] = frozenset()
         """The hosts that have no room on their disk for the files of ``mirror=``."""
         self._serial = itertools.count(1)
@@ -79,14 +78,19 @@ class UnequalHosts:
         """The states of the hosts at the last :meth:`take_news`. Setting this to None also counts as news."""
 
     def avoided_by(self, group: Group, task: Task) -> frozenset[str] | None:
-        """Return the hosts that must not get a task; None if there is no host for its second run."""
+        """Return the hosts that must not get a task; None if there is no host for its second run.
+
+        ``refused_by`` of the group and of the task lists the hosts that could not load them, and the host on which the
+        task's first run has failed.
+        """
         if not (self._uninitialized or self.left_out or group.refused_by or task.refused_by):
             return frozenset()
         unfit = self._unfit()
         avoided = group.refused_by | task.refused_by | unfit
         is_other_expected = self.expects_other_than(avoided)
         if task.first_run is None:
-            # Avoid as many hosts as possible, but leave at least one.
+            # Avoid as many hosts as possible, but leave at least one. If no host can run the task, it goes to any host,
+            # and fails with the error that it meets there.
             if is_other_expected:
                 return avoided
             return unfit if self.expects_other_than(unfit) else frozenset()
@@ -94,8 +98,12 @@ class UnequalHosts:
         # This is a second run.
         candidates = self.running() - avoided
         if candidates:
+            # There is no third run, so also avoid the hosts that keep failing, unless all candidates do.
             failing = {name for name in candidates if self._records[name].failures >= _AVOIDED_AFTER}
             return avoided if failing == candidates else avoided | failing
+        # No other host runs. If the first host is trusted, the task's input is probably at fault, and the task must not
+        # wait for the queue of a batch system. Otherwise it waits, so that a broken host that is alone for a while does
+        # not fail all tasks.
         if not is_other_expected or self._records[task.first_run.host].is_trusted:
             return None
         text = "a task has failed on %s, and waits for another host to start: %s"
@@ -123,7 +131,10 @@ class UnequalHosts:
         return any(entry.state.is_expected for entry in hosts)
 
     def take_news(self) -> bool:
-        """Return whether anything has changed since the last call that may end the wait of tasks without a host."""
+        """Return whether the hosts or their records have changed since the last call.
+
+        If so, the dispatcher looks again at the tasks for which it had no host.
+        """
         before = self._seen
         self._seen = self._roster.hosts
         return before is not self._seen
@@ -135,8 +146,8 @@ class UnequalHosts:
     def note_failure(self, host: str, summary: str, *, needs_proof: bool = False) -> None:
         """Count a failed task.
 
-        ``needs_proof`` means that a second run can tell a bad input from a broken host. Such a failure does not make
-        the host a suspect, because a successful second run gives its own warning.
+        ``needs_proof`` is true if the task may get a second run, which shows whether the input or the host was at
+        fault. Such a failure does not make the host a suspect, because a successful second run gives its own warning.
         """
         record = self._records[host]
         record.failures += 1
