@@ -39,6 +39,7 @@ _TYPE = "_rpcnet._udp.local."
 _FIRST_ANSWERS = 2.0
 """Seconds within which hosts answer the first query. Queries and answers are delayed randomly (RFC 6762, 5.2, 6)."""
 _LOOPBACK = "lo"
+"""The name of the loopback interface."""
 _MAX_KNOWN = 64
 """The maximum number of remembered nodes; more are not needed from a seed source."""
 
@@ -73,7 +74,7 @@ class _Found(ServiceListener):
     update_service = add_service
 
     def remove_service(self, zc: Zeroconf, type_: str, name: str) -> None:
-        """Remove a node that said goodbye, or whose announcement has expired."""
+        """Remove a node that has withdrawn its announcement, or whose announcement has expired."""
         self.nodes.pop(name, None)
 
 
@@ -101,7 +102,7 @@ class _Listening:
             raise
 
     def close(self) -> None:
-        """Say goodbye, and end the thread."""
+        """Withdraw the announcements (multicast DNS calls that "goodbye"), and end the thread."""
         try:
             self.zeroconf.close()
         finally:
@@ -197,21 +198,22 @@ class LocalNetwork:
         Raises:
             ConfigError: the source has not been entered, or has been closed.
         """
-        found = self._found
-        if found is None:
+        discovered = self._found
+        if discovered is None:
             raise rpcnet.ConfigError(f"{self!r} is a block: use it inside of 'async with'")
         with trio.move_on_at(self._wait_until):
             await self._has_one.wait()
         await trio.lowlevel.checkpoint()
-        heard = (address for addresses in list(found.nodes.values()) for address in addresses)
+        heard = (address for addresses in list(discovered.nodes.values()) for address in addresses)
         return list(dict.fromkeys((*self._own, *heard)))
 
 
 def _addresses_of(ips: Iterable[str], port: int) -> list[str]:
     """Return the addresses of a node.
 
-    A link-local address needs an interface, which is unknown if the address was announced over IPv4. Then one address
-    per interface is returned, because seeds are only candidates.
+    A link-local IPv6 address is only usable with the name of an interface, as in ``fe80::1%eth0``. That interface is
+    unknown if the announcement arrived over IPv4. Then the address is returned once for each interface. The wrong
+    addresses do no harm, because seeds are only candidates.
     """
     addresses: list[str] = []
     for ip in ips:

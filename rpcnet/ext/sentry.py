@@ -44,11 +44,13 @@ class RpcNetIntegration(Integration):
     def setup_once() -> None:
         """Attach to rpcnet's loggers; Sentry calls this."""
         for name in LOGGERS:
-            # A filter sees each record too. With a handler, Python would print no errors if logging is not set up.
+            # Use a filter, which sees each record as a handler would. But if the logger had a handler, Python would
+            # no longer print errors in programs that have not set up logging.
             logging.getLogger(name).addFilter(_report)
         instruments.report = _report  # This gets the failures of handlers even if their logger is disabled.
         add_global_event_processor(_process)
-        # The access log is written outside of calls, so its breadcrumbs would be about other users.
+        # Keep the access log out of Sentry's breadcrumbs. It is written outside of calls, so an event would get the
+        # log lines of other users' calls.
         # The function that ignores a logger depends on the version of the SDK.
         getattr(sentry_logging, "ignore_logger_for_events", sentry_logging.ignore_logger)("rpcnet.access")
 
@@ -58,13 +60,13 @@ def _is_enabled() -> bool:
 
 
 def _report(record: logging.LogRecord) -> bool:
-    """Send an event if a record is an error. As a filter, let all records pass."""
+    """Send an event if a record is an error. Always return True, so that the logging filter drops no record."""
     if record.levelno >= logging.ERROR and not hasattr(record, _REPORTED) and _is_enabled():
         if record.exc_info and record.exc_info[1] is not None:
-            marks = vars(record.exc_info[1])
+            marks = vars(record.exc_info[1])  # The attributes of the exception.
             if _REPORTED in marks:
                 # The calls of a batch fail with one shared exception, and each call needs its own event. SDK 3 would
-                # drop all but the first, because of this mark of its own.
+                # drop all but the first, because it marks an exception that it has sent. So remove that mark.
                 marks.pop("_handled_by_sentry", None)
             marks[_REPORTED] = True
         sentry_logging.EventHandler().emit(record)
@@ -96,7 +98,10 @@ def _process(event: Event, hint: Hint) -> Event | None:
 
 
 def _hide_other_threads(event: Event, hint: Hint) -> None:
-    """Remove the variables of frames that still run in another thread, which may work for another user by now."""
+    """Remove from an event the local variables of frames that still run in another thread.
+
+    Such a thread may work for another user by now, whose data must not appear in this event.
+    """
     if not hint.get("exc_info"):
         return
     threads = sys._current_frames()  # noqa: SLF001 - documented

@@ -15,6 +15,7 @@ from rpcnet._types.custom_types import CUSTOM_TYPES
 __all__ = ["Table"]
 
 rpcnet.register_type(Table, sent_as=memoryview, encode=encode_table, decode=decode_table)
-# Two settings that `register_type` does not offer. `least_bytes` lets rpcnet reject a table that is too large before
-# encoding it. `has_public_errors` lets a caller read why a result could not be encoded.
+# Add two settings that `register_type` does not offer:
+# * `least_bytes` gives a lower bound for the encoded size, so that rpcnet can reject a huge table before encoding it.
+# * `has_public_errors` lets a caller read why a result could not be encoded.
 CUSTOM_TYPES[Table] = attrs.evolve(CUSTOM_TYPES[Table], least_bytes=viewed_bytes, has_public_errors=True)

@@ -60,7 +60,8 @@ def _block(opener: Callable[P, AbstractAsyncContextManager[T]]) -> Callable[P, A
     @functools.wraps(opener, updated=())
     def open_block(*args: P.args, **kwargs: P.kwargs) -> AbstractAsyncContextManager[T]:
         running_loop()  # Outside of asyncio, this raises an error that says what to use instead.
-        # The block is opened in Trio. `shown` wraps the object that it yields, so that asyncio can await its methods.
+        # `BridgedBlock` enters the context manager in Trio. `shown` wraps the object that the manager yields, so that
+        # asyncio can await its methods.
         return BridgedBlock(lambda: opener(*args, **kwargs), None, shown)
 
     return open_block
@@ -89,7 +90,8 @@ def _with_asyncio_jobs(scatter: F) -> F:
             return await run_in_host(bridge, functools.partial(awaitable_of, method, item))
 
         job.__qualname__ = name_of(method)
-        # The method of a stub needs no such job, because it runs in Trio anyway. `passed` removes its asyncio wrapper.
+        # Only an asyncio function needs `job`. The method of a stub runs in Trio anyway. To tell them apart, `passed`
+        # removes the wrapper that makes a stub's method awaitable in asyncio.
         is_asyncio_function = in_asyncio_task() and is_function(passed(method))
         return scatter(job if is_asyncio_function else method, *args, **kwargs)
 

@@ -1,5 +1,8 @@
 """Add :class:`Tracing` to every node, server and client of a process.
 
+rpcnet passes each list of middleware through the functions in ``instruments`` before it uses the list. The instrumentor
+replaces those functions.
+
 The rules of this file:
 
 * A call gets one span at each end. So nothing is added to a list of middleware that already has a ``Tracing``.
@@ -36,7 +39,8 @@ class RpcNetInstrumentor:
             options: what a distribution of OpenTelemetry passes to all instrumentors; not used.
         """
         instruments.middleware = _AutomaticTracing(tracer_provider).added_to
-        if auto_instrumentation_path() is not None:  # then worker processes are instrumented too
+        # Under `opentelemetry-instrument`, the worker processes of a node are instrumented too, and create the spans.
+        if auto_instrumentation_path() is not None:
             instruments.forwarding_middleware = _without_global_tracing
 
     def uninstrument(self, **options: object) -> None:
@@ -48,6 +52,7 @@ class _AutomaticTracing(Tracing):
     """The ``Tracing`` that the instrumentor adds. It skips built-in services."""
 
     def added_to(self, middleware: Sequence[Middleware[Any]]) -> Layers:
+        """Return a list of middleware with this object in front, unless the list has a ``Tracing`` already."""
         is_traced = any(isinstance(layer, Tracing) for layer in middleware)
         return tuple(middleware) if is_traced else (self, *middleware)
 

@@ -50,7 +50,8 @@ class GatewayExporter(Collector):
 
     def collect(self) -> Iterator[Family]:
         """Read the metrics."""
-        # While these metrics are being read, the gateway need not report its waiting requests to a node.
+        # A gateway may report its waiting requests to a node, which then exports that number. The time of this scrape
+        # tells the gateway that it need not, because Prometheus reads the number here.
         self._gateway._backend.waiting.scraped_at = time.monotonic()  # noqa: SLF001 - a part of the same package
         statistics = self._gateway.statistics()
         return (metric.family(statistics) for metric in GATEWAY)
@@ -81,6 +82,7 @@ def serving_metrics(
     from rpcnet._asyncio.managers import BridgedBlock  # noqa: PLC0415 - Trio programs do not import asyncio
 
     page = MetricsPage(_registry(gateway, middleware, security))
+    # `BridgedBlock` runs a Trio context manager for an asyncio caller. Its last argument passes the URL on unchanged.
     return BridgedBlock(lambda: _serving_in_trio(setting, bind, page), None, lambda url, _: url)
 
 
@@ -109,6 +111,7 @@ def _registry(gateway: Gateway, middleware: Sequence[object], security: Security
 
 @asynccontextmanager
 async def _serving_in_trio(setting: str, bind: str, page: ASGIApp) -> AsyncGenerator[str, None]:
+    """Serve ``page`` as ``/metrics`` for the duration of the block, and yield its URL."""
     listener = await HttpListener.open(setting, bind)
     failure: Exception | None = None
     async with trio.open_nursery() as nursery:

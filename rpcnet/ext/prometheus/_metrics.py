@@ -1,5 +1,9 @@
 """All metrics: their names, their descriptions, and how they are read from the counters of a node.
 
+Each entry in the tables below is a :class:`Metric`: a name, a help text, a function that reads the values, and the
+names of the labels. ``_one`` makes such a function from a single number, and ``_each`` from a mapping whose keys are
+the values of one label. In the lambdas, ``s`` is a statistics object, and ``n`` is a :class:`NodeSeen`.
+
 The rules of this file:
 
 * Names and units follow the conventions of Prometheus: base units, and ``_total`` for counters.
@@ -143,13 +147,15 @@ Statistics = NodeStatistics | ServerStatistics
 
 
 def _restarts(statistics: Statistics) -> Mapping[str, int]:
+    """Return the restarts by task. A node counts them for each task, but a server has only one number."""
     restarts = statistics.restarts
     return {"RPC server": restarts} if isinstance(restarts, int) else restarts
 
 
 def _dropped(statistics: Statistics) -> dict[str, int]:
+    """Return the numbers of dropped datagrams by reason, from each layer that drops some."""
     port = statistics.port
-    pump = statistics.pump
+    pump = statistics.pump  # The pump reads the UDP port, and passes each datagram on to QUIC or to membership.
     return {
         "not_sent": port.datagrams_refused,
         "overflow": port.datagrams_overflowed,
@@ -163,6 +169,7 @@ def _dropped(statistics: Statistics) -> dict[str, int]:
 
 
 def _process_states(statistics: Statistics) -> Reading:
+    """Read how many worker processes of each pool are in each state, including the states that no process has."""
     counts = Counter((process.pool, process.state) for process in statistics.processes)
     pools = dict.fromkeys(process.pool for process in statistics.processes)
     return [((pool, state), counts[pool, state]) for pool in pools for state in PROCESS_STATES]
@@ -176,7 +183,7 @@ def _process_calls(statistics: Statistics) -> Reading:
 
 
 def _of_loaded(name: str, field: str, description: str) -> Metric[Statistics]:
-    """Define a metric for one field in the statistics of the methods with ``@loaded``."""
+    """Define a metric for one field in the statistics of ``@loaded`` methods, which cache values such as models."""
 
     def read(statistics: Statistics) -> Reading:
         return [(_method(method), getattr(loaded, field)) for method, loaded in statistics.loaded.items()]
@@ -331,7 +338,7 @@ def _members(node: NodeSeen) -> dict[str, int]:
 
 
 def _talk(count: str) -> Callable[[NodeSeen], Reading]:
-    """Return a function that reads a counter of membership datagrams, by direction and kind."""
+    """Return a function that reads membership traffic by direction and kind. ``count`` is "datagrams" or "bytes"."""
 
     def read(node: NodeSeen) -> Iterator[tuple[tuple[str, ...], int]]:
         membership = node.statistics.membership
