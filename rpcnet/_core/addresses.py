@@ -15,7 +15,8 @@ from rpcnet.errors import ConfigError
 Address = tuple[str, int]
 """Host and port, as sockets take them."""
 
-_CACHED = 256  # enough for the members that a node talks to within some minutes, not for all that it knows
+# How many hosts are cached: enough for the members that a node talks to within some minutes, not for all that it knows.
+_CACHED = 256
 _MAX_HOST = 253
 _NOT_IN_HOSTS = re.compile(r"[\s\[\]/@]")
 
@@ -54,7 +55,7 @@ def parse_address(address: str) -> Address:
 
 
 def is_relay(address: object) -> bool:
-    """Return whether a value is meant as the address of a relay."""
+    """Return whether a value is meant as the WebSocket URL of a relay, through which clients can reach a cluster."""
     return isinstance(address, str) and address[:6].lower().startswith(("ws://", "wss://"))
 
 

@@ -58,6 +58,7 @@ def slot_of(key: str) -> int:
 
 
 def _score(mixed: int) -> int:
+    """Turn a mix of slot and worker hash into a pseudo-random 64-bit score, with the final steps of SplitMix64."""
     mixed = ((mixed ^ mixed >> 30) * _FIRST) & _WORD
     mixed = ((mixed ^ mixed >> 27) * _SECOND) & _WORD
     return mixed ^ mixed >> 31
@@ -85,6 +86,7 @@ def first_uncrowded(loads: Sequence[int], spill_over: int) -> int:
     """Return the position of the first owner that is not crowded, given the loads of a key's owners in order.
 
     An owner is crowded if it has at least ``spill_over`` calls more than twice the average of the other owners.
+    ``spill_over`` is ``NEVER`` for keys that always stay with their first owner.
     """
     if spill_over == NEVER or loads[0] < spill_over or len(loads) == 1:
         return 0
@@ -149,7 +151,7 @@ class _Slots:
                 former = new_indices[old_winners[slot]]
         # A former winner that is still here has already beaten all candidates but the new ones.
         rivals = self._all if former == _UNKNOWN else (self._all[former], *self._new)
-        salt = slot * _GOLDEN & _WORD
+        salt = slot * _GOLDEN & _WORD  # The same formula as in ``_order``.
         _, winner = max([(_score(salt ^ node_hash), index) for node_hash, index in rivals])
         return winner
 

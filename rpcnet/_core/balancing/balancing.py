@@ -90,9 +90,9 @@ class WorkerView:
 class ByCandidates(Generic[_V]):
     """A cache of what a strategy computes for each set of candidates.
 
-    The registry returns the same tuple of candidates again and again, so a tuple is first looked up by its identity.
-    A tuple that was made for just one call, for example to leave out unreachable nodes, is looked up by the identities
-    of its nodes. The oldest set is dropped first.
+    The node's registry of workers returns the same tuple of candidates again and again, so a tuple is first looked up
+    by its identity. A tuple that was made for just one call, for example to leave out unreachable nodes, is looked up
+    by the identities of its nodes. The oldest set is dropped first.
 
     Args:
         make: computes the value for a set.

@@ -9,7 +9,8 @@ The rules of this file:
 * Only errors that concern the node count as failures: it is gone, full, or too slow. Errors from handlers do not count,
   not even ``Internal``: otherwise one call that crashes every handler would eject all nodes.
 * A successful trial brings the node back; a failed one ejects it for twice as long.
-* Only nodes that failed recently are tracked, by boot id, so a restarted process has a clean record.
+* Only nodes that failed recently are tracked. A record belongs to a *boot id*, which changes whenever the node starts,
+  so a restarted process has a clean record.
 """
 
 from __future__ import annotations
@@ -86,6 +87,7 @@ def verdict_on(error: StatusError | None) -> Verdict:
     if isinstance(error, CallCancelled) or (error is not None and error.is_local):
         return Verdict.UNKNOWN
     if isinstance(error, (ResourceExhausted, Unauthenticated)) and error.never_ran:
+        # The node has turned the call away before any handler ran: it is full, or is not the expected node.
         return Verdict.FAILED
     return Verdict.SUCCEEDED
 
@@ -130,6 +132,7 @@ class Breakers:
             return  # A success of a node without recent failures.
 
         ejection = self._ejections.get(node, ALL_METHODS)
+        # ``restored_at`` is infinite until the first trial of an ejected node has begun.
         if ejection is not None and (begun < ejection.since or ejection.restored_at == math.inf):
             return  # The call is no trial: it began before the ejection, or had no other worker to go to.
         self._count(record, verdict, now)
@@ -141,6 +144,7 @@ class Breakers:
             record.ejections += 1
             record.in_a_row = record.calls = record.failures = record.earlier_calls = record.earlier_failures = 0
             pause = self._time_of(record)
+            # ``Tie.STRICT_KEY`` makes all calls avoid the node, even the calls whose key belongs to it.
             self._ejections.add(
                 Ejection(node, ALL_METHODS, Reason.BREAKER, now, pause, fails_after=now - begun, breaks=Tie.STRICT_KEY)
             )

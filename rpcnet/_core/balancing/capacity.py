@@ -8,7 +8,7 @@ The rules of this file:
 
 * The usual duration of a method follows the median of a few calls. It falls quickly, but rises only over minutes.
 * A node queues if three calls in a row take more than twice as long as usual. By Little's law, its capacity is then its
-  load divided by the slowdown (as TCP Vegas estimates a window).
+  *load*, the number of calls in progress there, divided by the slowdown (as TCP Vegas estimates a window).
 * If a node refuses a call, its capacity is taken to be half of its load.
 * An estimate expires after ten seconds, because the calls may just have become longer.
 """

@@ -40,6 +40,7 @@ class Cooldown:
         self.failing_since: float = -inf
         """The start of the failures that have caused the latest cooldown."""
         self._begun = -inf
+        """When the latest cooldown began. Failures that started before then have already had their cooldown."""
 
     def consider(self, failing_since: float, retries: int, job_seconds: float, now: float) -> None:
         """Begin a cooldown if these failures have not had one yet, and enough jobs are being retried.

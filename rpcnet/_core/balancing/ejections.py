@@ -10,21 +10,26 @@ a *trial* call, which either restores it or ejects it again::
 ``outliers.py``, ``places.py``, ``failing.py``, ``breaker.py`` and ``_clients/silence.py`` decide which nodes to eject,
 and judge their trials. This table times the pauses, and tells the client which nodes it may call.
 
+An ejection is *timed* if this table grants its trials and ends it. The code that adds an *untimed* ejection does both
+itself, as ``places.py`` does for the nodes that fail long-running calls.
+
 The rules of this file:
 
 * A trial may not end for a long time, as with a stream or a long job. The node then gets further trials, and is
   restored when none has failed during a *probation* time.
-* A failed trial should cost nothing, which is the case if its call can be repeated on another node. So if a node is
+* A failed trial costs nothing if its call is *repeatable*, that is, can be retried on another node. So if a node is
   ejected for several methods, the trial of a method with repeatable calls comes first, and the other methods wait.
 * When a node recovers for a method, trials begin immediately for its other methods, and for the other nodes of that
   method. Their failures may have had the same cause, and the recovered node must not get all calls.
-* If all nodes are ejected, all are called. Overload can make healthy nodes slow, and skipping all slow nodes would
-  overload the rest. So only a share of the nodes is skipped for being slow, those that were ejected first ("panic
-  threshold" and "outlier detection" in Envoy's documentation).
+* If all nodes are ejected, all are called.
+* Overload can make healthy nodes slow, and skipping all slow nodes would overload the rest. So only a share of the
+  nodes is skipped for being slow: the nodes that were ejected first (Envoy's "panic threshold" and "outlier
+  detection").
 * Bad requests can eject healthy nodes. So when the remaining nodes are overloaded, the ejected nodes get their trials
   immediately.
-* A call with a key needs the state at the key's owner, so most ejections do not apply to it; see :class:`Tie`.
-* An ejection belongs to a boot id, so a restarted process begins without one.
+* A call may have a *key*, which routes it to the one node that has the key's state, the key's *owner*. Most ejections
+  do not apply to such a call; see :class:`Tie`.
+* An ejection belongs to a *boot id*, which changes whenever the node starts. So a restarted process is not ejected.
 """
 
 from __future__ import annotations
@@ -40,7 +45,7 @@ from rpcnet.events import NodeInfo
 
 Nodes: TypeAlias = tuple[NodeInfo, ...]
 ALL_METHODS = "*"
-MAX_PAUSE = 30.0
+MAX_PAUSE = 30.0  # In seconds, like the limits of the probation below.
 KEYS_STAY = 2.0
 """Seconds for which a node keeps its keys although it is silent, or fails all their calls."""
 _MIN_PROBATION = 15.0
@@ -55,12 +60,12 @@ class Reason(enum.StrEnum):
     """Why a node is avoided."""
 
     ERRORS = "errors"
-    REFUSALS = "refusals"
+    REFUSALS = "refusals"  # Its handlers answer every call with an error status, such as ``ResourceExhausted``.
     TIMEOUTS = "timeouts"
     SLOW = "slow"
-    SILENT = "silent"
-    ANNOUNCED = "announced"
-    BREAKER = "breaker"
+    SILENT = "silent"  # It has stopped responding altogether.
+    ANNOUNCED = "announced"  # It has announced by gossip that the method is failing.
+    BREAKER = "breaker"  # The client's circuit breaker has tripped.
 
 
 _BROKEN = (Reason.ERRORS, Reason.REFUSALS, Reason.ANNOUNCED)
@@ -210,13 +215,16 @@ class Ejections:
     def restore(self, ejection: Ejection, now: float) -> None:
         """End an ejection because the node has recovered, and offer trials where the cause may have been the same."""
         self.remove(ejection)
-        for other in self.current.values():
-            is_related = other.method == ejection.method or other.node.id == ejection.node.id
-            if is_related and other.is_timed and other.method != ALL_METHODS:
-                self._offer_trial(other, now)
+        for remaining in self.current.values():
+            is_related = remaining.method == ejection.method or remaining.node.id == ejection.node.id
+            if is_related and remaining.is_timed and remaining.method != ALL_METHODS:
+                self._offer_trial(remaining, now)
 
     def reconsider(self, method: str, now: float, *, after: float = 0.0) -> None:
-        """Cut the pauses of a method's nodes to the share ``after`` of their length, because they may be healthy."""
+        """Shorten the pauses of the nodes that are ejected for a method, because these nodes may be healthy.
+
+        ``after`` is the share of its pause after which a node gets its trial: 0 means now, and 0.5 halves the pause.
+        """
         for ejection in self.current.values():
             is_pausing = not ejection.trials and ejection.restored_at == math.inf
             if ejection.method == method and ejection.is_timed and is_pausing:
@@ -257,6 +265,7 @@ class Ejections:
         self._note_change()
 
     def _offer_trial(self, ejection: Ejection, now: float) -> None:
+        """Let the node get trial calls from now on. If it gets none for a while, the ejection is dropped."""
         ejection.trials = self._trials
         ejection.due = now + _FORGET_AFTER
 

@@ -6,10 +6,12 @@ Without this, each of a thousand clients would lose a few calls to a broken node
 
 The rules of this file:
 
-* A method is failing after a *run* of failures, without a success between them, that has hit at least three callers,
-  and is too long to be chance, given how often the method has failed before. A caller counts twice at most, so the bad
-  requests of one caller cannot take a node away from the others.
-* The node says so in a gossiped tag, until a call succeeds or none has failed for a while. It still accepts all calls.
+* A *run* is a series of failures without a success between them. A method is failing if its run has hit at least three
+  callers, and is too long to be chance, given how often the method has failed before.
+* Each caller adds at most two failures to a run, so the bad requests of one caller cannot take a node away from the
+  other callers.
+* The node announces a failing method in a gossiped tag, until a call succeeds or none has failed for a while. It still
+  accepts all calls.
 * Each client ejects the node for a random pause, and the first client to try it again does so for all. If the trial
   succeeds, the node removes the tag. If it fails, the node changes a number in the tag, which restarts the pauses of
   the other clients (as IGMP suppresses duplicate reports).
@@ -51,7 +53,7 @@ _MAX_REMEMBERED = 4096
 
 
 def failing_in(tags: Mapping[str, str]) -> dict[str, str]:
-    """Return the methods that a node announces as failing, with their numbers."""
+    """Return the methods that a node announces as failing, each with the number that changes after a failed trial."""
     entries = [entry.partition(":") for entry in tags.get(FAILING_TAG, "").split(",") if entry]
     return {method: number for method, _, number in entries}
 
@@ -69,7 +71,7 @@ class _Failures:
 
 
 class FailingMethods:
-    """Decides which methods a node announces as failing. Methods are identified by their numbers on that node."""
+    """Decides which methods a node announces as failing. Each ``method`` is given by its number on that node."""
 
     def __init__(self) -> None:
         self.watched: dict[int, _Failures] = {}
@@ -77,6 +79,7 @@ class FailingMethods:
         self.announced: dict[int, int] = {}
         """The failing methods, each with the number for the tag."""
         self._serial = 0
+        """The latest number that was put into the tag. It counts from 1 to 999, and then starts again."""
 
     def succeeded(self, method: int) -> bool:
         """Count a success of a watched method; return whether ``announced`` has changed."""
@@ -100,6 +103,7 @@ class FailingMethods:
             is_news = now >= previous_failure_at + _TRIAL_GAP  # A client's trial has failed.
         else:
             run[caller] = min(run[caller] + 1, _MAX_PER_CALLER)
+            # The probability of this run, if each call failed independently at the method's usual rate.
             is_unlikely = max(failures.share, _LEAST_SHARE) ** run.total() < _BY_CHANCE
             is_news = len(run) >= _MIN_CALLERS and (is_unlikely or run.total() >= _MAX_RUN)
         if is_news:

@@ -132,7 +132,7 @@ class LoadEstimator:
         """Strategies see this and ``_latencies`` through ``_loads``, so a change of an entry shows immediately."""
         self._answers: dict[str, _Answers] = {}
         self._waiting: dict[str, float] = {}
-        """By node id: when the measured call was sent that has not been answered yet."""
+        """By node id: when its *measured* call was sent, which is the call being timed, if that is still unanswered."""
         self._latencies: dict[str, float] = {}
         self._logarithms = self._weight = 0.0  # As in ``_Answers``, but for all nodes together.
         self._loads = NO_LOADS

@@ -14,20 +14,16 @@ The main test collects *evidence* against a node (Page's CUSUM test):
 * Each ejected node raises the evidence that is needed for the next one. But once a node is ejected, a further node that
   fails six times in a row is ejected too, so that the last nodes of a shared outage do not get all calls.
 
-Two kinds of calls have their own tests:
-
-* A call with a key goes to the key's owner, which has its state. Each failing key counts only once, or one bad key
-  would eject one owner after another. Moving keys loses their state. So a node keeps its keys until several different
-  keys have failed there for a while, without a success, while its peers have worked.
-* A *refusal* is any other status from a handler, such as ``ResourceExhausted``. It is a regular answer, so refusals
-  only eject a node that gives nothing else.
+Refusals and calls with a key have tests of their own; see ``_only_refuses`` and ``_fails_all_keys``. A *refusal* is an
+error status that a handler raises as a regular answer, such as ``ResourceExhausted``. A *key* routes a call to the one
+node that has the key's state, the key's *owner*.
 
 The other rules of this file:
 
+* An attempt that takes much longer than the attempts on the peers is *late*, and counts as failed; see ``late_after``.
+* Calls that can take over a second are *jobs*. Jobs differ in length, so they are never late.
 * Two signs suggest that bad requests or overload, and not the nodes, have caused the ejections: a node that has failed
   repeatedly recovers by itself, or a remaining node misses a deadline. The pauses are then cut short.
-* An attempt is *late*, and counts as failed, after three times the longest recent attempt on the peers, ignoring the
-  slowest 2 %. If that attempt has taken over a second, the calls are *jobs*, which differ in length and are never late.
 * Only the latest attempts are kept, so no cost depends on the number of nodes.
 """
 
@@ -86,6 +82,7 @@ class _Suspect:
     keys: int = 0
     """How many different keys have failed since the last success."""
     keys_fail_since: float = math.inf
+    """When the first of those keys failed."""
     refusals: int = 0
     """The refusals since the last success."""
 
@@ -108,6 +105,7 @@ class Outliers:
         self._late: deque[_Outcome] = deque(maxlen=_LATE_WINDOW)
         """The latest attempts that were late, but have succeeded in the end."""
         self._refused: deque[_Outcome] = deque(maxlen=_WINDOW)
+        """The latest refusals on all nodes."""
         self._suspects: BoundedDict[tuple[str, int], _Suspect] = BoundedDict(_MAX_REMEMBERED)
         """By node id and boot id."""
         self._failed_keys: BoundedDict[str, float] = BoundedDict(_MAX_REMEMBERED)
@@ -160,6 +158,7 @@ class Outliers:
                 self._ejections.reconsider(self._method, now, after=_DOUBTED_PAUSE)
             return
 
+        # Eject the node. Its pause doubles with each ejection, and starts shorter if calls are frequent.
         first, longest = self._pauses or (max(_FIRST_PAUSE / self._pace(now), _MIN_PAUSE), MAX_PAUSE)
         suspect.pause = min(2 * suspect.pause if suspect.pause else first, longest)
         self._ejections.add(
@@ -191,7 +190,10 @@ class Outliers:
         return self._fails_more(node, suspect, now) if key is None else self._fails_all_keys(node, suspect, key, now)
 
     def _only_refuses(self, node: NodeInfo, suspect: _Suspect, now: float) -> bool:
-        """Count a refusal; return whether the node's run of refusals is too long to be chance, given its peers."""
+        """Count a refusal; return whether the node's run of refusals is too long to be chance, given its peers.
+
+        A refusal is a regular answer, so refusals only eject a node that gives nothing else.
+        """
         self._refused.append((node, now, None))
         suspect.refusals += 1
         if suspect.refusals % _HOPELESS_RUN:
@@ -205,7 +207,12 @@ class Outliers:
         return share <= _BROKEN_SHARE and share**suspect.refusals < _BY_CHANCE
 
     def _fails_all_keys(self, node: NodeInfo, suspect: _Suspect, key: str, now: float) -> bool:
-        """Count the failure of a key; return whether the node keeps failing different keys while its peers work."""
+        """Count the failure of a key; return whether the node keeps failing different keys while its peers work.
+
+        Moving keys to another node loses their state. So a node keeps its keys until several different keys have failed
+        there for a while, without a success.
+        """
+        # A failing key counts only once in ``MAX_PAUSE`` seconds, or one bad key would eject one owner after another.
         if now >= self._failed_keys.get(key, -math.inf) + MAX_PAUSE:
             self._failed_keys.renew(key, now)
             self._recent.append((node, now, None))
@@ -226,7 +233,7 @@ class Outliers:
         needed = _EVIDENCE + math.log(self._pace(now)) + _EVIDENCE_PER_EJECTED * min(n_ejected, 3)
         # How much likelier this failure is on a broken node than on a node like the peers, as a logarithm.
         step = math.log(_BROKEN_SHARE / min(self._share_on_peers(node), _BROKEN_SHARE))
-        suspect.evidence = min(suspect.evidence + step, needed)
+        suspect.evidence = min(suspect.evidence + step, needed)  # The evidence is capped at the threshold.
         suspect.in_a_row += 1
         has_enough_evidence = step > 0 and suspect.evidence == needed
         is_in_shared_outage = n_ejected > 0 and suspect.in_a_row >= _HOPELESS_RUN
@@ -263,6 +270,7 @@ class Outliers:
     def _share_on_peers(self, node: NodeInfo) -> float:
         """Return the estimated share of attempts that fail on a node's peers."""
         outcomes = self._on_peers(node, self._recent)
+        # One imaginary attempt, which fails with ``_UNKNOWN_SHARE``, gives an estimate even without any outcomes.
         return max((outcomes.count(None) + _UNKNOWN_SHARE) / (len(outcomes) + 1), _LEAST_SHARE)
 
     def works_elsewhere(self, node: NodeInfo, *, if_unknown: bool = False) -> bool:
@@ -278,7 +286,8 @@ class Outliers:
     def late_after(self, node: NodeInfo, now: float, running: float = 0.0) -> float:
         """Return the seconds after which an attempt on a node is late; infinite if it never is.
 
-        ``running`` is the age in seconds of the oldest attempt that still runs on a peer.
+        The limit is about three times the longest recent attempt on the peers, ignoring the slowest 2 %. ``running`` is
+        the age in seconds of the oldest attempt that still runs on a peer, which counts as such an attempt too.
         """
         while self._late and self._late[0][1] < now - MAX_PAUSE:  # [0][1] is the end of the oldest attempt.
             self._late.popleft()

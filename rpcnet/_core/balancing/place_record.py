@@ -1,9 +1,11 @@
 """The state of one place that runs jobs, and the evidence behind it.
 
-A *job* is a call of a method with ``concurrency``, and a *place* is a node or a worker process that runs jobs. A broken
-place fails jobs quickly, but so does a healthy place that gets a row of bad inputs. :class:`PlaceRecord` keeps the
-evidence about one place. ``places.py`` compares the places with each other, and ``retry_choice.py`` ranks them for
-retries. A place moves between these states, and returns to ``HEALTHY`` from any of them as soon as it works::
+A *job* is a call of a method that limits its ``concurrency``. A *place* is a node or a worker process that runs jobs,
+one in each of its *slots*. A broken place fails jobs quickly, but so does a healthy place that gets a row of bad
+inputs. :class:`PlaceRecord` keeps the evidence about one place. ``places.py`` compares the places with each other, and
+``retry_choice.py`` ranks them for retries.
+
+A place moves between these states, and returns to ``HEALTHY`` from any of them as soon as it works::
 
     HEALTHY --(a job fails)--> SUSPECT --(it is to blame)--> PAUSED --(the pause is over)--> ON_TRIAL
                                                                ^                                |
@@ -17,7 +19,7 @@ The rules of this file:
 * A running job that has already lasted much longer than the failures took has *outlasted* them. It counts as a success
   for as long as it runs.
 * A place is *proven broken* if a job that has failed there has succeeded elsewhere, since the place's failures began.
-  A job that fails elsewhere too is a *bad input*.
+  That success is the *proof*. A job that fails elsewhere too is a *bad input*.
 """
 
 from __future__ import annotations
@@ -34,7 +36,8 @@ BAD_INPUTS_FOR_TRUST = 3
 """After this many of its failures have turned out to be bad inputs, a place is trusted with retries. Fewer would send
 good jobs back to a flaky place, and more would make bad inputs queue for a small place."""
 _PROOF_LIFETIME = 600.0
-"""Seconds for which a place is not trusted after it was proven broken. The trade-off is the same."""
+"""Seconds for which a place is not trusted after it was proven broken. A shorter time would send good jobs back to a
+flaky place, and a longer one would make bad inputs queue for a small place."""
 _IDLE_JOBS = 3
 _MIN_IDLE = 5.0
 """A failing place rests for three average jobs, and at least this many seconds, before a retry tests it. A shorter rest
@@ -93,7 +96,7 @@ class FailureRun:
     tolerated_length: int = 1
     """Up to this length, the run costs no pause."""
     length_at_extra_trials: int = 0
-    """The length at which this run has last caused extra trials of other places."""
+    """The length of this run when it last made ``places.py`` test the paused places before the end of their pauses."""
     hangs: bool = False
     """Whether the latest failure was a timeout."""
     fails_after: float = 0.0
@@ -105,7 +108,8 @@ class FailureRun:
     resumes_at: float = -inf
     """The end of that pause. A pause only holds a place back while the place is to blame."""
     lacks_proof: bool = False
-    """Whether a proof is awaited: the failed jobs are retried, and none has succeeded since the latest bad input."""
+    """Whether a proof is awaited: the failed jobs are being retried elsewhere, and no retry has succeeded since the
+    latest one that failed there too."""
 
     def cancel_pause(self) -> None:
         """End the pause, and reset the backoff, so that the next pause is as short as a first one."""
@@ -125,9 +129,10 @@ class PlaceRecord:
     succeeded: float = -inf
     """The start of the latest job that has succeeded here."""
     outlasting: float = -inf
-    """The start of the latest running job that has outlasted the failures, by more than jitter could explain."""
+    """The start of the latest running job that has outlasted the failures, even allowing for network delays."""
     barely_outlasting: float = -inf
-    """Like ``outlasting``, but without waiting out that margin for jitter, during which hundreds of jobs can fail."""
+    """Like ``outlasting``, but with no allowance for delays. It is known sooner, which matters because a broken place
+    can fail hundreds of jobs in that short time."""
     ended_at: float = -inf
     """When the latest job has ended here."""
     run: FailureRun = attrs.Factory(lambda: FailureRun(-inf))
@@ -183,7 +188,8 @@ class PlaceRecord:
         """Return when this failing place will have rested enough for a retry to test it; inf if no retry should.
 
         The rest begins with the latest failure. It lasts as long as the failures have lasted, and at least for a few
-        average jobs of ``job_seconds``, or for one if retries are urgent.
+        average jobs of ``job_seconds``. One average job is enough if ``is_urgent``: the retries may miss their
+        deadlines.
         """
         if self.is_healthy or self.hangs:
             return inf

@@ -1,9 +1,9 @@
-"""Keeps a broken place from using up a batch, without taking bad inputs for a broken place.
+"""Stops sending jobs to a broken node or process, without mistaking bad inputs for a breakdown.
 
-A *job* is a call of a method with ``concurrency``, and a *place* runs jobs. For a client, the places are the nodes; for
-a node, they are its worker processes. A broken place fails in milliseconds, so it always has a free slot, and gets most
-jobs of a batch. ``outliers.py`` compares finished attempts, and would conclude that nearly all jobs fail. But a healthy
-place fails a row of bad inputs just as quickly. Only running the same job elsewhere tells the two cases apart.
+A *job* is a call of a method that limits its ``concurrency``. A *place* runs jobs, one in each of its *slots*. For a
+client, the places are the nodes; for a node, they are its worker processes. A broken place fails in milliseconds, so it
+always has a free slot, and would get and fail most jobs of a batch. But a healthy place fails a row of bad inputs just
+as quickly, so counting failures is not enough. Only running the same job elsewhere tells the two cases apart.
 
 For example, node b lacks a package. It fails the jobs 1, 2 and 3, which are retried on node a. Until one of them
 succeeds there, they may be bad inputs, and b goes on getting jobs. The first success on a is the *proof* that b is
@@ -18,7 +18,10 @@ The words of this file:
 * A running job has *outlasted* the failures once it has run for twice as long as they took. It has then probably got
   past their cause, and counts as a success. So nobody has to wait for the end of a long job to see that a place works.
 
-``place_record.py`` has the states of one place, and ``retry_choice.py`` chooses places for retries.
+The fields that this file uses are documented in ``place_record.py``. The main ones are times, with ``-inf`` for never:
+``run.since`` is the start of the first failed job, ``run.resumes_at`` the end of the pause, ``succeeded`` the start of
+the latest successful job, and ``outlasting`` the start of the latest job that has outlasted the failures.
+``retry_choice.py`` chooses places for retries.
 """
 
 from __future__ import annotations
@@ -62,8 +65,9 @@ class Failure(NamedTuple, Generic[K]):
 class Places(Generic[K]):
     """Judges the places that run the jobs of one method. ``K`` is the type of the key that names a place.
 
-    The owner reports the outcome of each job, then calls :meth:`review`, and reads :attr:`paused`. In all methods,
-    ``begun`` is when a job's attempt began, and ``earlier`` are the failed attempts of the same job before that one.
+    The code that hands out the jobs reports the outcome of each job, then calls :meth:`review`, and reads
+    :attr:`paused`. In all methods, ``begun`` is when a job's attempt began, and ``earlier`` are the failed attempts of
+    the same job before that attempt.
 
     Args:
         share_one_machine: whether the places are the worker processes of one pool, instead of nodes.
@@ -126,6 +130,7 @@ class Places(Generic[K]):
             self._place(failure.place).bad_inputs += 1
             self._demand_proof(failure)
 
+        # Add the failure to the place's run, or begin a new run.
         if place.is_healthy:
             place.run = FailureRun(begun)
             place.check_health()
@@ -218,9 +223,10 @@ class Places(Generic[K]):
     def _presume_broken(self, keys: Collection[K], now: float) -> float:
         """Treat nodes with many quick failures as proven broken, if a long job may be delaying the real proof.
 
-        The retries of the failed jobs may be waiting behind that long job. A retry only returns to a node where it has
-        failed if that node is proven broken and has *rested*, that is, has had no failure for a while. So without the
-        presumption, no retry would find out that the node has been repaired.
+        The problem: node b has failed many jobs, and their retries wait for node a, which is busy with one long job. If
+        b is repaired meanwhile, nobody finds out. A retry only returns to b once b is proven broken and has *rested*
+        (has had no failure for a while), and the proof cannot come before a has a free slot. So this method presumes
+        the proof.
 
         Returns:
             When the next such node will have rested, so that another review is due.
@@ -307,10 +313,13 @@ class Places(Generic[K]):
 
     def _to_blame(self, keys: Collection[K], now: float) -> set[K]:
         """Return the places that are to blame, and so pause. A place that is no worse than the rest loses its pause."""
+        # Find out how well the best places do.
         places = [self._place(key) for key in keys]
         last_worked_at = max([place.may_have_worked_at for place in places], default=-inf)  # inf if any is healthy
         all_hang = all(place.hangs for place in places)
         shortest_run = min([place.run.length for place in places if not (place.run.pause or place.hangs)], default=inf)
+
+        # Compare each failing place with them.
         blamed = []
         for key, place in self.failing.items():
             run = place.run
@@ -327,7 +336,8 @@ class Places(Generic[K]):
                 blamed.append(key)
 
         if keys and set(blamed).issuperset(keys):
-            # If all places paused, all would get jobs again. So the place whose trial is going well is spared.
+            # Pausing every place would achieve nothing, because jobs would then go to all of them again. So spare the
+            # place that is doing best: the one whose running job has most recently outlasted the failures.
             blamed = [key for key in blamed if self.failing[key].barely_outlasting < last_worked_at]
         if not self._share_one_machine:
             return set(blamed)

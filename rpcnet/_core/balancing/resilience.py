@@ -1,20 +1,17 @@
 """Retries: when a failed call is repeated, and how long it waits first.
 
 :class:`RetryPolicy` has the user's settings, :class:`RetryBudget` limits the retries of a whole client, and
-:class:`RetryState` decides for one call. A *job* is a call of a method with ``concurrency``, and a *place* is a node or
-worker process that runs jobs.
+:class:`RetryState` decides for one call. For example, a call fails because its node is gone. The client passes the
+error to :meth:`RetryState.on_failure`, sleeps for the returned time, and tries one of :meth:`RetryState.candidates`.
 
 Which failures are retried:
 
-* A call is repeated only if nothing can run twice: it reached no handler, or its method is idempotent.
-* Only failures that may not recur are retried: a node that is gone or full. A declared error is an answer.
-* ``Internal`` may be caused by the call itself. So it is retried once, and only while the method works on other nodes.
-* A handler may fail with ``Unavailable`` because a service that it calls is down. That inner call was already retried.
-  Once the retries of the outer call have failed too, this error is treated like ``Internal`` for a minute, so that
-  retries do not multiply along a chain of services.
-* After ``Internal``, a job is retried once for each further place; see ``places.py``. A policy with more attempts than
-  the default was chosen to outlast an outage, so a job then uses all attempts, even on the same places.
-* A message that is too large for one worker is not retried on others, because they share one configuration.
+* A call is repeated only if that is safe: it reached no handler (the error says ``never_ran``), or its method is
+  idempotent.
+* Only failures that may not recur are retried: a node that is gone or full. An error that the method declares is an
+  answer. A message that is too large for one worker is too large for all, because they share one configuration.
+* Some errors are *doubtful*: either the call or its node may have caused them (:func:`is_doubtful`). For these, the
+  client compares the nodes, and passes its conclusion as a :class:`Prospect`.
 
 How often, and when:
 
@@ -22,7 +19,8 @@ How often, and when:
   callers that failed together do not return together.
 * A call may wait for workers to appear. During that time, attempts on nodes that are down but not yet declared failed
   do not count towards ``max_attempts``: they send nothing, and connecting has a backoff of its own.
-* The refusal of a draining node does not count either, once per node: an autoscaler stops many nodes at the same time.
+* A *draining* node, which is shutting down, refuses new calls. Its first refusal does not count either, because an
+  autoscaler stops many nodes at the same time.
 * All calls of a client share a budget, so retries stay a small part of the traffic when many calls fail at once (as in
   Finagle's RetryBudget and gRPC's retry throttling).
 """
@@ -81,7 +79,11 @@ class RetryPolicy:
 
 
 def is_insistent(policy: RetryPolicy) -> bool:
-    """Return whether a job uses all attempts of a policy, even on the places that it has tried."""
+    """Return whether a policy has more attempts than the default, and so was chosen to outlast an outage.
+
+    This matters for *jobs*, the calls of methods that limit their ``concurrency``. After ``Internal``, a job is usually
+    retried once on each further node. With an insistent policy, it uses all attempts, even on the same nodes.
+    """
     return policy.max_attempts > _DEFAULT_ATTEMPTS
 
 
@@ -129,6 +131,7 @@ class RetryBudget:
 def may_retry(error: BaseException, *, idempotent: bool) -> bool:
     """Return whether it is useful and safe to repeat a call that ended with this error."""
     if isinstance(error, StatusError) and error.is_local:
+        # The error has arisen in this process, so another node would make no difference.
         return False
     if isinstance(error, Unavailable):
         return error.never_ran or idempotent
@@ -146,12 +149,19 @@ class Prospect(enum.Enum):
     GOOD = enum.auto()
     """The call is retried as if its node had been lost."""
     JOB = enum.auto()
-    """Like ``GOOD``, for a job that has run. Slots already bound these retries, so they take nothing from the budget,
-    which bad inputs would otherwise use up."""
+    """Like ``GOOD``, for a job that has run (see :func:`is_insistent`). The concurrency limit already bounds these
+    retries, so they take nothing from the budget, which bad inputs would otherwise use up."""
 
 
 def is_doubtful(error: BaseException) -> bool:
-    """Return whether only a comparison with other nodes can tell if a retry after this error is useful."""
+    """Return whether only a comparison with other nodes can tell if a retry after this error is useful.
+
+    * ``Internal`` may be caused by the call itself. So it is retried once, and only while the method works on other
+      nodes.
+    * A handler may fail with ``Unavailable`` because a service that it calls is down. That inner call was already
+      retried. Once the retries of the outer call have failed too, this error is treated like ``Internal`` for a minute,
+      so that retries do not multiply along a chain of services.
+    """
     if isinstance(error, Internal):
         # Neither an error of this client, nor a declared error, which has fields.
         return not error.is_local and error.wire_fields is None

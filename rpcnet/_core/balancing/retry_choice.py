@@ -1,12 +1,18 @@
 """Chooses the places for whose slots a failed job waits. A late job is better than a lost one.
 
-A *job* is a call of a method with ``concurrency``, and a *place* is a node or a worker process that runs jobs. A job
-has only a few attempts. The places with a free slot are often the broken ones, because they fail quickly. So a retry
-does not take any free slot, but waits for a place that is likely to work, even if that place is busy.
+A *job* is a call of a method that limits its ``concurrency``. A *place* is a node or a worker process that runs jobs,
+one in each of its *slots*. A job has only a few attempts. The places with a free slot are often the broken ones,
+because they fail quickly. So a retry does not take any free slot, but waits for a place that is likely to work, even if
+that place is busy.
 
-``place_record.py`` has the evidence about each place. A place's *run* is its failures since its latest success. The
-place is *proven broken* if a job that failed there has then succeeded elsewhere, and a job that fails elsewhere too is
-a *bad input*. A place *hangs* if its latest failure was a timeout.
+``place_record.py`` has the evidence about each place, in these terms:
+
+* A place's *run* is its failures since its latest success. The place *hangs* if its latest failure was a timeout.
+* A place is *proven broken* if a job that failed there has then succeeded elsewhere. A job that fails elsewhere too is
+  a *bad input*. A place *may be innocent* if it neither hangs nor is proven broken.
+* A healthy place is *trusted* if several of its failures have turned out to be bad inputs.
+* A failing place may be *paused*, and then gets no new jobs until ``run.resumes_at``. It has *rested* when it has had
+  no failure for a while.
 
 The rules of this file:
 
@@ -34,7 +40,7 @@ _MIN_PATIENCE = 60.0
 _UNKNOWN_PATIENCE = 600.0  # Before the first result, when jobs may be long.
 _HUNG_PATIENCE = 2.0  # After a timeout, when the slots probably are stuck.
 _NEGLIGIBLE_SHARE = 1 / 6
-"""If rested places have no more than this share of all slots, no job risks an attempt to test them."""
+"""If the failing places that have rested hold at most this share of all slots, no job risks an attempt on them."""
 
 
 @attrs.frozen(kw_only=True)
@@ -64,6 +70,7 @@ class RetryChoice:
         places = [place for place in places if not (place.hangs and place.run.pause)] or places
         # A job that has tried all places chooses among all of them again.
         untried = [place for place in places if place not in self.tried] or places
+        # The places that are worth waiting for, each with its rank.
         awaited = {place: self._rank(place) for place in untried if not self._seems_stuck(place)}
         if not awaited:
             return places
@@ -119,6 +126,7 @@ class RetryChoice:
 
     def _seems_unlucky(self, place: PlaceRecord) -> bool:
         """Return whether a place has worked, and has since failed only a few jobs, none of them quickly."""
+        # A failure counts as quick if it took less than a quarter of an average job.
         is_mild = place.run.length <= FEW_FAILURES and 4 * place.run.quickest >= (self.job_seconds or inf)
         return is_mild and place.has_worked and place.may_be_innocent
 

@@ -9,7 +9,8 @@ The rules of this file:
 * Gossip contains the names of services, not their contracts. A worker counts as compatible until a connection shows
   otherwise: through the table of methods in its first message (HELLO) or, if the hashes of the contracts differ,
   through its own description of the method.
-* Each result applies to one contract and one boot of one worker, so it expires when the worker restarts.
+* Each result applies to one contract and one *boot id* of a worker. The boot id grows whenever the worker starts, so
+  the result expires when the worker restarts.
 * A worker may serve a method with fewer parameters than the caller knows. It then gets only the calls that do not use
   the additional parameters.
 * The table holds ``MAX_CONTRACTS`` contracts, and for each at most as many workers as the cluster has.
@@ -28,7 +29,7 @@ from rpcnet.events import NodeInfo
 MAX_CONTRACTS = 1024
 """How many method contracts a client remembers; the oldest is forgotten first."""
 _MAX_SELECTIONS = 64
-_MAX_NAMED = 5
+_MAX_NAMED = 5  # How many workers an explanation lists by name.
 ANY_NUMBER = 1 << 32
 """More arguments than any call has."""
 
@@ -92,7 +93,7 @@ class Compatibility:
         if known is None:
             known = self.known[contract] = _KnownLimits()
         # Workers of one version have equal limits, which share one object.
-        same = next((other for _, other in known.limits.values() if other == limit), limit)
+        same = next((earlier for _, earlier in known.limits.values() if earlier == limit), limit)
         known.limits[node.id] = (max(boot_id, node.boot_id), same)
         present = frozenset(here)
         if len(known.limits) > len(present):

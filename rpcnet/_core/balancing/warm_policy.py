@@ -1,9 +1,8 @@
 """Warm connections: which workers a client connects to before it calls them.
 
-The rules of this file:
-
-* If there are more workers than connections, each client picks a different subset, and keeps it while its workers are
-  there. All clients together cover all workers, and no worker has connections from all clients.
+The first call to a worker would otherwise wait for a handshake. If there are more workers than connections, each client
+picks a different subset, by hashing the worker ids with a salt of its own. So a client keeps its subset while these
+workers are there, all clients together cover all workers, and no worker has connections from all clients.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ class WarmPolicy:
     max_dials: int = attrs.field(default=16, validator=between(1, 4096))
     """Concurrent handshakes. A thousand at once would delay each other, and all calls."""
     max_wait: float = attrs.field(default=5.0, validator=between(0, 300))
-    """Seconds for which entering the block waits for the first connections; the others are made while it runs."""
+    """Seconds for which entering ``keep_warm`` waits for the first connections; the rest follow in the background."""
 
 
 def choose_warm_nodes(nodes: tuple[NodeInfo, ...], most: int, salt: int) -> tuple[NodeInfo, ...]:

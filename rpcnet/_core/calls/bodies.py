@@ -4,6 +4,9 @@
 important is HELLO, with which each side of a connection announces its limits, its features and its services. Arguments
 and results are encoded by ``codec/``. docs/protocol.md has the layouts.
 
+An ERROR carries a message and optional details: the *fields* of an error that the method has declared, the traceback,
+and the *hops*, which are the nested calls through which the error has travelled.
+
 The rules of this file:
 
 * A body is one CBOR item, decoded with limits. Additions by newer versions are ignored by older ones.
@@ -44,7 +47,7 @@ _MAX_NAME_CHARS = 256
 _MAX_NUMBER = (1 << 64) - 1
 _MAX_SLOTS = 1_000_000
 _SHAPES = tuple(Shape)
-_TABLES_KEPT = 64
+_TABLES_KEPT = 64  # The size of each cache of HELLO bodies and service tables.
 _SHORT_HELLO_BYTES = 16 << 10
 _SHAPE_NUMBERS = {shape: number for number, shape in enumerate(_SHAPES)}
 _read = reader(max_depth=8, other_keys=False)
@@ -52,7 +55,8 @@ _AFFINITY = struct.Struct(">HH")
 _int_from_bytes = int.from_bytes  # Each look-up would create a bound method.
 
 Affinity: TypeAlias = tuple[int, int]
-"""The hash slot of a call's key, and its threshold for spill-over (``affinity.py``). Any 16-bit numbers are valid."""
+"""The hash of a call's key (its *slot*), and how crowded the key's worker must be before the call goes to another one
+(``affinity.py``). Any 16-bit numbers are valid."""
 
 
 # --- sizes
@@ -150,10 +154,12 @@ def _text(value: object) -> str:
 
 
 def _id(value: object) -> str | None:
+    """Return a call id in a form that can be sent."""
     return None if value is None else _text(value)[:_MAX_NAME_CHARS]
 
 
 def _short(text: str | None) -> str | None:
+    """Truncate a received call id."""
     return None if text is None else text[:_MAX_NAME_CHARS]
 
 
@@ -264,11 +270,11 @@ class SlotKind(enum.Enum):
     """What limits the calls of a method on a node."""
 
     CONCURRENCY = 1
-    """The method's own declaration."""
+    """The method's own ``concurrency``."""
     SHARED = 2
-    """``max_threads`` or ``max_running_handlers``."""
+    """A limit that all methods of the node share: ``max_threads`` or ``max_running_handlers``."""
     LIMIT = 3
-    """``method_limits``, for which only clients with a ``LoadLimit`` wait."""
+    """The setting ``method_limits``, for which only clients with a ``LoadLimit`` wait."""
 
 
 @attrs.frozen
@@ -306,7 +312,7 @@ class MethodEntry:
 
     @property
     def concurrency(self) -> bool:
-        """Whether the method declares ``concurrency``, so that its calls are jobs."""
+        """Whether the method declares ``concurrency``, so that callers schedule its calls as jobs."""
         return self.slots is not None and self.slots.kind is SlotKind.CONCURRENCY
 
 
@@ -335,7 +341,7 @@ class Hello:
     node_id: str
     """The sender's node id; empty for a client that is not a node."""
     boot_id: int
-    """The sender's boot id."""
+    """The sender's boot id, which grows whenever it starts."""
     max_calls: int
     """How many calls the receiver of this HELLO may have in flight to its sender."""
     max_message_bytes: int
@@ -351,11 +357,12 @@ class Hello:
     holds_calls: bool = True
     """Whether the sender keeps calls that arrive before the HELLO of their caller until that has arrived."""
     knows_unset: bool = True
-    """Whether the sender knows the key that lists the unset fields of a model."""
+    """Whether the sender understands the CBOR key that lists the fields of a model that were never set."""
     knows_slots: bool = True
     """Whether the sender announces the slots of its methods, so that a method without slots takes every call."""
     knows_notes: bool = True
-    """Whether the sender reads notes (``notes.py``), and can move its own calls unless their notes say otherwise."""
+    """Whether the sender reads the *notes* of calls (``notes.py``). Such a sender also resends its own calls to another
+    node when they are handed back, unless their notes say otherwise."""
     keeps_parts: bool = True
     """Whether the sender keeps parts of requests for later calls: SHARE, SPLICED_CALL and KEEP (``sharing.py``)."""
     services: tuple[ServiceEntry, ...] = ()

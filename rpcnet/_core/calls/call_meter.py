@@ -25,7 +25,7 @@ DURATIONS = (*SHORT_DURATIONS, 60.0, 150.0, 300.0, 600.0, 1800.0, 3600.0, 7200.0
 OTHER = "other"
 """The name under which unknown methods, and those beyond the bound, are counted."""
 
-_OTHER = object()
+_OTHER = object()  # The key of the counters for ``OTHER``; it cannot collide with a real method.
 _N_STATUSES = max(Status) + 1
 
 K = TypeVar("K", bound=Hashable)

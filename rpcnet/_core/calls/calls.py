@@ -51,7 +51,7 @@ def status_error_of(frame: Frame) -> StatusError:
         return Returned()
     if frame.b == MISSING_PART and frame.a == MissingPart.status:
         return MissingPart()
-    return decode_error(frame.a, frame.body, never_ran=frame.b == 1)
+    return decode_error(frame.a, frame.body, never_ran=frame.b == 1)  # ``a`` is the status.
 
 
 class OutgoingCalls(dict[int, T | None]):

@@ -14,8 +14,12 @@ A new call is refused if both of these hold:
   less company. A method that is merely slow, or whose calls differ, gives no such evidence.
 
 A needless refusal is worse than a late call, so the first refusal needs strong evidence, and bursts are spared. After a
-refusal, the method is *limited* for a while, and weak evidence is enough. If fewer calls turn out to be no faster, the
-evidence disappears. The limit then rises by a third with each round of calls, until it refuses none.
+refusal, the method counts as *limited* for a while, and weak evidence is enough. If calls turn out to be no faster with
+less company, the evidence disappears. A limited method then admits a third more calls than have recently been running,
+so the concurrency grows step by step until no call is refused.
+
+The server keeps ``running`` up to date, asks :meth:`ConcurrencyLimit.refusal` before it starts a call, and reports each
+finished call to :meth:`ConcurrencyLimit.record`.
 """
 
 from __future__ import annotations
@@ -42,7 +46,7 @@ _SLOWER = 4.0  # A call that takes this many times longer than a queue could exp
 _OWN_SHARE = 1 / 4  # The work of the running calls must amount to this share of the timeout.
 _WORK_DECAY = 1 / 256  # Like ``_GAIN``, but for a call with less work than usual.
 _FORGET_AFTER = 5.0  # Seconds without a call after which the recent averages are void.
-_RECENT_CALLS = 32
+_RECENT_CALLS = 32  # How many of the latest calls count as recent, for the noise and for a row of late calls.
 
 
 @attrs.define(eq=False)
@@ -148,7 +152,8 @@ class ConcurrencyLimit:
         self._by_octave = {known: old for known, old in self._by_octave.items() if old.mean * _SLOWER >= per_call}
         if octave not in self._by_octave:
             self._by_octave[octave] = _Average()
-        # One rise of the concurrency through an octave replaces most of what was known about it.
+        # An octave has ``2 ** octave / 2`` values of company. With a memory of half as many calls, one rise of the
+        # concurrency through the octave replaces most of what was known about it.
         self._by_octave[octave].add(seconds, max((1 << octave) / 4, 1))
 
     def refusal(self, time_left: float, now: float) -> float | None:
@@ -157,11 +162,15 @@ class ConcurrencyLimit:
             # The work of this method's own calls cannot explain a queue. That exempts long polling, and cheap methods
             # that wait behind expensive ones.
             return None
+
+        # The first condition: is the call expected to be late?
         # Twice the mean deviation is added, as for TCP's retransmission timer (RFC 6298).
         expected = (self._per_call.mean + 2 * self._per_call.deviation) * (self.running + 1)
         similar = self._by_octave.get(self.running.bit_length())
         if expected <= time_left * (1 - _MARGIN) or (similar is not None and similar.mean < time_left / 2):
             return None  # The call should be in time, or calls with as much company have needed under half its time.
+
+        # The second condition: is there evidence of a queue?
         is_limited = now < self._limited_until
         if not is_limited and self._may_be_in_time(time_left):
             return None

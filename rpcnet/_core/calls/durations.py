@@ -1,7 +1,7 @@
 """Estimates how long the calls of a method take, from its recent calls.
 
-Queues, schedulers and the judges of failing nodes all need this, but a wrong estimate harms them in different ways. So
-:class:`Durations` has several estimates:
+Queues, schedulers and the detection of failing nodes all need this, but a wrong estimate harms them in different ways.
+So :class:`Durations` has several estimates:
 
 * ``mean`` is a moving average, for planning, such as when to offer a slot to a caller.
 * ``usual`` is the same average, but it is None until a few calls have been measured.
@@ -18,11 +18,11 @@ from bisect import bisect_right
 from collections import deque
 from typing import NamedTuple
 
-_SAMPLES = 32
-_MIN_SAMPLES = 3
-_LATEST_SAMPLES = 4
-_FORGET_AFTER = 60.0
-_AVERAGED = 8
+_SAMPLES = 32  # How many of the latest durations are kept.
+_MIN_SAMPLES = 3  # With fewer, the cost is 0.
+_LATEST_SAMPLES = 4  # This many fast calls in a row show that the method has become faster.
+_FORGET_AFTER = 60.0  # Seconds without a call after which the samples are void.
+_AVERAGED = 8  # The moving average covers about this many calls.
 _USUAL_AFTER = 4
 
 
@@ -37,8 +37,8 @@ class Durations:
     """The seconds that the recent calls of one method have taken.
 
     Args:
-        first_weight: for how many calls the first call counts. The weight grows with each call, up to 8. A higher first
-            weight stays as it is, and makes the average steadier for good.
+        first_weight: for how many calls the first call counts. Each later call moves the average by ``1 / weight`` of
+            the difference, and the weight grows with each call, up to 8. A first weight above 8 never changes.
     """
 
     def __init__(self, first_weight: int = 1) -> None:
@@ -93,4 +93,5 @@ class Durations:
         latest = samples[-_LATEST_SAMPLES:]
         if max(latest) < sum(kept) / len(kept) / 2:
             kept = sorted(latest)  # The method has become much faster.
+        # A "fast call" is the one with an eighth of the samples below it.
         return Cost(mean=sum(kept) / len(kept), least=kept[len(kept) // 8])

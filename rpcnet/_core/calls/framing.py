@@ -110,13 +110,14 @@ class FrameKind(enum.IntEnum):
     OFFER = 16
     """``a``: a method for which the server has room; ``b`` and body: see ``scheduling.messages.Offer``."""
     SHARE = 17
-    """Body: a part of later requests, which the server keeps; ``a`` and ``b``: the high and low bits of its number."""
+    """Body: a large argument that the server keeps for later requests, called a *part*; ``a`` and ``b``: the high and
+    low bits of its number."""
     SPLICED_CALL = 18
     """A call of any kind, with references in place of shared parts; body: see ``sharing.join_references``."""
     KEEP = 19
     """The shared parts that the client still needs; body: see ``sharing.encode_keep``."""
     TENTATIVE_CALL = 20
-    """Like LOOSE_CALL, but sent ahead for a busy slot: the server keeps it, and only starts it after CONFIRM."""
+    """Like LOOSE_CALL, but sent while all slots are still busy: the server only starts it after CONFIRM."""
     TENTATIVE_CALL_WITH_METADATA = 21
     """Likewise for LOOSE_CALL_WITH_METADATA."""
     CONFIRM = 22
@@ -295,7 +296,9 @@ class FrameReader:
         return frames
 
     def feed_in_place(self, read_into: Callable[[memoryview], int]) -> list[Frame] | None:
-        """Let ``read_into`` write the next bytes directly into an incomplete long body, and return how many it wrote.
+        """Let ``read_into`` write the next bytes directly into an incomplete long body.
+
+        ``read_into`` fills a buffer, and returns how many bytes it wrote.
 
         This is only for a trusted peer, because it allocates the whole announced length.
 

@@ -1,8 +1,10 @@
 """The *note* of a call: two facts that only its caller knows; see "Notes" in docs/protocol.md.
 
-* The *depth* says how many plain ``def`` handlers have led to the call. Each of them holds a thread while it waits, so
-  a node must find threads for nested calls, which could otherwise wait for ever behind their own callers.
-* A call that *stays* would not be sent to another node, so a draining node gains nothing by handing it back.
+* The *depth* says how many synchronous (plain ``def``) handlers have led to the call. Each of them holds a thread while
+  it waits. So a node must find extra threads for nested calls, which could otherwise wait for ever behind their own
+  callers.
+* A call *stays* if its caller would not send it to another node. A node that is draining before a shutdown then gains
+  nothing by handing the call back.
 
 Most calls have the default values, and carry no note. Otherwise the note is sent before the call's metadata.
 """
@@ -42,10 +44,11 @@ def encode_note(depth: int, *, stays: bool) -> bytes:
 
 
 def implied_note(caller: Hello) -> Note:
-    """Return the note that applies to a caller's calls if they carry none."""
+    """Return the note that applies to a caller's calls if they carry none, given the caller's HELLO message."""
     if caller.knows_notes:
         return Note()
-    # A node of version 0.4 knows slots but no notes. It relies on getting threads for nested calls, but marks none.
+    # The caller is too old to send notes. A node of version 0.4, which ``knows_slots`` identifies, relies on getting
+    # threads for nested calls, but marks none. A caller without a node id is a mere client.
     may_be_nested = caller.knows_slots and caller.node_id
     return Note(UNKNOWN_DEPTH if may_be_nested else 0, stays=True)
 

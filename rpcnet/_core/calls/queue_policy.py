@@ -15,12 +15,15 @@ The rules of this file:
 * In doubt, a call is kept. The costs are low estimates (``durations.py``), and the call that is being judged is
   expected to be one of the fast calls of its method.
 * A method may have become faster, as after a cold start. So a new queue refuses nothing for a fifth of the timeout.
-* A queue that has not been empty for a whole timeout and still refuses calls is a *standing* queue, which adds delay
-  but no throughput (Nichols and Jacobson, "Controlling Queue Delay", 2012). It is then *kept short*: each method may
-  only queue a tenth of a second of work, and further calls are refused even if they would be in time. The limit is per
-  method, so an expensive method cannot crowd out a cheap one. The limit ends when it leaves servers idle, or when no
-  call has been refused for a while.
 * Reviews take a bounded share of the time: the longer the queue, the rarer they are.
+
+In a lasting overload, these rules alone would keep the queue so long that every call only just meets its deadline. Such
+a *standing* queue adds delay but no throughput (Nichols and Jacobson, "Controlling Queue Delay", 2012):
+
+* A queue counts as standing if it has not been empty for a whole timeout, and still refuses calls.
+* A standing queue is *kept short*: each method may only queue a tenth of a second of work, and further calls are
+  refused even if they would be in time. The limit is per method, so an expensive method cannot crowd out a cheap one.
+* The limit ends when it leaves servers idle, or when no call has been refused for a while.
 """
 
 from __future__ import annotations
