@@ -3,7 +3,8 @@
 Most of them pass between membership, which sends and receives the datagrams, and the failure detector, which decides
 whom to probe and what silence means. A *probe* is a cycle of pings to one member, and a *helper* is another node that
 is asked to ping that member too. *Phi* measures the evidence against a member: 2 means that a live member would be this
-silent once in a hundred times.
+silent once in a hundred times. A member's ``boot_id`` grows whenever it starts, and its ``incarnation`` whenever it
+refutes a suspicion, so the two say which version of the member a signal is about.
 
 The table in ``docs/architecture.md`` lists senders and receivers; the bus routes by class. The base classes are in
 ``common_signals.py``. If a task's mailbox is full, it keeps only the latest signal of each class and ``subject``.

@@ -7,7 +7,8 @@ they still do not come, it *skips* them, and delivers 5.
 
 The rules of ordering (:class:`EventOrder`):
 
-* Events from one boot of a sender are delivered in the order of their numbers, each at most once.
+* A sender has a new, higher *boot id* whenever it starts. Events with the same sender and boot id are delivered in the
+  order of their numbers, each at most once.
 * An event is held for a bounded time, and only so many events are held. Skipped events are counted, and are ignored if
   they still arrive.
 * A gap is only requested when gossip should have filled it, because the missing events may still be on their way. All
@@ -58,7 +59,10 @@ class Window:
     boot_id: int
     highest: int = 0
     mask: int = 0
-    """Bit n says whether ``highest - n`` has been seen; lower numbers than the mask covers count as seen."""
+    """Bit n says whether ``highest - n`` has been seen; lower numbers than the mask covers count as seen.
+
+    For example, after 7 and 5 have been seen, ``highest`` is 7 and the mask is ``0b101``.
+    """
 
     def add(self, boot_id: int, number: int) -> Window | None:
         """Return the window with one more number; None if that number has been seen before."""
@@ -83,7 +87,7 @@ class EventOrder:
         gap_timeout: seconds that an event waits for an earlier one.
         max_senders: how many senders are remembered.
         max_held: how many events wait, over all senders.
-        known: the progress of an earlier instance in this process.
+        known: the progress that an earlier instance had made, if the task that owns it was restarted.
         gossip_delay: returns the seconds in which gossip should deliver a missing event.
         interval: seconds between two requests for the same gap.
     """
@@ -280,7 +284,9 @@ class EventRepair:
         self._interval = interval
         self._kept: BoundedDict[int, Kept] = BoundedDict(_MAX_KEPT, {kept.number: kept for kept in known})
         self._others: BoundedDict[Identity, bytes] = BoundedDict(_MAX_KEPT)
+        """The latest events of other nodes, encoded. ``_kept`` has this node's own events, by number."""
         self._frozen: tuple[Kept, ...] | None = None
+        """The cached result of :meth:`kept`."""
         # The start of the current interval, and the events that were resent in it.
         self._began = 0.0
         self._n_sent = 0

@@ -104,7 +104,7 @@ class ReceivedQueries:
         config: the gossip settings.
         rng: the source of randomness.
         known: the open queries of an earlier instance in this process.
-        windows: which queries of each node have been seen.
+        windows: by the id of each asking node, the numbers of its queries that have been seen.
     """
 
     def __init__(
@@ -183,6 +183,7 @@ class ReceivedQueries:
 
     def _attempt(self, received: ReceivedQuery, now: float) -> list[Send]:
         """Send the present reply to a query, which is the receipt or the answer, and schedule its repetition."""
+        # The interval doubles with each attempt.
         interval = min(self._config.gossip_interval * 2 ** min(received.attempts, _DOUBLINGS), _MAX_INTERVAL)
         left = received.deadline - now
         reply = Reply(received.identity, self._local().id, received.answer)
@@ -226,6 +227,7 @@ _MAX_UNKNOWN_REPLIES = 64
 
 def spread_time(config: GossipConfig, n_members: int) -> float:
     """Return the seconds in which gossip reaches nearly all nodes if no packets are lost."""
+    # Gossip spreads like an epidemic, so the number of rounds grows with the logarithm of the size of the cluster.
     return config.gossip_interval * (math.log(n_members + 1) + 3) / (config.gossip_fanout / 2)
 
 
@@ -252,7 +254,7 @@ class _OpenQuery:
 
     sent: SentQuery
     missing: dict[str, None]
-    """The nodes that should answer and have not."""
+    """The nodes that should answer and have not. Like ``receipts``, this dictionary serves as an ordered set."""
     receipts: dict[str, None]
     answers: dict[str, bytes]
     again_at: float
@@ -283,7 +285,7 @@ class SentQueries:
         local: returns this node's current information.
         members: returns every known node, including this one.
         config: the gossip settings.
-        queue: the queue of strings to gossip.
+        queue: the queue of encoded events and queries to gossip.
         known: the open queries of an earlier instance in this process.
         now: Trio time.
     """
@@ -434,7 +436,7 @@ class QueryMachine:
         members: returns every known node, including this one.
         config: the gossip settings.
         rng: the source of randomness.
-        queue: the queue of strings to gossip.
+        queue: the queue of encoded events and queries to gossip.
         known: the state of an earlier instance in this process.
         now: Trio time.
     """

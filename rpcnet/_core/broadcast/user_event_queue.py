@@ -47,8 +47,11 @@ class Waiting:
 class UserQueue(TransmitQueue[Key, Waiting]):
     """Strings that wait to be sent to other nodes.
 
+    The base class keeps the strings in ``_levels``, where ``_levels[n]`` has the strings that were sent n times, oldest
+    first. ``_sent`` has that count for each key.
+
     Args:
-        multiplier: the factor of the transmit limit.
+        multiplier: scales how often each string is sent, which also grows with the logarithm of the cluster's size.
         size: how many strings may wait.
     """
 

@@ -86,7 +86,7 @@ class UserState:
     """The state that outlives the machine, and that the node reads."""
 
     boot_id: int
-    """The boot id of the events in ``recent``."""
+    """This node's boot id, which grows whenever it starts, at the time of the events in ``recent``."""
     number: int = 0
     """The number of the last published event."""
     waiting: tuple[tuple[Key, Waiting], ...] = ()

@@ -8,7 +8,8 @@ The rules of this file:
 
 * A string has at most ``MAX_USER_BYTES``. Integers are big-endian, ids have 16 bytes, and texts are UTF-8 after a
   length byte.
-* An event or a query is identified by its sender, the sender's boot id, and a number.
+* An event or a query is identified by its sender, the sender's *boot id* (which grows whenever it starts), and a
+  number.
 * A query contains its remaining time, which each node updates when it passes the query on.
 * Replies contain the query's identity, so that any node can forward them to the node that asked.
 * Input is not trusted: anything invalid raises :class:`MessageError` before any state changes.

@@ -85,6 +85,7 @@ def updated(own: Coordinates, other: Coordinates, rtt: float, rng: random.Random
         angle = rng.uniform(0.0, 2.0 * math.pi)
         x += force * math.cos(angle)
         y += force * math.sin(angle)
+    # The heights take the share of the force that they have in the predicted distance.
     height = max(height + force * (height + other_height) / predicted, _LEAST_HEIGHT)
     moved = (x, y, height, error)
     return moved if is_sane(moved) else ORIGIN

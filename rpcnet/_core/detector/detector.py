@@ -12,31 +12,25 @@ member dies, this happens:
 4. A live suspect would hear of the suspicion and *refute* it. If there is enough evidence, and the time for that has
    passed, the *verdict* declares the member failed (``suspicion.py``).
 
-A *refusal* is the report of a member's host that the member's port is closed.
+Other words of this file:
 
-Evidence:
+* A *refusal* is the report of a member's host that the member's port is closed, which is strong evidence of a death.
+* A member's *boot id* grows whenever it starts, and its *incarnation* whenever it refutes a suspicion.
+* A *stall* is a time in which a node's event loop does not run. A regular timer, the *tick*, measures stalls.
+* A *mass join* is many nodes starting at once. They probably share a busy machine (``overload.py``).
+
+The main rules:
 
 * A failed cycle starts a suspicion if its evidence reaches ``suspicion_phi``, or if it met a refusal. Against a node
   that is already suspected, any evidence counts.
 * A cycle that packet loss alone can explain is repeated in the next period, at most twice. The probabilities of these
   silences multiply.
-* A node that is cut off itself makes no accusations (``evidence.py``).
-* A refusal only counts within a cycle, and never starts one. Otherwise each helper that is refused too would ask
-  helpers of its own.
-* If a member is suspected because of refusals and then recovers, it is alive although no process listens at its
-  advertised address. From then on its refusals are ignored: they neither start a suspicion nor hasten a verdict.
-
-When this node's own event loop stalls, answers may be waiting unread in its socket:
-
-* If a timer fires more than a quarter of a period late, the clocks of the current cycles and of all suspicions pause,
-  within the limits of ``prober.py`` and ``suspicion.py``. After a stall of more than ``pause_tolerance``, the clocks of
-  the suspicions restart. Before a verdict, a late node first reads what has reached its socket in the suspect's time.
-* Such a stall causes no additional pings: on an overloaded machine, they would keep it overloaded. Instead, the stall
-  lengthens the next periods, up to fourfold. Each period without a stall halves them again.
-* On an overloaded machine, suspects have more time (``overload.py``), unless their port is closed, which no overload
-  explains. If a suspect has announced stalls of its own, the longest of them is added to its time.
-* The time for a refutation depends on how fast gossip is measured to be. Measurements from a *mass join*, when many
-  nodes start at once, are ignored: they would delay verdicts long after gossip is fast again.
+* A node whose probes fail everywhere is probably cut off itself (*isolated*), and makes no accusations
+  (``evidence.py``).
+* When this node stalls, answers may be waiting unread in its socket. So the clocks of its cycles and suspicions pause,
+  and the node reads its socket before it decides anything (``_discard_measurements``).
+* On an overloaded machine, suspects have more time, unless their port is closed, which no overload explains. If a
+  suspect has announced stalls of its own, the longest of them is added to its time.
 
 The detector's list of members is what membership has last reported; after lost events, :meth:`DetectorMachine.reset`
 reloads it. The cost of an event, a timer or a snapshot never grows with the number of members.
@@ -261,6 +255,8 @@ class DetectorMachine:
                 if was_asked and event.helper in self._peers:
                     self._evidence.answered(event.helper)  # The helper got no answer, but is alive itself.
             case ProbeRefused(node_id=node_id) if node_id in self._peers and not self._is_beyond_refusals(node_id):
+                # A refusal only counts within a cycle, and never starts one. Otherwise each helper that is refused too
+                # would ask helpers of its own.
                 self._prober.refuse(node_id, now)
             case LeaseExpired(node_id=node_id) if node_id in self._peers:
                 # Nothing has shown for a long time that the member is alive.
@@ -271,8 +267,11 @@ class DetectorMachine:
                 events = self._links.call_failed(node, event.reason, now, is_answering=is_answering)
                 return events or self._probe_soon(node_id, now)
             case NewsAgeMeasured(age=age) if now - age >= self._overload.lenient_until:
+                # The time for a refutation depends on how fast gossip is measured to be. News from a mass join is
+                # ignored: its slowness would delay verdicts long after gossip is fast again.
                 self._dissemination.observe(age, self._n_members, self._prober.loss.one_way)
             case VitalsHeard(node_id=node_id) if (known := self._peers.get(node_id)) is not None:
+                # The member has reported its network coordinates and its stalls.
                 if event.coordinates is not None and is_sane(event.coordinates):
                     self._peers.set_coordinates(node_id, event.coordinates)
                 if event.stall != known.stall:
@@ -282,7 +281,11 @@ class DetectorMachine:
         return []
 
     def _is_beyond_refusals(self, node_id: str) -> bool:
-        """Return whether a member proved to be alive although no process listens at its address."""
+        """Return whether a member proved to be alive although no process listens at its advertised address.
+
+        That is the case if it was suspected because of refusals, and has then recovered. From then on its refusals are
+        ignored: they neither start a suspicion nor hasten a verdict.
+        """
         member = self._peers.get(node_id)
         return member is not None and self._refused.get(node_id) == (member.boot_id, True)
 
@@ -436,9 +439,9 @@ class DetectorMachine:
             # This node has accused the member before, and the new failure strengthens its accusation.
             phi = max(phi, earlier_phi + REPEATED_FAILURE)
         elif suspicion is None and phi < self._config.suspicion_phi and not cycle.is_refused:
-            # The evidence is too weak. Another cycle only helps if the reason is packet loss, and not doubt about this
-            # node's own probes.
-            # ``silence`` is the probability of loss, and it counts as the reason if it is over half of the threshold.
+            # The evidence is too weak to accuse. Either packet loss can explain the silence, or this node doubts its
+            # own probes. Another cycle only helps in the first case. ``silence`` is the probability that all packets
+            # were lost, and counts as the explanation if it alone is over half of what the threshold allows.
             threshold = 10.0**-self._config.suspicion_phi
             may_be_loss = silence > threshold / 2
             if may_be_loss and cycle.repeats < _MAX_REPEATS:
@@ -507,8 +510,9 @@ class DetectorMachine:
             self._suspicions.reschedule(node_id, suspicion.verdict_at)
             return self._probe(node_id, now) if self._local_id in suspicion.accusers else []
 
-        # No node convicts on reports alone: it must have just failed to reach the suspect itself. Once the suspect's
-        # time is up in spite of all stalls, a node that probes slowly may use a failure that is older by as much.
+        # No node convicts on reports alone: it must have just failed to reach the suspect itself. A node that stalls
+        # probes less often. So once stalls may not postpone the verdict any further (``latest_at``), its last failed
+        # probe may be older by the same factor.
         slowdown = self._prober.slowdown if now >= suspicion.latest_at else 1
         is_own_failure_stale = now - suspicion.missed_at > _FRESH_PERIODS * self._period * slowdown
         if self._isolation.is_on or is_own_failure_stale:
@@ -603,7 +607,14 @@ class DetectorMachine:
             self._discard_measurements(lag, now)
 
     def _discard_measurements(self, lag: float, now: float) -> None:
-        """Pause all clocks for a stall of ``lag`` seconds, and slow down the next periods."""
+        """Pause all clocks for a stall of ``lag`` seconds, and slow down the next periods.
+
+        ``prober.py`` and ``suspicion.py`` limit these pauses. After a stall of more than ``pause_tolerance``, the
+        clocks of the suspicions restart instead.
+
+        A stall causes no additional pings: on an overloaded machine, they would keep it overloaded. Instead, it
+        lengthens the next periods, up to fourfold. Each period without a stall halves them again.
+        """
         is_long = lag > self._config.pause_tolerance
         self._judge_from = now + self._period / 4
         self._tick_at = math.inf
@@ -618,8 +629,9 @@ class DetectorMachine:
     def _longest_stall(self, lag: float, node_id: str) -> float:
         """Return the longest recent stall of this node or a member, which limits how long stalls may delay a verdict.
 
-        The result is infinite, for no limit, if the member is degraded or the machine is severely overloaded. The
-        member may then have minutes of datagrams in its socket. That cannot be the case if its port is closed.
+        The result is infinite, for no limit, if the member has announced long stalls (it is *degraded*), or if this
+        machine is severely overloaded. The member may then have minutes of datagrams in its socket. That cannot be the
+        case if its port is closed.
         """
         own_stall = max(lag, self._overload.stalls.longest)
         node = self._peers[node_id]

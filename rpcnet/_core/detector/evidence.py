@@ -14,12 +14,12 @@ Evidence against a member:
 
 Isolation:
 
-* This node is cut off if more than half of its latest cycles to distinct targets failed, and other nodes accuse less
-  than a quarter of the failed targets. This takes at least five targets (all, if there are fewer members, but at least
-  two). A refused cycle counts as answered here, because the host has answered.
-* From then on, the node neither accuses members nor declares them failed for the cluster. After four times the minimum
-  timeout of a suspicion, it *gives up* the unreachable members: it lists them as failed, but tells nobody. It gives up
-  all members if none has answered in the meantime, otherwise the members that it has failed to reach.
+* This node is cut off if more than half of its latest cycles failed, each to a different member, and other nodes accuse
+  less than a quarter of those members. A refused cycle counts as answered here, because the host has answered.
+* That conclusion needs cycles to at least five members. In a smaller cluster it needs all members, and at least two.
+* A node that is cut off neither accuses members nor declares them failed for the cluster.
+* After four times the usual wait for a verdict, it *gives up* the unreachable members: it lists them as failed, but
+  tells nobody. If no member has answered in the meantime, it gives up all members.
 * The isolation ends when enough probes succeed again, or when other nodes accuse the same members.
 """
 
@@ -72,6 +72,7 @@ class Isolation:
         self._has_answered = False
         """Whether any member has answered during this isolation."""
         self._unreached: dict[str, None] = {}
+        """The members whose latest cycle has failed during this isolation, as an ordered set."""
 
     @property
     def is_on(self) -> bool:
@@ -109,8 +110,10 @@ class Isolation:
         """Postpone giving up members because this node has stalled for ``lag`` seconds.
 
         A short stall pauses the clock, and a long stall restarts it. But a node that keeps stalling must give up the
-        members eventually, or it would never request a lease. So once the planned time has passed, a long stall only
-        leaves time for new probes, and short stalls only count for a limited time.
+        members eventually, or it would never request the lease that decides a partition. So once the planned time has
+        passed, a long stall only leaves time for new probes, and short stalls only count for a limited time.
+
+        ``judge_from`` is the time by which the datagrams that have waited during the stall will have been read.
         """
         if not self.is_on:
             return

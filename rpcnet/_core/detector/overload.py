@@ -2,7 +2,8 @@
 
 On an overloaded machine, live nodes answer late. A failure detector that reacts with more probes, accusations and
 gossip adds to the load, until healthy nodes are declared failed. A node measures the *stalls* of its own event loop by
-how late a regular timer, its *tick*, fires. It *announces* long stalls by gossip, so that other nodes allow for them.
+how late a regular timer, its *tick*, fires. It *announces* long stalls by gossip, so that other nodes allow for them,
+and treat it as *degraded*. A *suspect* is a silent member that is declared failed unless it responds in time.
 
 The rules of this file:
 
@@ -52,7 +53,7 @@ class OverloadMonitor:
 
     @property
     def announced_stall(self) -> float:
-        """The stall class that other nodes are told."""
+        """The length of this node's stalls that other nodes are told, in seconds, rounded down to a power of two."""
         return self._announced.stall
 
     @property

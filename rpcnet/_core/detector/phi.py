@@ -47,8 +47,8 @@ MOST_TIMEOUTS = 4.0
 _FORGET = 0.99  # The weight that earlier probes keep with each new one.
 _FORGET_SOON = 0.9  # The same for the recent loss, which so covers about ten probes.
 _WINDOW = 20  # The number of distinct targets by which a node judges its own probes.
-_MIN_DOUBT = 1e-3
-_RECENT = 10
+_MIN_DOUBT = 1e-3  # The least value of ``q``.
+_RECENT = 10  # How many of the latest targets are used to decide whether the node is cut off.
 _SILENT_HELPERS = 0.5  # If no helper of a cycle reports anything, that counts as this much of a failed target.
 
 
@@ -74,6 +74,7 @@ class LossModel:
     @property
     def one_way(self) -> float:
         """The probability that one datagram is lost."""
+        # A round trip succeeds if two datagrams arrive, hence the square root.
         return 1.0 - math.sqrt(1.0 - self.round_trip)
 
     @property

@@ -17,24 +17,15 @@ The steps of a cycle:
 * The cycle fails when the answer to the last ping is overdue by as much again, not before 0.4 T and not after T.
 * An answer to a helper also proves that the target is alive. The pings still continue, without helpers, to find out
   whether the direct path works.
-* A helper that reports no answer is itself alive. Such reports are accepted only from helpers that were asked.
 * The target's host may report that the port is closed, which is called a *refusal*. Helpers are then asked only once,
   to detect a filter on a single path, and no connection is tried.
-* There is at most one cycle per member. A request for another one returns the cycle in progress.
-* A sequence number belongs to one ping of one cycle. It is remembered for four periods, so that late answers still
-  count as signs of life and as measurements.
 
-When this node's own event loop stalls:
+A cycle is *inconclusive* if packet loss alone can explain its silence; the detector then repeats it.
 
-* The node takes more time for its cycles (Lifeguard's local health multiplier), and sends fewer pings if the stalls
-  continue. On an overloaded machine, most answers are late but not lost, and more pings would keep it overloaded.
-* After a ping that is sent late, the remaining steps move by as much. Otherwise all overdue pings and requests to
-  helpers would leave at once, before the first answer can be read.
-* Neither of these delays applies after a refusal, because no late answer is expected then.
-* A stall pauses the cycles in progress. The pauses of one cycle add up to at most four times the longest recent stall
-  of this node or of the target, which is enough for several round trips. Without a limit, a node that is late in every
-  iteration of its loop would hardly ever finish a cycle.
-* An answer that has waited during a stall does not measure the round trip.
+When this node's own event loop *stalls*, most answers are late but not lost, and more pings would keep an overloaded
+machine busy. So a stall pauses the cycles in progress (:meth:`Prober.delay`), and later cycles are stretched by a
+``slowdown`` factor (Lifeguard's local health multiplier). A refusal ends the slowdown of its cycle, because no late
+answer is expected then.
 """
 
 from __future__ import annotations
@@ -181,7 +172,8 @@ class Cycle:
         return True
 
 
-_LATE_ANSWERS = 4.0  # For how many periods a ping is remembered.
+# For how many periods a ping is remembered, so that late answers still count as signs of life and as measurements.
+_LATE_ANSWERS = 4.0
 _MOST_STALLS = 4  # The pauses of one cycle add up to at most this many times the longest recent stall.
 _BRIEF_SLOWDOWN = 2  # A node that has slowed down by more than this factor sends fewer pings.
 _SURE = 0.5  # Coordinates with a greater error are not used to time pings.
@@ -232,7 +224,10 @@ class Prober:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether any cycle is past the point at which a single ping would normally have been answered."""
+        """Whether any cycle lacks an answer that is overdue, or has not begun yet.
+
+        That is every cycle except a fresh one that has sent exactly one ping.
+        """
         return any(len(cycle.seqs) != 1 or cycle.repeats for cycle in self.cycles.values())
 
     # --- predictions
@@ -262,7 +257,7 @@ class Prober:
     # --- cycles
 
     def begin(self, node_id: str, at: float, *, after: Cycle | None = None, silence: float = 1.0) -> Cycle:
-        """Return the cycle in progress to a member, or a new cycle that starts at ``at``.
+        """Return the cycle in progress to a member, or a new cycle that starts at ``at``; a member has at most one.
 
         A cycle that repeats an inconclusive one gets that cycle as ``after``, and the probability of its ``silence``.
         """
@@ -286,7 +281,9 @@ class Prober:
         seq = (self._seq + 1) % FIRST_RELAY_SEQ
         self._seq = seq
         if not cycle.is_refused and now - cycle.next_at > _SHORTEST_STEP * self._period:
-            cycle.move_to(now)  # This ping is late, so the remaining steps move too.
+            # This ping is late, so the remaining steps move too. Otherwise all overdue pings and requests to helpers
+            # would leave at once, before the first answer can be read.
+            cycle.move_to(now)
         may_ask = not self.is_lenient(cycle, now)
         helpers = self._choose_helpers(cycle) if may_ask and cycle.asks_helpers else ()
         fallback = may_ask and cycle.asks_connection
@@ -332,6 +329,9 @@ class Prober:
 
         Nothing is sent again before ``resume_at``, because the answers may be waiting in the socket.
         ``longest_stall`` returns the longest recent stall of this node or of a given member.
+
+        The pauses of one cycle add up to at most four times that stall, which is enough for several round trips.
+        Without a limit, a node that is late in every iteration of its loop would hardly ever finish a cycle.
         """
         self._measured_from = now
         for node_id, cycle in self.cycles.items():
@@ -383,6 +383,7 @@ class Prober:
             return Answer.NOTHING
         cycle = self.cycles.get(node_id)
         if event.via is not None:
+            # The answer has come through a helper.
             if cycle is not None and seq in cycle.seqs:
                 cycle.is_helped = True
             return Answer.INDIRECT
@@ -412,7 +413,7 @@ class Prober:
             self.timers.set(node_id, cycle.next_at)
 
     def handle_nack(self, event: ProbeNacked, now: float) -> bool:
-        """Record that a helper got no answer; return whether it was asked."""
+        """Record a helper's report that it got no answer (a *nack*); return whether that helper had been asked."""
         cycle = self.cycles.get(event.node_id)
         if cycle is None or not cycle.nack(event.seq, event.helper, self.loss.unanswered(HELPER_PINGS)):
             return False

@@ -9,29 +9,23 @@ on the times that this file computes.
 
 Evidence:
 
-* A suspicion belongs to one (boot id, incarnation) of one node; a refutation ends it.
+* A suspicion belongs to one start of the suspect (its *boot id*) and to one incarnation; a refutation ends it.
 * The thresholds and the minimum timeout are fixed when the suspicion starts. They depend on the cluster size and on the
   loss rate, which the very failure in question would otherwise change.
-* Of several reports by one accuser, the greatest counts. An accuser that fails to reach the suspect again adds half a
-  point.
-* A few nodes, the *confirmers*, probe a new suspect immediately. They are chosen by a hash that every node can compute,
-  so this needs no messages: each of the N nodes is one with probability ``CONFIRMERS / (N - 2)``. A suspicion without
-  accusers is checked by every node that hears of it.
-* No node convicts on reports alone. To give a verdict, it must have failed to reach the suspect itself in the last two
-  periods between probes, and not have heard it since. So a node that has missed a refutation, as happens at high loss,
-  hears it from the suspect before it can do harm.
+* Of several reports by one accuser, the greatest counts. An accuser that fails to reach the suspect again adds 0.5 to
+  its phi.
+* A few nodes, the *confirmers*, probe a new suspect immediately (:func:`is_confirmer`).
+* No node gives a verdict on reports alone. It must have just failed to reach the suspect itself, so a node that has
+  missed a refutation hears it from the suspect before it can do harm.
 * For that reason, accusers probe the suspect again shortly before the verdict is due. Other nodes first wait for the
-  accusers' verdict, for three times the spreading time of gossip, and only then probe. That is rare, so a death does
-  not make all nodes probe.
+  accusers' verdict, and only probe if it does not come. That is rare, so a death does not make all nodes probe.
 
 A closed port:
 
 * A *refusal* is the report of the suspect's host that the port is closed. A process that is merely paused keeps its
   port. So when the accusers with a refusal provide enough evidence on their own, the verdict only waits for the time in
   which a refutation spreads, and not for a possible pause.
-* That takes two such accusers, because what the network reports is easily forged. In a cluster of two, where no other
-  node can be asked, one is enough: the suspect has also left all pings of a probe unanswered, and any answer within the
-  remaining time ends the suspicion.
+* That takes two such accusers, because what the network reports is easily forged.
 
 Stalls of this node's own event loop:
 
@@ -80,7 +74,11 @@ class OpenSuspicion:
     min_timeout: float
     """The least number of seconds before a verdict, regardless of the evidence."""
     needs_two_refusals: bool
-    """Whether a closed port must be seen by two accusers; False in a cluster of two."""
+    """Whether a closed port must be seen by two accusers.
+
+    This is False in a cluster of two, where no other node can be asked. The suspect has then also left all pings of a
+    probe unanswered, and any answer within the remaining time ends the suspicion.
+    """
     slowness: float = 1.0
     """The factor by which the suspect's time is extended, because this node is overloaded."""
     paused: float = 0.0
@@ -313,7 +311,11 @@ class SuspicionTable:
 
 
 def is_confirmer(node_id: str, boot_id: int, incarnation: int, *, confirmer_id: str, n_members: int) -> bool:
-    """Return whether ``confirmer_id`` should check this suspicion immediately."""
+    """Return whether ``confirmer_id`` should check this suspicion immediately.
+
+    The confirmers are chosen by a hash that every node can compute, so this needs no messages: each of the N nodes is
+    one with probability ``CONFIRMERS / (N - 2)``.
+    """
     if n_members <= CONFIRMERS + 2:
         return True
     text = f"{node_id} {boot_id} {incarnation} {confirmer_id}".encode()

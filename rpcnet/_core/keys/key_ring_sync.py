@@ -5,6 +5,9 @@ A node that was away during a key rotation has an old ring, and could no longer 
 can still connect to them over TLS. Nodes regularly compare their member tables over such connections, in an *exchange
 of state*, and this file adds the comparison of rings to it. The messages for that are called *notes*.
 
+For example, node a has a newer ring than node b, and b begins an exchange. Both see from the other's tag that the rings
+differ. b sends a note that proves that it knows one of the older keys. a answers with its keys, and b adopts them.
+
 The rules of this file:
 
 * A ring has a version: the number of changes, and a hash of its content. The ring with the greater version replaces the
@@ -13,10 +16,10 @@ The rules of this file:
 * Every exchange of state is *tagged* with the version, in both directions. If the versions differ, the node that began
   the exchange sends a note. The answer contains the other node's keys if these are newer. If its own ring is the newer
   one, the first node sends its keys in a second note.
-* A certificate alone is not enough to get or set keys. The connection must have verified the other node's name, and the
-  node must also prove that it knows a key that this node has or had. A *proof* is a hash of the prover's name under
-  that key, so it is useless to other nodes. Of a removed key, a node only keeps its *checker*: a derived value that
-  makes and checks proofs, but cannot decrypt.
+* A certificate alone is not enough to get or set keys. The connection must have verified the other node's name, and
+  that node must also prove that it knows a key that this node has or had.
+* A *proof* is a keyed hash of the prover's name, so it is useless to other nodes. The hash is keyed with the key's
+  *checker*, a value that is derived from the key and cannot decrypt. Of a removed key, a node only keeps the checker.
 * A configured key also stands for its *substitutes*, the derived keys that a ring installs if the key's one-byte id is
   taken (``keyring.py``). The cluster may have installed one of them instead of the key.
 * Messages are validated completely before any part is used.

@@ -75,6 +75,7 @@ class GossipKey:
 
 
 def _check_keys(_: object, __: object, keys: tuple[GossipKey, ...]) -> None:
+    """Validate the keys of a ring; attrs also passes the instance and the attribute."""
     if not keys:
         raise SecurityError("a key ring needs a key")
     if len(keys) > MAX_KEYS:
@@ -141,7 +142,7 @@ class KeyRing:
             raise SecurityError(f"no key has the id {key_id}, only {_listed(self.keys)}; install it first")
         if key is self.in_use:
             return self
-        return KeyRing((key, *(other for other in self.keys if other is not key)))
+        return KeyRing((key, *(kept for kept in self.keys if kept is not key)))
 
     def remove(self, key_id: int) -> KeyRing:
         """Return a ring without this key; the same ring if it has no such key.

@@ -96,10 +96,11 @@ class DatagramBuilder:
             address: the receiver.
             head: the request or answer.
             now: Trio time.
-            about: the receiver's id; news about it goes first, so that it can refute.
+            about: the receiver's id; news about the receiver goes first, so that it can refute a suspicion.
             first: updates that must be included.
             private: strings of user data for this receiver only, which must be included.
         """
+        # First comes what must be included.
         start = encode_head(head)
         room = MAX_PAYLOAD_BYTES - len(start) - _COUNTS
         updates: list[bytes] = []
@@ -110,6 +111,8 @@ class DatagramBuilder:
             room -= len(updates[-1])
         for text in private:
             room -= len(text) + _LENGTH_BYTES
+
+        # Then user data takes its share, news takes the rest, and refreshes and loads fill what is still free.
         user, used = self._take_user(room, now)
         room -= used
         if self._queue:

@@ -170,6 +170,7 @@ def clear_record_caches() -> None:
 
 
 def _entry(record: MemberRecord, view: View, now: float) -> bytes:
+    """Encode a record for a page, preceded by its age."""
     return _AGE.pack(_seconds(view.heard_age(record.id, now))) + _encoded(record)
 
 
@@ -396,6 +397,7 @@ class AskerExchange:
                 raise MessageError("an answer without a request")
 
     def _compared(self, answer: bytes, now: float) -> bytes | None:
+        """Process the answer to SYNC: the mask of the buckets that differ, and a first page of records."""
         reader, _ = _open(answer, _SYNC)
         (self._mask,) = reader.unpack(_MASK)
         return self._read(reader, now)
@@ -418,6 +420,7 @@ class AskerExchange:
         return self._start_showing(now) if self._is_sync and self._mask else None
 
     def _note(self, heard: list[ReceivedRecord]) -> None:
+        """Store the records of a page, and move the cursor behind them."""
         self.records = heard
         self._n_heard += len(heard)
         if heard:

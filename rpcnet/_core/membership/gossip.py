@@ -48,9 +48,9 @@ _REFRESH_TRANSMISSIONS = 6
 _MAX_REFRESHES = 512
 _REFRESHES_PER_DATAGRAM = 16
 _LEAVE_HASTE = 4  # a leaving node waits until its departure has spread, so it gossips four times as fast
-_PAUSE_IF_LATE = 4.0
+_PAUSE_IF_LATE = 4.0  # A late round postpones the next round by this many times its lateness.
 _FEW_PEERS = 32
-_MAX_PAUSES = 10.0
+_MAX_PAUSES = 10.0  # That delay is at most this many intervals.
 
 
 def transmit_limit(multiplier: int, n_members: int) -> int:
@@ -278,7 +278,7 @@ class GossipQueue(TransmitQueue[str, tuple[bytes, float]]):
 
 
 class RefreshQueue:
-    """Encoded refreshes or loads that wait to be piggybacked; only the newest of each node is kept.
+    """Encoded refreshes or load reports that wait to be piggybacked; only the newest of each node is kept.
 
     Args:
         size: encoded size of one entry in bytes, including its age.
@@ -310,7 +310,7 @@ class RefreshQueue:
         if not self._waiting or budget_bytes < self._size:
             return []
         fitting = min(budget_bytes // self._size, self._most)
-        chosen = sorted(self._waiting.items(), key=lambda item: item[1][2])[:fitting]
+        chosen = sorted(self._waiting.items(), key=lambda item: item[1][2])[:fitting]  # By how often each was sent.
         for subject, (refresh, published_at, sent) in chosen:
             if sent + 1 < self._transmissions:
                 self._waiting[subject] = (refresh, published_at, sent + 1)
@@ -319,6 +319,7 @@ class RefreshQueue:
         return [encode_age(now - published_at) + refresh for _, (refresh, published_at, _) in chosen]
 
 
+# The multiples of tau, after a typical node was informed, until only one node in 10,000, or in 100, is uninformed.
 _NEARLY_ALL = 9.21  # ln(10^4)
 _MOST = 4.61  # ln(100)
 _MAX_SURPRISE = math.log(100.0)  # One sample in a hundred is this much later than usual, in units of tau.

@@ -7,22 +7,16 @@ The rules of this file:
 
 * A load is the number of calls in progress, averaged over some seconds, plus one for each 10 ms by which the event loop
   is late. A node at its limit of handlers reports the highest load.
-* Only the smaller of two consecutive measurements of lateness counts. A single pause is not load, and must not make
-  clients move their keyed calls to other nodes.
-* Lateness counts only for a minute after a call. Idle nodes on a busy machine are late too, and their reports would
-  keep the machine busy.
 * Loads are rounded to *steps*, two per doubling (0, 1, 2, 3, 4, 6, 8, 12 ...), and reported only after a change of more
   than one step. So a fluctuating load is reported once, and an idle node reports nothing.
 * A node reports a change at most every two seconds, in large clusters every ``N / 8`` seconds. It repeats an unchanged
-  load after four times as long, or half a minute. A load that is not repeated expires.
-* A node that has just joined a large cluster reports no load. When many nodes start at once, their event loops are
-  late, and reports about that would keep them busy.
-* Loads are piggybacked on probes and their answers and never cause a datagram. A datagram carries at most 16, and a
-  node passes each on four times. So the traffic is at most half a kilobyte per second.
+  load after four times as long, but at most every half minute. A load that is not repeated expires.
+* Loads are piggybacked on the pings of the failure detector and their answers, and never cause a datagram. A datagram
+  carries at most 16, and a node passes each on four times. So the traffic is at most half a kilobyte per second.
 * The latest report counts. Reports carry their ages, and are too rare for an error of a second or two to matter.
 
-Loads are sent as one string in a datagram's section for user data. ``key`` is the beginning of a node's id, and
-``boot`` the end of its boot id. The layout, with the size of each part in bytes::
+Loads are sent as one byte string in a datagram's section for user data. ``key`` is the beginning of a node's id, and
+``boot`` the end of its *boot id*, which tells the starts of a node apart. The layout, with sizes in bytes::
 
     LOADS     7 | age ms 2, key 8, boot 2, step 1 | ...
 """
@@ -111,9 +105,13 @@ class LoadMeter:
             is_full: whether further calls must wait.
             was_called: whether a call has arrived since the last measurement.
         """
+        # Only the smaller of two consecutive measurements of lateness counts. A single pause is not load, and must not
+        # make clients move their calls to other nodes.
         previous_lateness = self._lateness
         self._lateness = lateness
         lateness = min(lateness, previous_lateness)
+        # Lateness counts only for a minute after a call. Idle nodes on a busy machine are late too, and their reports
+        # would keep the machine busy.
         if calls or was_called:
             self._idle_from = now + _IDLE_AFTER
         elif now >= self._idle_from:
@@ -153,6 +151,7 @@ class LoadGossip:
         self._queue = RefreshQueue(_AGED.size, _MOST_AT_ONCE, _TRANSMISSIONS)
         self._heard: dict[str, _Heard] = {}
         self._own = self._reported = 0
+        """This node's present load, and the load that it has last reported."""
         self._reported_at = -1.0e9  # Long ago.
 
     @property
@@ -183,6 +182,7 @@ class LoadGossip:
         silence = now - self._reported_at
         must_repeat = self._own and silence >= self._repeat_after
         has_nothing_to_say = self._own == self._reported and not must_repeat
+        # When many nodes start at once, their event loops are late, and reports about that would keep them busy.
         is_new_in_large_cluster = self._roster.n_present > MUCH_NEWS and self._is_new(now)
         is_alive = local.state is NodeState.ALIVE
         if has_nothing_to_say or silence < self._interval or is_new_in_large_cluster or not is_alive:

@@ -15,7 +15,8 @@ The rules of this file:
 * A record has three parts that grow independently, and merging takes the greater of each. *Status* is ordered by
   ``(boot_id, incarnation, state)`` with Left > Failed > Suspect > Alive (SWIM, section 4.2, plus boot ids and Left).
   *Metadata* (name, address, tags, services) is ordered by ``(boot_id, meta_version)``. *Vitals*, the condition that a
-  node reports (stalls, network coordinates, whether it is halted), are ordered by ``(boot_id, epoch)``.
+  node reports (stalls of its event loop, network coordinates, whether a partition has halted it), are ordered by
+  ``(boot_id, epoch)``.
 * So a suspicion with old tags never reverts newer ones, and new tags never clear a suspicion.
 * All three orders start with ``boot_id``, so a merged record always belongs to a single boot.
 * Only the owner raises its ``boot_id``, ``incarnation``, ``meta_version`` and ``epoch``. If two records have the same
@@ -63,16 +64,19 @@ MAX_EPOCH = 2**32 - 1
 """The largest epoch: 32 bits on the wire."""
 
 FIRST_EPOCH = 2**31
-"""The first epoch of a node that understands short pings. Nodes of version 0.1 count from 0."""
+"""The first epoch of a node that understands the short form of pings. Nodes of version 0.1 count from 0."""
 
 RENEWING_EPOCH = FIRST_EPOCH + 2**30
-"""The first epoch of a node that also has generations of voters, which nodes up to version 0.3 do not."""
+"""The first epoch of a node that can also replace the set of nodes whose majority decides a partition
+(``partition/generations.py``). Nodes up to version 0.3 cannot."""
 
 TALLYING_EPOCH = RENEWING_EPOCH + 2**29
-"""The first epoch of a node that also shares the answers of its voters, which nodes up to version 0.6 do not."""
+"""The first epoch of a node that also tells other nodes which members have answered it
+(``partition/confirmations.py``). Nodes up to version 0.6 do not."""
 
 PROVING_EPOCH = TALLYING_EPOCH + 2**28
-"""The first epoch of a node that also answers questions for a proof, which nodes up to version 0.7 do not."""
+"""The first epoch of a node that also answers the questions with which other nodes prove that they reach a quorum
+(``partition/prover.py``). Nodes up to version 0.7 do not."""
 
 MAX_TEXT_BYTES = 255
 """Limit for a name or address in UTF-8: its length is sent in one byte."""

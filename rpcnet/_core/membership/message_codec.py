@@ -7,6 +7,9 @@
 * *vitals*: the condition that a node reports about itself, numbered by an *epoch*;
 * *place*: a node's network coordinates, from which round-trip times are estimated;
 * *stall class*: how long a node's event loop occasionally stops, rounded down to a power of two;
+* *halted*: a node has stopped because its side of a partition may not continue;
+* *accuser*, *phi* and *refused*: a node that suspects a member, the strength of its evidence, and whether it has found
+  the member's port closed;
 * *key* and *boot*: the first 8 bytes of a node's id and the last 2 bytes of its boot id, used where room is scarce.
 
 The rules of this file:
@@ -19,20 +22,21 @@ The rules of this file:
 * The decoder trusts nothing. It checks every length against the remaining bytes before it builds anything, and every
   number against its range. Any error raises :class:`MessageError` before any state changes.
 
-Layouts, with the size of each part in bytes::
+Layouts, with the size of each part in bytes; ``1+n`` is a length of one byte, followed by that many bytes::
 
     status    boot_id 8 | incarnation 4 | state 1 | meta_version 4
     place     x 2 | y 2 | height 2                           half floats (IEEE 754), in milliseconds; NaN for unknown
     vitals    epoch 4 | stall class 1 | place 6 | error 2
     update    age ms 2 | id 16 | status 17 | name 1+n | address 1+n | metadata 2+n
-              the state's byte has 0x80 if vitals follow, 0x40 if the metadata is the digest of a larger body
+              the state's byte has 0x80 if vitals follow, and 0x40 if the metadata is only a digest (``metadata.py``)
               if suspect: count 1, (accuser 16, phi 1, refused 1) each
               the byte of a stall class, in vitals and refreshes, has 0x80 if the node is halted, and also 0x40 if
               that is only because others are
     refresh   age ms 2 | key 8 | boot 2 | epoch 4 | stall class 1 | place 6
     PING      1 | seq 4 | sender 16 | target 16 | known 17
     ACK       2 | seq 4 | sender 16 | status 17 | flags 1 | stall class 1 | place 6 | error 2
-              0x01: you 17 | 0x04: node 16, if it is not the sender | 0x08: asked 16        0x02: the asker is unknown
+              these flags append a field: 0x01: you 17 | 0x04: node 16, if it is not the sender | 0x08: asked 16
+              the flag 0x02 says that the asker is unknown
     PING_REQ  3 | seq 4 | sender 16 | target 16 | known 17 | remaining ms 4 | address 1+n
     UPDATES   4
     NACK      5 | seq 4 | sender 16 | target 16 | refused 1
@@ -252,6 +256,7 @@ def _head_bytes(kind: int, seq: int, sender: str, subject: str, status: Status) 
 
 
 def encode_head(head: Head | None) -> bytes:
+    """Encode the request or answer with which a datagram begins; None is a datagram that only carries updates."""
     match head:
         case None:
             return bytes((_UPDATES,))

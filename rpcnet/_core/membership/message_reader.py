@@ -9,7 +9,7 @@ from typing import Any
 from .messages import MessageError
 
 AGE_BYTES = 2
-"""Size of the age before an update or a refresh."""
+"""Size of the age that precedes each *update* (news about a member) and each *refresh* (a member's sign of life)."""
 
 ID_BYTES = 16
 """Size of a node id, with which every update begins after its age."""

@@ -27,7 +27,7 @@ FIRST_RELAY_SEQ = 0x8000_0000
 """Sequence numbers from here on belong to pings that a helper sends for others, lower ones to a node's own probes."""
 
 FIRST_CHECK_SEQ = 0xC000_0000
-"""Sequence numbers from here on belong to pings that verify records."""
+"""Sequence numbers from here on belong to pings that verify a possibly outdated record (``unverified_records.py``)."""
 
 
 class MessageError(ProtocolError):
@@ -36,7 +36,11 @@ class MessageError(ProtocolError):
 
 @attrs.frozen
 class Status:
-    """The position of a record in the order of records, without the node's identity."""
+    """The fields that tell which of two records of a node is newer.
+
+    ``boot_id`` grows whenever the node starts, ``incarnation`` whenever it refutes a suspicion that it has failed, and
+    ``meta_version`` whenever its address, tags or services change.
+    """
 
     boot_id: int
     incarnation: int
@@ -55,7 +59,7 @@ class Accusation:
     accuser: str
     """The observer's id."""
     phi: float
-    """How improbable the observed silence is, in steps of 1/16 up to 15.9375."""
+    """How improbable the observed silence is, as ``-log10`` of the probability; in steps of 1/16 up to 15.9375."""
     refused: bool = False
     """Whether the suspect's host told the observer that the port is closed."""
 
@@ -135,8 +139,10 @@ class PingReq:
     sender: str
     target: str
     known: Status
+    """The target's status as listed by the sender."""
     remaining: float
     address: str
+    """The target's address."""
 
 
 @attrs.frozen

@@ -11,8 +11,8 @@ The rules of this file:
 * A body is used only if it matches the size and hash of the digest, and is the canonical encoding of its content.
 * Bodies are identified by content, not by owner: a thousand workers with the same services share one body.
 * An owner is asked first, then twice any member, then an owner again, with exponential backoff. After six attempts, the
-  body is not requested again until :meth:`MetadataStore.want` is called. A node that lacks many bodies, because it is
-  new, first asks one member for all of them.
+  body is not requested again until :meth:`MetadataStore.want` is called.
+* A node that lacks many bodies, because it is new, first asks one member for all of them.
 * The first attempt waits for a random time, longer in larger clusters. So the members do not all ask the owner at once,
   and most find the body elsewhere.
 * Storage is bounded: per body, in total, and to bodies that a record needs.
@@ -315,6 +315,7 @@ class MetadataStore:
         for digest, want in ready:
             node_id = self._choose_owner(digest, want, alive, is_many=is_many) or any_member
             if size_of(digest) > room:
+                # The store is full.
                 want.at = now + _LONGEST_PAUSE
             elif node_id is None or not self._has_room(chosen, node_id, digest):
                 want.at = now + _SOON if peers else now + _FIRST_PAUSE
@@ -347,6 +348,7 @@ class MetadataStore:
         return fetch
 
     def _postpone(self, want: _Wanted, now: float) -> None:
+        """Count a failed attempt, and schedule the next one with exponential backoff, or give up."""
         want.attempts += 1
         pause = min(_LONGEST_PAUSE, _FIRST_PAUSE * 2.0 ** (want.attempts - 1))
         want.at = None if want.attempts >= _MAX_ATTEMPTS else now + pause * self._rng.uniform(0.5, 1.5)

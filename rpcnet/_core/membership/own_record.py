@@ -6,7 +6,7 @@ A record has four such numbers (``members.py``): the boot id counts starts of th
 the meta version changes of tags and services, and the epoch reports of *vitals*, such as stalls of the event loop.
 
 A change is published in one of two ways. *News* starts rounds of gossip. A *refresh* is a short report of the vitals,
-which causes no datagram: it is only piggybacked on probes and answers.
+which causes no datagram: it is only piggybacked on the failure detector's pings and their answers.
 
 The rules of this file:
 
@@ -65,7 +65,8 @@ if TYPE_CHECKING:
 
     from rpcnet._core.signals import OwnVitals
 
-# For each address, a node sends at most one claim per second, and eight in total. The same holds for its reports.
+# For each address, a node sends at most one claim per second, and eight in total. The same limits hold for the events
+# that report the conflict to the application.
 _INTERVAL = 1.0
 _MAX_CLAIMS = 8
 _MAX_ADDRESSES = 16
@@ -114,7 +115,7 @@ _REFRESHES_PER_UPDATE = 32
 
 
 class OwnRecord:
-    """This node's own record, kept in the roster.
+    """This node's own record, which is kept in the member table (``roster``).
 
     Args:
         started: the boot id with which this process started.
@@ -179,7 +180,7 @@ class OwnRecord:
         return [self._updated(old, now)]
 
     def set_vitals(self, vitals: OwnVitals, now: float) -> list[Effect]:
-        """Update this node's vitals; a changed stall class is published."""
+        """Update this node's vitals. The stall is rounded to a *class*, and a change of that class is published."""
         old = self._roster.local.vitals
         new = attrs.evolve(old, stall=stall_class(vitals.stall), coordinates=vitals.coordinates)
         return self._set_vitals(new, now)
@@ -200,8 +201,9 @@ class OwnRecord:
         local = _with_new_epoch(attrs.evolve(old, vitals=vitals))
         if local.boot_id == old.boot_id and self._is_minor(old.vitals, vitals):
             self._roster.set_local(local)
-            # In a large cluster, a stall that is too short to make the node degraded waits for the next regular
-            # refresh. One pause of a shared machine would otherwise fill the probes of all nodes for minutes.
+            # A node with stalls of ``DEGRADED_STALL`` or more is *degraded*: callers avoid it. In a large cluster, a
+            # shorter stall waits for the next regular refresh. One pause of a shared machine would otherwise fill the
+            # probes of all nodes for minutes.
             if self._roster.n_present <= MUCH_NEWS or max(old.vitals.stall, vitals.stall) >= DEGRADED_STALL:
                 self._refreshes.put(local.id, encode_refresh(local), now)
         else:
@@ -293,6 +295,8 @@ class OwnRecord:
         )
         if self.has_lost_name:
             return [Emit(conflict), self._claim_at(claim.address, now)]
+
+        # This node keeps the name, so its record must win against the record of the other node.
         self.refute(claim.status, now)
         if claim.status.boot_id == self._roster.local.boot_id and now >= self._may_reboot_at:
             # With equal boot ids, other nodes could not tell the two records apart.
@@ -322,6 +326,7 @@ class OwnRecord:
         return Emit(NodeUpdated(node=node, previous=old.info(), at=now, cause=cause))
 
     def _with_digest(self, record: MemberRecord) -> MemberRecord:
+        """Return the record with the digest that stands for its tags and services, if they are too large for gossip."""
         digest = self._store.set_own(encode_metadata(record.tags, record.services))
         return record if digest == record.digest else attrs.evolve(record, digest=digest)
 

@@ -6,22 +6,20 @@ raising its incarnation number.
 
 The rules of this file:
 
-* A node answers a ping immediately, with its own status, stalls and coordinates, and with the asker's status if it does
-  not list the asker as alive. So the refutation of a false suspicion is often in the very next answer.
+* A node answers a ping immediately. The answer has the node's own status and condition, and also the asker's status if
+  the node does not list the asker as alive. So the refutation of a false suspicion is often in the very next answer.
 * The first ping of a probe is a short one, if both nodes understand short pings. It contains a hash of the target's
   record as the asker lists it. If the hash is correct, and the target lists the asker as alive, the answer is short,
-  too. All further pings of a probe are complete, so that the target can refute what they say, or answer for another id.
+  too. All further pings of a probe are complete, so that the target can refute what they say.
 * A ping for another id means that this node has taken over the port of a node that is gone, and the answer says so.
-* A host may report that a member's port is closed. That is no evidence of failure while the member's own pings come
-  from another address: its port is not published, or its advertised address is wrong. The member is notified, and
-  datagrams go to the source of its pings instead.
-* Where datagrams just vanish, as behind NAT, no host reports anything. The unreachable node finds that out itself: it
-  refutes three suspicions in a row without having received any of the pings that led to them.
 * A helper pings the target with its own sequence number, and relays the answer with the asker's number (SWIM's indirect
   probes, section 3.1).
 * A helper repeats its ping twice, after a quarter and a half of the asker's remaining time. After four fifths it sends
   a *nack*: no answer came. So the asker learns that at least the helper is alive (Lifeguard, section 3.1). It drops the
   request when the time is over. The number of requests is bounded: further ones are ignored, as if they were lost.
+
+A live node may be unreachable at the address that it advertises. :meth:`ProbeResponder.refused` and
+:meth:`ProbeResponder.check_reachability` detect that.
 """
 
 from __future__ import annotations
@@ -101,7 +99,7 @@ class RelayTable:
         remaining = min(remaining, _LONGEST)
         if len(self._relays) >= _MAX_RELAYS or remaining <= 0:
             return None
-        seq = FIRST_RELAY_SEQ | (self._count & 0x3FFF_FFFF)
+        seq = FIRST_RELAY_SEQ | (self._count & 0x3FFF_FFFF)  # The count wraps within the range for relayed pings.
         self._count += 1
         steps = [now + part * remaining for part in reversed(_STEPS)]
         relay = Relay(seq, asker, asker_seq, target, address, known, now + remaining, steps)
@@ -151,7 +149,7 @@ def _key(node_id: str) -> str:
 def short_check(record: MemberRecord) -> int:
     """Return a hash of what the sender of a short ping knows about its target, 32 bits.
 
-    Besides what :meth:`.MemberRecord.table_hash` covers, this includes whether the target is halted.
+    Besides what :meth:`.MemberRecord.table_hash` covers, this includes whether a partition has halted the target.
     """
     return (record.table_hash() + record.vitals.is_halted + 2 * record.vitals.is_following) & 0xFFFF_FFFF
 
@@ -204,14 +202,18 @@ class ProbeResponder:
         return record.understands_short_pings and self._roster.local.understands_short_pings
 
     def check(self, check: Check, now: float) -> Effect:
-        """Ping a node whose record is unverified."""
+        """Ping a node to verify a record that may be outdated (``unverified_records.py``)."""
         ping = Ping(check.seq, self._roster.local.id, check.record.id, Status.of(check.record))
         return self._builder.send(check.record.address, ping, now)
 
     # --- answering
 
     def check_reachability(self, head: Head | None, now: float) -> list[Effect]:
-        """Report if pings do not reach this node's address. Called after every datagram, with the datagram's head."""
+        """Report if pings do not reach this node's address. Called after every datagram, with its request or answer.
+
+        Where datagrams just vanish, as behind NAT, no host reports a closed port. The unreachable node finds out
+        itself: it has refuted three suspicions in a row without receiving any of the pings that led to them.
+        """
         incarnation = self._roster.local.incarnation
         if isinstance(head, (Ping, ShortPing)):
             self._probed_incarnation = incarnation
@@ -305,7 +307,12 @@ class ProbeResponder:
         return [self._builder.send(relay.asker, answer, now, first=first)]
 
     def refused(self, address: str, now: float, cause: int) -> list[Effect]:
-        """Handle a closed port at ``address``, and tell the nodes that asked for help with a target there."""
+        """Handle a host's report that the port at ``address`` is closed, and tell the askers of targets there.
+
+        The report is no evidence of failure while the member's own pings come from another address: its port is not
+        published, or its advertised address is wrong. The member is then notified, and datagrams go to the source of
+        its pings instead.
+        """
         effects: list[Effect] = []
         members = [member for member in self._roster.members() if address in (member.record.address, member.source)]
         for member in members:

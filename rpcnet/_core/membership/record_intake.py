@@ -7,29 +7,22 @@ on every record would overload a cluster in which hundreds of nodes start at onc
 A node counts as *new* for half a minute after it has joined. Every node regularly sends a *refresh*, a short sign of
 life. A node's *lease* has expired if nothing has shown for three refresh intervals that the node is alive.
 
+The ordinary path is :meth:`RecordIntake.receive`: gossip says that a node has joined, the record is merged into the
+member table (the *roster*), and is queued for gossip in turn.
+
 What is accepted:
 
-* Gossip about failures is accepted as it arrives. What an exchange reports about suspect or failed members may be
-  outdated: it becomes a suspicion without accusers, which every node that hears of it checks (memberlist's rule). A
-  departure was published by the departing node itself, and is always accepted.
+* Gossip about failures is accepted as it arrives. So is every departure, which the departing node itself has published.
+* What an exchange reports about suspect or failed members may be outdated. It becomes a suspicion without accusers,
+  which every node that hears of it checks by a probe (memberlist's rule).
 * News that an unlisted node is alive is accepted while the news is fresh. Otherwise the record is *verified*, by
-  pinging that node (``unverified_records.py``). An unknown suspect is always verified, because an accuser that was away
-  may only now notice the silence of a node that was forgotten long ago.
-* A new node verifies only a few gossiped records, and none in a large cluster. It compares its table with the node
-  through which it joined anyway, and when hundreds of nodes start at once on a busy machine, most news arrives late.
-* If a failed or departed node is unknown here, and the other nodes are about to forget it, its record is ignored. So it
-  is forgotten everywhere, and not reintroduced by the last node that remembers it.
-* If a record contains only the digest of its tags and services, they are filled in once they have been fetched. Until
-  then, the previous tags and services are kept.
+  pinging that node (``unverified_records.py``).
 
 What is passed on:
 
 * News is passed on with the age at which it arrived. Records from an exchange are passed on as fresh, because the node
   that lists them vouches for them, unless their lease has expired.
-* While much news waits, reports that a node's event loop has stalled are not passed on.
-* In a large cluster, a new node passes on neither reports of stalls nor gossip about other nodes that have joined. When
-  hundreds of nodes start at once, each would repeat the news of all, although they compare their tables anyway. When a
-  new node finds out that the cluster is large, it also drops what it has already queued about joined nodes.
+* When there is much news, the less important news is not passed on (``_can_skip``).
 """
 
 from __future__ import annotations
@@ -114,11 +107,13 @@ class RecordIntake:
         member = self._roster.get(record.id)
         # *Present* means alive or suspect. An *arrival* is a record that would make a node present here.
         is_arrival = record.is_present and (member is None or not member.record.is_present)
+        # The accuser of an unknown suspect may have been away, and only now notice that a forgotten node is silent.
         is_unknown_suspect = member is None and record.state is NodeState.SUSPECT
         is_old_arrival = is_arrival and origin.age and origin.age > self._fresh_for
         if is_unknown_suspect or is_old_arrival:
-            # The record may be about a node that is long gone, so it must be verified first. A new node that has much
-            # to do drops gossip of this kind instead, and lets its next exchange come sooner.
+            # The record may be about a node that is long gone, so it must be verified first. But when hundreds of nodes
+            # start at once on a busy machine, most news arrives late. So a new node verifies only a few gossiped
+            # records, and none in a large cluster. It drops the others, and lets its next exchange come sooner.
             is_crowded = self._roster.n_present > MUCH_NEWS or len(self._checks) >= _MAX_CHECKS_IF_NEW
             if encoded and is_crowded and self._syncs.is_new(origin.at):
                 self._syncs.count_turnover(origin.at)
@@ -141,7 +136,7 @@ class RecordIntake:
         if not is_quiet and (is_arrival or record.boot_id > old_boot or self._roster.n_failed > n_failed):
             self._syncs.count_turnover(origin.at)
         if old is None and self._roster.n_present == MUCH_NEWS + 1 and self._syncs.is_new(origin.at):
-            # This new node has just found out that the cluster is large.
+            # This new node has just found out that the cluster is large. See ``_can_skip`` for the reason.
             self._queue.drop_arrivals(more_than=0)
         member = self._roster[record.id]
         self._store.update(record.id, old_digest, member.record.digest, origin.at)
@@ -157,7 +152,12 @@ class RecordIntake:
     def _can_skip(
         self, record: MemberRecord, old: MemberRecord | None, now: float, *, is_gossiped_arrival: bool
     ) -> bool:
-        """Return whether news need not be passed on, because there is so much of it."""
+        """Return whether news need not be passed on, because there is so much of it.
+
+        While much news waits, reports that a node's event loop has stalled are skipped. In a large cluster, a new node
+        always skips them, and also gossip about other nodes that have joined. When hundreds of nodes start at once,
+        each would repeat the news of all, although they compare their tables anyway.
+        """
         if self._roster.n_present > MUCH_NEWS and self._syncs.is_new(now):
             return is_gossiped_arrival or self._is_minor(record, old)
         return len(self._queue) > MUCH_NEWS and self._is_minor(record, old)
@@ -179,7 +179,10 @@ class RecordIntake:
         )
 
     def _completed(self, record: MemberRecord, member: Member | None) -> MemberRecord:
-        """Fill in tags and services of a record with a digest; until their body is fetched, use the previous ones."""
+        """Fill in the tags and services of a record that only has their digest, because they are too large for gossip.
+
+        Until they have been fetched (``metadata.py``), the previous tags and services are kept.
+        """
         if not record.digest:
             return record
         body = self._store.body(record.digest)
@@ -225,7 +228,8 @@ class RecordIntake:
                 continue
             is_history = not record.is_present and not is_present  # Neither side counts the node as a member.
             if is_history and item.age >= forgettable and member is None:
-                continue  # The other nodes are about to forget this node.
+                # The other nodes are about to forget this node. The last node that remembers it must not bring it back.
+                continue
             age = 0.0 if item.age <= lease else item.age  # Within its lease, a record counts as fresh.
             origin = self._origins(now, age, heard_at=now - item.age)
             is_newer = is_news(record, None if member is None else member.record)

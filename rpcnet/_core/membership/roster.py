@@ -14,8 +14,9 @@ The rules of this file:
 * A higher boot id means a replacement if the node was a member, and a new join if it had failed or left. The same boot
   returning from suspect or failed is a recovery.
 * Accusations belong to one (boot id, incarnation) and end with it. Per accuser, the greatest phi counts.
-* If a node fails after its host reported to an accuser that the port is closed, it is dead, not just unreachable.
-  ``DeathConfirmed`` says so, and precedes ``NodeFailed``, so that the failure is not mistaken for a partition.
+* An accuser may have been *refused*: the suspect's host has reported that the port is closed. If that suspect then
+  fails, it is dead, not just unreachable. ``DeathConfirmed`` says so, and precedes ``NodeFailed``, so that the failure
+  is not mistaken for a partition.
 * For every node, the table stores when it was last known to be alive, directly or from its gossiped sign of life. For a
   gone node, the table stores when that was first reported, which determines when the node is reaped.
 """
@@ -191,11 +192,13 @@ class Roster:
         self._n_failed = sum(record.state is NodeState.FAILED for record in gone)
 
     def _drop_caches(self) -> None:
+        """Forget the cached results of :meth:`infos`, :meth:`records` and :meth:`peers`."""
         self._infos: _SortedById[NodeInfo] | None = None
         self._records: _SortedById[MemberRecord] | None = None
         self._peers: list[str] | None = None
 
     def _update_caches(self, record: MemberRecord, *, is_new: bool = False) -> None:
+        """Put a new or changed record into the cached lists, where they exist."""
         at = bisect_left(self._ids, record.id)
         if self._local.id < record.id:
             at += 1  # The caches include this node, but ``_ids`` does not.
@@ -254,7 +257,7 @@ class Roster:
 
     @property
     def summary(self) -> int:
-        """A hash of everything that an exchange of state makes equal, 32 bits."""
+        """A 32-bit hash of the records and the key ring; two nodes with the same hash have nothing to exchange."""
         return self._hashes.summary ^ self.hash_of_keys()
 
     def records(self) -> tuple[MemberRecord, ...]:
@@ -300,6 +303,7 @@ class Roster:
         """
         member = self._members.get(record.id)
         if member is None:
+            # The node is new to this table.
             if 1 + len(self._members) >= self._max_members:
                 return None
             member = Member(record, origin.alive_at)
@@ -309,6 +313,7 @@ class Roster:
             heard = self._accuse(member, accusations, origin) if record.state is NodeState.SUSPECT else []
             return self._transition(member, None, origin) + heard + _vitals_heard(None, record, origin)
 
+        # The node is known, so the news is merged into its record.
         old = member.record
         new = merge(old, record)
         # This must be read first, because the change of status below clears the accusations.

@@ -5,17 +5,16 @@ they wait longer before they suspect the node. From ``DEGRADED_STALL`` on, they 
 
 The rules of this file:
 
-* The measure is the lateness of a regular tick. It covers everything that stops the loop: a handler, the garbage
-  collector, a paused process or a busy machine. Thus a node knows its own stalls soon, while the other nodes together
-  would need minutes to detect them.
+* The measure is the lateness of a regular timer, the *tick*. It covers everything that stops the loop: a handler, the
+  garbage collector, a paused process or a busy machine. Thus a node knows its own stalls soon, while the other nodes
+  together would need minutes to detect them.
 * A node without recent stalls ticks twice per second, so its first stall may seem up to half a second shorter than it
   was. Handlers that block the loop are also measured directly.
 * A class is a lower bound that doubles: 0 below a quarter of a second, then 0.25, 0.5, 1 ... 64.
 * The class rises immediately. It falls at the end of a minute, to the longest stall of that minute and the one before.
   So stalls that occur once a minute do not make it oscillate, and others hear of a fall at most once a minute.
-* A single stall may be a garbage collection, but repeated ones mean that the machine is overloaded. So the lateness of
-  all ticks, without the greatest, is also added up, over the same one to two minutes. Ticks that are hardly late do not
-  count.
+* A single stall may be a garbage collection, but repeated ones mean that the machine is overloaded. So the monitor also
+  adds up the lateness of all ticks in those two minutes, except for the worst tick and those that are hardly late.
 * After a stall, a node ticks faster, to measure the next ones exactly. It stops when that sum reaches a second: fast
   ticks of all nodes would keep their machine overloaded.
 * The application gets one ``LocalDegraded`` when the class reaches ``DEGRADED_STALL``, and no further one until the

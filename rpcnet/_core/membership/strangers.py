@@ -5,9 +5,11 @@ sending to that address. Encryption does not stop them, so without this file the
 
 The rules of this file:
 
-* Whatever node answers at a seed address belongs to the cluster; ``swim.py`` does not ask this file about seeds.
+* A *seed* is an address that is configured for joining the cluster. Whatever node answers there belongs to the cluster,
+  so ``swim.py`` does not ask this file about seeds.
 * At any other address, an *exchange* (a comparison of member tables) continues only if both tables have a process in
-  common, as the sides of a partition do. A common name is not enough, because a node may be named after its host.
+  common, as the sides of a partition do. A process is a node id with a *boot id*, which changes with every start. A
+  common name is not enough, because a node may be named after its host.
 * The exception is a node that is alone, and has the name and the address of a known node: it has restarted without
   seeds.
 * Until a death is noticed, datagrams still go to the address. If a datagram shows that it is meant for the previous
@@ -31,6 +33,7 @@ def is_same_cluster(answer: bytes, roster: Roster) -> bool:
     Raises:
         MessageError: the answer is malformed.
     """
+    # Tables are compared in *buckets* of records (``antientropy.py``). ``theirs`` are records of the differing buckets.
     differing, theirs = read_comparison(answer)
     if any(not is_in(record.id, differing) for record in roster.records()):
         return True  # Both tables agree on a whole bucket of records, so they have these processes in common.
@@ -44,8 +47,8 @@ def is_same_cluster(answer: bytes, roster: Roster) -> bool:
 def without_stray_news(datagram: Datagram, roster: Roster) -> Datagram:
     """Return the part of a datagram that may be processed.
 
-    That is all of it, unless it is stray. Of a stray datagram, at most the head is kept, which tells one side that the
-    address has a new owner.
+    That is all of it, unless it is stray. Of a stray datagram, at most the *head* is kept: the ping or the answer,
+    without the piggybacked news. The head tells one side that the address has a new owner.
     """
     head = datagram.head
     local = roster.local
@@ -56,7 +59,8 @@ def without_stray_news(datagram: Datagram, roster: Roster) -> Datagram:
         case Ping() if head.target != local.id and _is_unknown(head.sender, roster):
             return Datagram(head)
         case Ack() if _is_unknown(head.sender, roster) and (head.asked or head.seq < FIRST_RELAY_SEQ):
-            # An unknown node answers a ping that was meant for a member.
+            # An unknown node answers a ping that was meant for a member: either it says so (``asked``), or the sequence
+            # number is one of this node's own probes, which only go to members.
             return Datagram(head if head.asked else None)
         case PingReq() if _is_unknown(head.sender, roster) and _is_unknown(head.target, roster):
             return Datagram(None)

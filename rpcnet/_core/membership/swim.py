@@ -9,6 +9,9 @@ through its methods, and *effects* such as "send this datagram" come out. The pr
 3. A live suspect *refutes* the suspicion by raising its *incarnation* number. Otherwise a *verdict* declares it failed.
 4. Now and then, two nodes compare their whole tables in an *exchange*, to repair what gossip has missed.
 
+A member is *present* while it is alive or suspect. A *seed* is an address that is configured for joining the cluster.
+*User data* is the application's events and queries, which travel in the same datagrams.
+
 The rules of this file:
 
 * The machine owns the member records (``roster.py``) and what is sent to other nodes. The failure detector
@@ -23,7 +26,6 @@ The rules of this file:
 * The *lease* of a member expires if it is silent for three refresh intervals. The member is then probed out of turn.
 * A datagram has a *head*, such as a ping or its answer, an *ack*. A helper that gets no answer sends a *nack*. *Short*
   pings and acks are for nodes that already list each other correctly (``probe_responder.py``).
-* A node that was alone does not pass on the records of its first exchange, only its own: the others know the rest.
 * Every method returns the effects to perform, in order, or raises without changing anything.
 """
 
@@ -283,6 +285,7 @@ class SwimMachine:
         if self.has_lost_name:
             return []
         if not self._healing.is_seed(source):
+            # The datagram may come from another cluster, whose member used to have this node's address.
             datagram = without_stray_news(datagram, self.roster)
         effects: list[Effect] = []
         speaker = self._sender_of(datagram.head) if datagram.updates else None
@@ -390,6 +393,7 @@ class SwimMachine:
     def _handle_ack(self, ack: Ack, carried: Sequence[MemberRecord], source: str, origin: Origin) -> list[Effect]:
         """Process a complete answer; ``carried`` are the answering node's records that came in the same datagram."""
         effects = self._apply_answer(ack, origin)
+        # The range of the sequence number tells who wanted the ping.
         if FIRST_RELAY_SEQ <= ack.seq < FIRST_CHECK_SEQ:
             # This node has pinged as a helper of another node.
             return effects + self._responder.relay_answer(ack, carried, origin.at)
@@ -640,6 +644,7 @@ class SwimMachine:
             if address is not None:
                 effects.append(OpenSync(address))
         if now >= self._healing.at:
+            # *Healing* tries to reach failed nodes and seeds again, so that the sides of a partition meet.
             self._known.encoded.clear()  # gossip is repeated for a few seconds only
             addresses = self._healing.choose(self.roster, now)
             effects += [] if self.local.state is NodeState.LEFT else [OpenSync(address) for address in addresses]
@@ -650,6 +655,7 @@ class SwimMachine:
         return effects
 
     def _reap(self, now: float) -> list[Effect]:
+        """Forget the nodes that failed or left long ago."""
         forgotten, events = self.roster.reap(self._origins(now), self._reap_after)
         for record in forgotten:
             self._store.update(record.id, record.digest, b"", now)
@@ -657,6 +663,7 @@ class SwimMachine:
         return [Emit(event) for event in events]
 
     def _gossip_round(self, now: float) -> list[Effect]:
+        """Send the waiting news to a few random members."""
         if not self._can_gossip:
             self._rounds.end(has_news=False)
             return []
@@ -681,6 +688,7 @@ class SwimMachine:
         return [Emit(LeaseExpired(node_id=member.record.id, at=now)) for member in chosen]
 
     def _fetch(self, now: float) -> list[Effect]:
+        """Request the tags and services that were too large for gossip, as far as requests are due."""
         due = self._store.due(now, self.roster.peers())
         return [FetchMetadata(self.roster[fetch.node_id].record.address, fetch) for fetch in due]
 

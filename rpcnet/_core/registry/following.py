@@ -113,7 +113,7 @@ class LoadEntry:
     id: str
     """The node's id."""
     load: int
-    """Calls in progress, in steps."""
+    """Calls in progress, rounded to a few values such as 4, 6, 8 and 12."""
     remaining: float
     """Seconds until the report expires."""
 
