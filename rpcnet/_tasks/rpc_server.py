@@ -106,7 +106,10 @@ class RpcServerTask:
                 endpoint.pump.on_calls = None
 
     def _check_draining(self, call: IncomingCall, handler: Handler | None) -> None:
-        """Refuse a call if the node is draining, unless the call belongs to work that the node has already taken on."""
+        """Refuse a call if the node is *draining*, that is, finishing its work before it stops.
+
+        Calls that belong to work that the node has already taken on are still served.
+        """
         if not self._endpoint.draining.is_set():
             return
         if handler is not None and handler.is_builtin:

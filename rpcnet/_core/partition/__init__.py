@@ -7,6 +7,9 @@ Each node decides alone, from what it hears. There is no consensus, and there ar
   rules are frozen: stricter ones would halt clusters that run today.
 * With ``StaticQuorum`` and ``LeaseQuorum``, a node also needs recent answers. That gives these two their guarantee.
 
+A halted node keeps running, but is not writable. The two examples below introduce the words of this directory, in
+italics, and name the file that implements each of them.
+
 Five nodes with ``KeepMajority``
 --------------------------------
 

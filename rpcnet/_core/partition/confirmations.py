@@ -9,18 +9,26 @@ change is *confirmed* when a quorum of the old generation has answered since the
     10 s  d and e join a, b and c. The blind node a begins the generation (a b c d e), and starts to ask.
     11 s  b answers. a and b are a quorum of (a b c), so the change is confirmed, and (a b c) may expire.
 
-Nodes are blind when they are short of CPU time, and often all nodes are. If each of N nodes asked a quorum after every
-change, N² datagrams would make them later still. Asking slowly is no remedy: while a change is pending, a smaller loss
-halts the cluster. So an answer includes a *tally*: the answers that its sender has collected so far. For example, if b
-has heard from c and d, one question from a to b brings the answers of b, c and d. Answers thus multiply with each round
-of questions, like gossip. :meth:`Confirmations._merge` explains why such second-hand answers are safe.
+Asking is expensive. Nodes are blind when they are short of CPU time, and often all nodes are. If each of N nodes asked
+a quorum after every change, N² datagrams would make them later still. Asking slowly is no remedy: while a change is
+pending, a smaller loss halts the cluster.
 
-``renewal.py`` calls :meth:`Confirmations.collect` in each *step*, that is, each run of its timer. A node that has
-pending changes is *collecting*, in one of two modes:
+So nodes share their work. An answer includes a *tally*: the answers that its sender has collected so far. For example,
+if b has heard from c and d, one question from a to b brings the answers of b, c and d. Answers thus multiply with each
+round of questions, like gossip. :meth:`Confirmations._merge` explains why such second-hand answers are safe.
 
-* While it gets tallies from other collecting nodes, it is *sharing*, and asks only one or two members in each round.
+``renewal.py`` has a regular timer, each run of which is a *step*. In each step, it calls :meth:`Confirmations.collect`
+to learn how many members to ask, and it passes their answers to :meth:`Confirmations.note`. A node that has pending
+changes is *collecting*, in one of two modes:
+
+* If the cluster is small, or the other nodes are not collecting, it simply asks four members in each step.
+* While it gets tallies from other collecting nodes, it is *sharing*, and asks only one or two members in each *round*.
   The next round comes a short pause after an answer, or else after the time of a step. So late answers slow it down.
-* If the cluster is small, or the other nodes are not collecting, it asks four members in each step.
+
+In the code, ``voters.generations.live`` is the generations that have not expired, the oldest first. Each has the time
+at which it began (``since``), and its voters as a dictionary from node id to boot id (``boots``). Its ``roll`` lists
+the same voters in a fixed order, and has a ``digest`` by which nodes name the generation to each other. A *process* is
+a node id with a *boot id*, which changes whenever the node starts.
 """
 
 from __future__ import annotations
@@ -54,7 +62,7 @@ _SEARCHED = 2 * MAX_DIGESTS  # A digest from another node is only looked up amon
 
 
 class Confirmations:
-    """The answers that a writable node has collected from its voters."""
+    """The answers that a node has collected from its voters, while its side is *writable*, that is, may continue."""
 
     def __init__(self, voters: Voters, strategy: QuorumStrategy | None) -> None:
         self._voters = voters
@@ -84,6 +92,7 @@ class Confirmations:
 
     @property
     def _is_sharing(self) -> bool:
+        """Whether the node relies on tallies: other nodes collect too, and the cluster's size makes it worthwhile."""
         # A tally has room for ``MAX_TALLIED`` voters, and only helps if they can be a quorum: a majority of the voters,
         # or, with ``KeepOldest``, voters that are certain to include the oldest.
         max_voters = MAX_TALLIED if isinstance(self._strategy, KeepOldest) else 2 * MAX_TALLIED - 1
@@ -114,11 +123,13 @@ class Confirmations:
         wait, self._pause = self._timing(pending, now, interval)
         after_next_step = now + 2 * interval  # Late enough that the next step comes first, and decides again.
         if not self._is_sharing:
+            # Without sharing, the node asks in every step.
             self._round_at = after_next_step
             n_questions = MOST_QUESTIONS + self._n_extra
             self._n_extra = 0
             return n_questions
 
+        # With sharing, it only asks when a round is due.
         changed_at = pending[0].since
         if now < changed_at + wait:
             self._round_at = after_next_step  # It is too early for the first round.
@@ -174,7 +185,7 @@ class Confirmations:
     # --- answers
 
     def note(self, standing: Standing, now: float) -> None:
-        """Process the answer of another node, and the tally in it."""
+        """Process the answer of another node (its *standing*; see ``standings.py``), and the tally in it."""
         node = self._voters.nodes.get(standing.sender)
         if node is not None and standing.asked_at <= now:
             # ``standing.age`` says when the sender was last *sure*, that is, writable and trusting its own voters. It
@@ -223,6 +234,7 @@ class Confirmations:
         if roll is None:
             return
         limits = _latest_times_by_age(live, tally)
+        # ``tally.answers`` has one byte for each voter: the age of its answer, in multiples of ``tally.unit`` seconds.
         for process, age in zip(roll.processes(), tally.answers, strict=False):
             if age != NO_ANSWER:
                 # The sender has rounded the age down, so one unit more is safe.

@@ -11,12 +11,12 @@ vote for their side, until the old generation has expired.
 
 The rules of this file:
 
-* A node stays if voters are missing, and some generation would have no quorum without the node. It then stays until the
-  missing voters have no vote any more, because other nodes may be waiting to leave as well.
-* A host may have vanished unnoticed. So a node also stays while an old generation could not bear a loss without the
-  node, although the newest generation could.
+* A node stays if voters are *missing* (suspected or failed), and some generation would have no quorum without the node.
+  It then stays until the missing voters have no vote any more, because other nodes may be waiting to leave as well.
+* A host may have vanished unnoticed. So a node also stays while an old generation has only two or three voters, and
+  could not bear a loss without this node, although the newest generation could.
 * The node stays a second longer than needed, because generations expire at slightly different times on other nodes.
-* The node does not stay if that cannot help: if it is halted or alone, or if the voters have no generations.
+* The node does not stay if that cannot help: if it is halted or alone, or if the quorum strategy uses no generations.
 * The node stays for twelve seconds at most.
 * Nothing here changes how votes are counted. To all nodes, this is just a node that was stopped later.
 """

@@ -13,21 +13,26 @@ a while, the *overlap*, as in Raft's joint consensus (Ongaro and Ousterhout, 201
 This file has the generations as immutable values; ``renewal.py`` decides when they begin and expire. A *process* is a
 node id together with a boot id, so a node that restarts is a new process.
 
-The rules of this file:
+The ordinary path:
 
 * When the members of a writable node change, they become its next *generation*. A halted node begins no generation.
 * A side needs a quorum in every generation that has not expired. Generations overlap for longer than it takes to
   notice a cut. So two sides always have a generation in common, and only one side has a quorum in that generation.
+* A voter that leaves or is known to be dead is removed from all generations.
+
+A halted side keeps an old generation while the writable side lets it expire. It must never regain a quorum in it:
+
 * A generation expires only if a quorum of it has stayed writable throughout the overlap, and so has begun a later
   generation. Any other quorum of the expired generation contains one of these nodes, which knows the newer voters and
   makes that side halt (``halt_follower.py``).
-* A node can only pass on that knowledge while its process runs. So a halted node marks the voters that may have
-  continued without it as *away*. If such a voter then leaves, dies or restarts, it still counts as missing, until no
-  other voter is missing.
-* Any other voter that leaves or is known to be dead is removed from all generations.
-* A node that cannot notice a cut, because it keeps stalling, needs evidence instead of time. A generation is
-  *confirmed* when a quorum of its processes, or all that still run, have answered since the next generation began.
-  Until then, all of its voters are away, and it does not expire.
+* A restart erases that knowledge. Suppose that ``a b c`` have continued without ``d e``, and that c restarts on the
+  side of d and e. ``c d e`` would be a quorum of the old five. So a halted node marks the voters that may have
+  continued without it as *away*. If such a voter leaves, dies or restarts, it still counts as missing, until no other
+  voter is missing.
+
+A node that keeps stalling may not notice a cut within the overlap, so it needs evidence instead of time. A generation
+is *confirmed* when a quorum of its processes, or all that still run, have answered since the next generation began.
+Until then, all of its voters are away on such a node, and the generation does not expire.
 """
 
 from __future__ import annotations
@@ -215,10 +220,10 @@ class Generations:
         return self._unconfirmed.of([generation for generation in self.live if generation.since >= time])
 
     def reunited(self, nodes: Collection[str], until: float = math.inf) -> Generations:
-        """Return the generations after the node has become sure that no voter continued without it before ``until``.
+        """Return the generations after the node has found that no voter continued without it before ``until``.
 
-        Only the voters of later generations remain away. The others lose that mark, and lose their vote too if they are
-        no longer among the ``nodes``, because only the mark had kept it for them.
+        Only the voters of generations that began at ``until`` or later remain away. The other voters lose that mark. If
+        they are no longer among the known ``nodes``, they lose their vote too, because only the mark had kept it.
         """
         away = self._voters_since(until)
         if away is self.away:

@@ -21,10 +21,10 @@ The rules of this file:
   blind node follows even if it is sure.
 * Any halt ends when the node *adopts* the voters of a node that is sure.
 
-Nodes do not follow each other for ever, because the node that was sure last follows nobody, unless it was blind. That
-node continues when enough of its voters are back, and the others adopt its voters. But if only new nodes are left, the
-memory of the lost nodes is gone. They then wait until they meet a node that may continue, or until all of them are
-stopped and started again.
+Following cannot go round in a circle for ever, because the node that was sure last follows nobody, unless it was blind.
+That node continues when enough of its voters are back, and the others adopt its voters. The exception is a side on
+which only new nodes are left, so that nobody remembers the lost nodes. These nodes wait until they meet a node that may
+continue, or until all of them are stopped and started again.
 """
 
 from __future__ import annotations
@@ -136,7 +136,10 @@ class HaltFollower:
         return attrs.evolve(self, follows=self.follows and not may_continue)
 
     def sure(self, *, is_lagging: bool = False) -> HaltFollower:
-        """Return the state of a node that has been writable for long enough; it stays blind while ``is_lagging``."""
+        """Return the state of a node that has been writable for long enough to be sure.
+
+        A blind node stays blind while ``is_lagging``, that is, while its event loop has not caught up.
+        """
         blind_since = self.blind_since if is_lagging else math.inf
         return HaltFollower(self._after(_Event.STAYED_WRITABLE), sure_at=self.sure_at, blind_since=blind_since)
 

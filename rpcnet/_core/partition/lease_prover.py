@@ -6,20 +6,26 @@ answers. Each node then calls the application's ``acquire``, which requests a le
 database. All nodes of a side must get the same result, so they all request the lease for the side's *owner*: the lowest
 id that they list as alive. A successful request is a *grant*.
 
+For example, ``a b`` are cut off from ``c d``. The proofs of all four nodes grow old. a and b request the lease for a,
+and c and d request it for c. The database grants it to a, so a and b go on writing, and c and d stop.
+
 The rules of this file:
 
-* A grant is as old as its request, and lasts for ``renew_interval`` and ``timeout`` together.
-* A node whose event loop is late may not notice that the owner is beyond a cut, and would renew the other side's lease
-  as its own. So a grant only counts while the owner's latest answer is as recent as a proof must be.
-* Answers pass on the age of the owner's latest answer. So a node whose link to the owner is broken asks other nodes.
 * A node wants the lease before its proof expires, even if no member has failed. It first waits for an answer of the
   owner: a lease for a node that has just vanished would lock out the survivors.
+* A grant counts from the start of its request, and lasts for ``renew_interval`` plus ``timeout``.
+* A node whose event loop is late may not notice that the owner is beyond a cut, and would renew the other side's lease
+  as its own. So a grant only counts while the owner has answered recently, within the duration of a proof.
+* Every answer also says when its sender last heard the owner. So a node whose link to the owner is broken asks others.
 * Every process starts alone, and so *presumes* a quorum: it may write for a while without a proof. The presumption ends
   with the first answer of a node that does not presume, because the process may have joined a side without the lease.
 * A lost witness is forgotten after ``dead_reap_after``, but only by a node that may continue. Otherwise a side would
   become writable by waiting.
 * A node *knocks* at lost witnesses: it sends them empty datagrams. If a host reports that the port is closed, the
   witness is dead, and its answer is no longer needed.
+
+The base class keeps the time of the latest proof (``_proven_at``), the end of the presumption (``_presumed_at``), and
+the seconds for which a proof is valid (``_duration``, 20 by default).
 """
 
 from __future__ import annotations
@@ -98,6 +104,7 @@ class LeaseProver(Prover):
     # --- witnesses
 
     def handle(self, event: ClusterEvent, now: float) -> None:
+        """Also note deaths, and a change of the owner while a request for the lease is running."""
         if isinstance(event, DeathConfirmed):
             self._witnesses.note_death(event.node_id)
         if self._requested is not None and self._owner() not in self._requested.owners:
@@ -115,6 +122,7 @@ class LeaseProver(Prover):
         return attrs.evolve(answer, owner=owner, owner_age=max(0.0, now - self._heard_at(owner)))
 
     def _accept(self, answer: ProofAnswer, now: float) -> None:
+        """Also learn the witnesses that an answer names, and when its sender last heard the owner."""
         super()._accept(answer, now)
         self._witnesses.learn(answer.named, now)
         if answer.owner in self._owners:
@@ -124,6 +132,7 @@ class LeaseProver(Prover):
             self._presumed_at = NEVER
 
     def step(self, now: float) -> None:
+        """Also drop lost witnesses that have ended, extend the lease, and ask the nodes on which the lease depends."""
         self._witnesses.drop_ended()
         if now < self.valid_until:
             # Only a node that may continue forgets lost witnesses.
@@ -133,7 +142,8 @@ class LeaseProver(Prover):
         self._follow_owners(now)
         self._knock(now)
         if self._witnesses.lost and not self._sources(now):
-            # This node has no other node from which it adopts proofs, but another node may know that they are dead.
+            # A *source*, the node that this node asks for its proof, would also tell it which lost witnesses are dead.
+            # This node has no source, so it asks the other members in turn.
             self._ask_around(_SELDOM, now)
 
     def _ask_around(self, interval: float, now: float) -> None:
@@ -160,8 +170,8 @@ class LeaseProver(Prover):
                 self._knocks.append(member.record.address)
         for record in self._roster().failed():
             if record.id in self._knocked_at and record.id not in knocked_at:
-                # The witness has just been dropped, perhaps because another node has named it as dead. It remains a
-                # voter here until this node hears that from the witness's host too.
+                # The witness has just been dropped, perhaps because another node has named it as dead. But the count
+                # of the quorum (``voters.py``) only drops it when its host reports the closed port to this node too.
                 self._knocks.append(record.address)
         self._knocked_at = knocked_at
 

@@ -12,37 +12,39 @@ partition, and the flag ``writable``, which says that this node's side may conti
 * A node is *new* at first, and *sure* of its own count once it has been writable for a while. A node that is not sure
   *follows* halted members: it halts too, because they may remember voters that it does not (``halt_follower.py``).
 
+The ordinary path, for ``a b c`` cut off from ``d e``:
+
+1. :meth:`PartitionMachine.handle` gets the suspicions of the nodes beyond the cut. When these are not refuted, the
+   voters are lost. d and e have lost their quorum, and halt immediately.
+2. If enough voters (``least_lost`` and ``lost_share``) are lost within a short time, the loss is *large*, and
+   ``PartitionSuspected`` is emitted once (``_conclude``). If the voters return, that suspicion ends without an event.
+3. At the next stable point (``_settle``), it is a partition if the loss is still large, or if it costs this side its
+   quorum. ``PartitionDetected`` is emitted. Any other loss is a few nodes that died.
+4. If the partition has changed by a later stable point, it is reported again. It has healed when every voter has
+   returned or left, or when so few are missing at a stable point that it would not be a partition.
+
 Who votes:
 
 * With ``KeepMajority`` and ``KeepOldest``, the voters of a writable node follow the members, in *generations*
   (``renewal.py``). Otherwise the voters are the members of the last stable point without a partition.
 * Departures, restarts and confirmed deaths are not losses: if a host reports that the process is gone, the network is
   not cut. So only nodes with silent hosts can cost a quorum, and only while these hosts are silent.
-* When membership forgets (reaps) a voter, a side that may continue drops it. A halted side keeps counting it, unless a
-  member that may continue is present. Otherwise the side would become writable by waiting.
+* Membership eventually forgets (*reaps*) a failed node. A halted side keeps counting such a voter, unless a member that
+  may continue is present. Otherwise the side would become writable by waiting.
 
-What is reported:
+A node is halted for any of four reasons:
 
-* If enough voters (``least_lost`` and ``lost_share``) are lost within twice the duration of a suspicion, the loss is
-  *large*, and ``PartitionSuspected`` is emitted once. If the voters return, that suspicion ends without an event.
-* At the next stable point, it is a partition if the loss is still large, or if it costs this side its quorum. With
-  ``LeaseQuorum``, any failed voter is enough. ``PartitionDetected`` is emitted. Any other loss is a few nodes that
-  died. A stable point waits for suspects that could change the outcome.
-* If a partition has changed by a later stable point, it is reported again. It has healed when every voter has returned
-  or left, or when so few are missing at a stable point that it would not be a partition.
+* Too many voters are lost. If they are then declared failed, the node is *held back*: it becomes writable only at a
+  stable point, or when all voters are back. Otherwise a node that moves between two sides would make both writable in
+  turns.
+* Its failure detector reports that the node itself is cut off (*isolated*). The detector then accuses nobody, so the
+  count of lost voters means nothing.
+* It follows halted members. ``StaticQuorum`` does not need this, because its number decides.
+* With ``StaticQuorum`` and ``LeaseQuorum``: it has no valid *proof* that a quorum has answered recently
+  (``prover.py``).
 
-When a node is halted:
-
-* As soon as too many voters are lost, even before they are declared failed. If they then fail, the node is *held back*:
-  it becomes writable only at a stable point, or when all voters are back. Otherwise a node that moves between two sides
-  would make both writable in turns.
-* While its failure detector reports that the node itself is cut off. The detector then accuses nobody, so the count of
-  lost voters means nothing. The halt lasts until the detector reports the end of the isolation, and has had the time to
-  give up the other nodes; then the normal rules apply.
-* While it follows halted members; each node publishes whether it is halted. ``StaticQuorum`` does not need this: its
-  number decides. With ``LeaseQuorum``, a new node that follows others requests the lease itself and obeys the answer.
-* With ``StaticQuorum`` and ``LeaseQuorum``, also while it has no valid *proof* that a quorum has answered recently
-  (``prover.py``). The rules above can then only halt it earlier, or for longer.
+With ``LeaseQuorum``, any failed voter makes a partition, and a *lease* from an outside system decides which side
+continues. A new node that follows others requests the lease itself, and obeys the answer.
 
 The outcome for N members of which k are lost, with ``KeepMajority``:
 
@@ -387,7 +389,7 @@ class PartitionMachine:
         """Return when the next stable point is due; None if none is pending, or if it waits for suspects."""
         if self._changed_at is None or self._waits_for_suspects:
             return None
-        n_members = max(len(self._voters.boots), len(self._voters.nodes))
+        n_members = max(len(self._voters.boots), len(self._voters.nodes))  # ``boots`` has the voters.
         return self._changed_at + stable_time(self._config, self._detector.pause_tolerance, n_members)
 
     def _spreading_time(self) -> float:
@@ -406,6 +408,8 @@ class PartitionMachine:
         self._advance(now)
         if self.prover is not None:
             self.prover.handle(event, now)
+
+        # Events of the failure detector.
         if isinstance(event, ProbesSlowed):
             self._renewal.notice_slow_probes(now, by_mass_join=event.by_mass_join)
             if event.by_mass_join:
@@ -415,9 +419,11 @@ class PartitionMachine:
             self._isolated_until = math.inf
             self._become_unsure()
         if isinstance(event, IsolationEnded) and self._isolated_until == math.inf:
-            # The detector needs some more time to give up the nodes that are really gone.
+            # The halt lasts a little longer, until the detector has given up the nodes that are really gone.
             suspicion = self._suspicion_time()
             self._isolated_until = max(event.since + _SUSPICIONS_OF_ISOLATED * suspicion, now + suspicion)
+
+        # Events about members.
         if isinstance(event, DeathConfirmed) and self._voters.drop_dead(event.node_id):
             self._postpone(now)
             self._renewal.resized_at = now
@@ -477,7 +483,7 @@ class PartitionMachine:
         return events
 
     def hear(self, message: AskStanding | Standing, now: float) -> list[ClusterEvent]:
-        """Process a message of another node; see :meth:`take_messages`."""
+        """Process a question or an answer about whose voters are newer (``standings.py``)."""
         self._advance(now)
         if isinstance(message, AskStanding):
             self._renewal.answer(message, now, is_writable=self._voters_allow())
@@ -553,6 +559,7 @@ class PartitionMachine:
         """
         events: list[ClusterEvent] = []
         voters = self._voters
+        # Count the unrefuted suspects as lost, and report a large loss or the end of a partition.
         voters.count_lost(now - self._spreading_time() + _ROUNDING)
         if not self._voters.lost:
             self._is_suspected = False
@@ -561,6 +568,8 @@ class PartitionMachine:
             self._is_suspected = True
             self._restart_clock(now)
             events.append(self._suspicion(now, cause))
+
+        # Decide whether this node is halted.
         if self._considers_halts:
             has_lost = bool(voters.lost)
             has_voters = self._is_renewing and len(voters.boots) > 1
@@ -620,6 +629,8 @@ class PartitionMachine:
         if not is_renewing and self._is_held_back and voters.forgotten and voters.n_not_halted():
             # A member that may continue is present, so dropping the forgotten voters cannot make a minority writable.
             voters.drop_forgotten()
+
+        # Find out what the stable point would conclude.
         failed = voters.failed()
         finding = self._assess(failed)
         # If the failure of the present suspects would change the outcome, the stable point waits for them.

@@ -4,9 +4,10 @@ With ``StaticQuorum`` and ``LeaseQuorum``, a node may only write while it has a 
 quorum has answered it. The nodes whose answers count are its *witnesses*. With ``LeaseQuorum``, a witness that has
 failed but may still run is *lost*, and the *owner* is the node for which a side requests the outside lease.
 
-Nodes share no clock. So an answer repeats the time of its question, and gives all other times as ages.
+Nodes share no clock. So an answer repeats the time of its question, and gives all other times as ages. A *boot id*
+changes whenever a node starts, and so tells its processes apart.
 
-Layout, strings of a datagram's user section, with the size of each part in bytes::
+Each message is one byte string in a membership datagram's section for user data. The layouts, with sizes in bytes::
 
     ASK_PROOF  10 | sender 16, its boot id 8, its time 8, digest of its strategy 8, digest of its witnesses 8
     PROOF      11 | sender 16, its boot id 8, the asker's boot id 8, the asker's time 8, age of the proof 8,

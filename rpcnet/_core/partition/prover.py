@@ -19,11 +19,11 @@ The rules that make it safe:
 
 The rules that make it cheap, although every node may need the answers of all others:
 
-* A witness that is asked for its proof, instead of only for an answer, is called a *source*. Normally there is one: the
-  witness with the lowest id asks all others every 4 s, and the other nodes ask only that witness, and adopt its proof.
-* If that fails, a node asks three sources: the witnesses with the lowest ids that are not silent. So a dead source is
-  replaced without waiting for the failure detector.
-* Only a node that has no three such witnesses below its own id asks all witnesses. With few witnesses, any node does.
+* One node collects the answers, and the others adopt its proof. The witness with the lowest id asks all witnesses every
+  4 s. The other nodes ask only that witness, which is then called their *source*.
+* If the source does not answer, a node asks three sources: the witnesses with the lowest ids that are not silent. So a
+  dead source is replaced without waiting for the failure detector.
+* A node only asks all witnesses itself if it has fewer than three sources, or if the cluster is small.
 
 All times in this file are for the default duration of a proof, 20 s, and scale with it.
 """
@@ -287,10 +287,12 @@ class Prover:
             witness.asked_at = now
             witness.silent_since = min(witness.silent_since, now)
             member = roster[node_id]
-            if member.record.vitals.epoch >= PROVING_EPOCH:  # Older versions do not understand the question.
+            # A member's *epoch* also tells its version. Older versions do not understand the question.
+            if member.record.vitals.epoch >= PROVING_EPOCH:
                 self._questions.append((member.reached_at(now), question))
 
     def _may_ask(self, node_id: str, now: float) -> bool:
+        """Return whether a node is a witness that has not been asked too recently."""
         witnesses = self._witnesses
         witness = witnesses.present.get(node_id)
         if witness is None:

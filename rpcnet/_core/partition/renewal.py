@@ -26,7 +26,9 @@ A halted node begins and expires nothing, while the writable side may go on to n
   *vouches* for the asker if the asker is in all of its generations. The asker then *adopts* that member's voters,
   which ends its halt.
 
-``partition.py`` calls :meth:`Renewal.step` on a timer, and soon after every change of the members.
+``partition.py`` calls :meth:`Renewal.step` on a timer, and soon after every change of the members. The state is in
+``voters`` (``voters.py``): ``voters.boots`` has the voters, ``voters.lost`` and ``voters.suspected`` the ones that do
+not answer, and ``voters.follower.trust`` says whether this node is new or sure.
 """
 
 from __future__ import annotations
@@ -80,8 +82,8 @@ class Renewal:
         self.at = now
         """When the next step is due."""
         self.is_active = True
-        """Whether all members and lost voters support generations. If not, none begins or expires here, and
-        ``partition.py`` replaces the voters as the old nodes do: when the cluster is whole and has stopped changing."""
+        """Whether all members and lost voters support generations. If not, no generation begins or expires here.
+        ``partition.py`` then replaces the voters as older versions do: when the cluster is whole and stable."""
         self.resized_at = -math.inf
         """When a node last joined, returned or left."""
         self.outbox: list[tuple[str, AskStanding | Standing]] = []
@@ -194,12 +196,14 @@ class Renewal:
         """
         voters = self._voters
         overlap = self._overlap
+        # Take note of old versions, of this node's own stalls, and of halted members.
         if self._has_news:
             self.is_active = voters.all_renew(self._renews)
         self._notice_stalls(now)
         lately_halted = {node_id: at for node_id, at in self._seen_halted.items() if at > now - overlap}
         self._seen_halted = lately_halted | dict.fromkeys(voters.halted, now)
 
+        # Change the generations, or ask for newer voters if this node is halted.
         if is_writable:
             self._writable_at = now
             if self.is_active:
@@ -340,7 +344,8 @@ class Renewal:
         sure_at = now - standing.age
         if not 0 <= now - standing.asked_at <= overlap / 2:
             return False  # The answer is late.
-        # While an old node is present, adoption only replaces voters that are known to be outdated.
+        # A node first stays halted for one overlap. While a node of an old version is present, it moreover only adopts
+        # voters if its own are known to be outdated.
         has_been_halted_for_overlap = now >= self._writable_at + overlap
         may_adopt = has_been_halted_for_overlap and (self.is_active or voters.follower.is_outdated)
         if may_adopt and standing.voters == hash_of(voters.present()):

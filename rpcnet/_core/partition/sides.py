@@ -5,9 +5,10 @@ voters are *lost*.
 
 The rules of this file:
 
-* If two nodes have the same voters, ``KeepMajority`` and ``KeepOldest`` never let two sides without a common node
-  continue. ``KeepMajority`` needs more than half of the voters, or exactly half including the lowest id. ``KeepOldest``
-  needs the oldest voter. With ``down_if_alone``, it needs the oldest and at least one other, or all but the oldest.
+* ``KeepMajority`` needs more than half of the voters, or exactly half including the lowest id.
+* ``KeepOldest`` needs the oldest voter. With ``down_if_alone``, it needs the oldest and at least one other, or all but
+  the oldest.
+* So if two separate sides have the same voters, neither of these strategies lets both sides continue.
 * Nodes that have heard of a member's departure no longer count it, while the other side may still count it. That cannot
   give both sides a majority: the departure takes a whole vote from the member's own side, but lowers the required
   number only by half a vote.
@@ -28,7 +29,7 @@ class Side:
     """What a strategy needs to know about one side."""
 
     voters: Mapping[str, int]
-    """The boot ids of the voters, by node id."""
+    """The boot ids of the voters, by node id. A boot id is the time at which the node started."""
     lost: Collection[str]
     """The voters that are not on this side."""
     n_matching: int = 0

@@ -10,8 +10,8 @@ The rules of the protocol:
 
 * Only a node that is sure lets generations expire. So the later a node was sure, the newer its voters are. Nodes
   exchange this time as an age, and need no common clock.
-* In each step, a halted node asks a few members that are halted by their own count, and one member that is not halted.
-  It asks different members each time.
+* A halted node regularly asks a few members that have halted because they count too few voters, and one member that is
+  not halted. It asks different members each time.
 * A writable node only asks while it might miss a cut and its voters change, to learn which voters it still reaches. The
   answer may then include a *tally*: the answers that its sender has collected itself (``confirmations.py``).
 * A node that is sure *vouches* for an asker that is in all of its generations, by sending a hash of its newest
@@ -19,7 +19,8 @@ The rules of the protocol:
 * A halted node ignores a very late answer. A shorter delay is safe: it makes the sender seem to have been sure more
   recently, which can only halt the asker.
 
-Layout, strings of a datagram's user section, with the size of each part in bytes::
+Each message is one byte string in a membership datagram's section for user data. A *digest* is a hash that names a
+generation. The layouts, with sizes in bytes::
 
     ASK_STANDING  8 | sender 16, the asker's time 8, digests of generations 8 each
     STANDING      9 | sender 16, the asker's time 8, seconds since the sender was sure 8, hash or zeros 8, [tally]

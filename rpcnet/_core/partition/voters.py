@@ -13,7 +13,8 @@ The rules of this file:
   circulate when two parts reconnect, and are refuted immediately, are not losses.
 * A node that has left has no vote. Neither has a node that is known to be dead, because its host reports that the
   process is gone, or because another node answers at its address.
-* A restarted node is the same voter. For ``KeepOldest``, it keeps the age that it had when its generation began.
+* A restarted node is the same voter, with a higher *boot id*, which is the time of its start. For ``KeepOldest``, it
+  keeps the age that it had when its generation began.
 """
 
 from __future__ import annotations
@@ -127,10 +128,11 @@ class Voters:
 
     def halt_counts(self) -> HaltCounts:
         """Count the halted members that this node may have to follow: they are reachable, and have no older voters."""
-        # The later a node was sure of its count, the newer its voters are. So this node only counts the members that
-        # were sure at ``sure_at`` or later, or have not said when. A node whose event loop stalls (a blind node) may
-        # have missed a cut since ``blind_since``, so it cannot claim any later time. But even that node has reached a
-        # quorum since its oldest generation began.
+        # The later a node was *sure*, that is, trusted its own count, the newer its voters are. So this node only
+        # counts the members that were sure at least as recently as itself, or have not said when.
+        #
+        # A node whose event loop stalls is *blind*: it may have missed a cut since ``blind_since``, so it cannot claim
+        # to have been sure after that. But even a blind node has reached a quorum since its oldest generation began.
         confirmed_at = self.generations.live[0].since
         follower = self.follower
         sure_at = min(follower.sure_at, max(follower.blind_since, confirmed_at))
@@ -222,6 +224,7 @@ class Voters:
 
     def reset(self, known: Mapping[str, NodeInfo], now: float, *, keeps_forgotten: bool) -> None:
         """Reload all nodes that membership remembers, including the nodes that have left; the votes stay."""
+        # Drop the nodes that membership has forgotten, and the nodes that have left.
         gone = [node_id for node_id in self.boots if node_id not in known and node_id != self.local_id]
         if keeps_forgotten:
             self.forgotten.update({node_id: None for node_id in gone if node_id in self.lost})
@@ -230,6 +233,8 @@ class Voters:
         self._drop(gone + left)
         others = [node_id for node_id in self.nodes if node_id not in known and node_id not in self.boots]
         self._drop(others)
+
+        # Store the remaining nodes.
         rest = [node for node in known.values() if node.id != self.local_id and node.state is not NodeState.LEFT]
         if not self.lost:  # A fast path for what ``_account`` does: most nodes are alive and new, and may be very many.
             new = {

@@ -1,9 +1,10 @@
 """The nodes whose answers make a proof (``prover.py``), and how many of them must answer.
 
 With ``StaticQuorum`` and ``LeaseQuorum``, a node may only write while it has a *proof*: a recent time since which a
-quorum has answered it. The nodes that are asked are the *witnesses*. The voters of ``voters.py`` cannot serve as
-witnesses: a node only becomes a voter once the members have stopped changing, and a new process does not know the lost
-voters.
+quorum has answered it. The nodes that are asked are the *witnesses*. The other strategies count *voters*
+(``voters.py``), which cannot serve here: a node only becomes a voter once the members have stopped changing, and a new
+process does not know which voters were lost before it started. A *process* is a node with one *boot id*, which changes
+whenever the node starts.
 
 The rules for ``StaticQuorum``:
 

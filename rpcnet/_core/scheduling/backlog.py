@@ -12,31 +12,19 @@ A :class:`Backlog` holds the waiting calls that can use the same workers. A :cla
 one method on one node, and several backlogs may ask it. A node's *room* is its slots plus a few short calls that it
 accepts in advance. An *early* offer is for a slot that is still busy, so that large arguments can travel meanwhile.
 
-Sending calls:
+The rules of this file:
 
 * A caller sends a node no more calls than it has room for. While any calls wait for a node, its slots are only reached
   through its offers, so that a new call cannot overtake them.
 * An offer goes to the oldest waiting call. An offer that no call can use is declined immediately.
-* An offer is also declined for a call with a deadline, in two cases: the call's upload would have to wait for other
-  uploads, or the call would wait for a busy slot for an unknown time, while another worker may be idle. The next
-  *review*, which runs on a timer, asks that node again.
-* For large requests, a caller wants no more offers than its link can soon use, and says how long an upload takes.
-
-Asking workers:
-
 * A backlog first asks the worker that the balancing strategy prefers. It asks more workers when these are full, as the
   backlog grows, and as time passes. It also asks every worker that joins. So one call costs only a few messages, in a
   cluster of any size.
-* Calls that wait for a worker to appear, or because of a ``LoadLimit``, use the same queue, but send no demand.
-* A worker of an earlier version does not say when it is full. It gets an equal share of the calls.
-* The length of a backlog is reported to only one node, so that the sum over all nodes counts each call once.
-
-Refusing calls:
-
-* Calls that would miss their deadline are refused, by the same ``QueuePolicy`` that a node uses for its own queues. The
-  policy is given the best recent throughput, because one long job, or a moment in which other callers have the slots,
-  says little about a long wait.
-* For retries, the slots of broken workers count too. Refusing a retry would lose a job that a repair could have saved.
+* A timer runs a regular *review* of each backlog. The review asks more workers, and refuses the calls that would miss
+  their deadline, with the same ``QueuePolicy`` that a node uses for its own queues.
+* For large requests, a caller wants no more offers than its link can soon use, and says how long an upload takes.
+* Calls that wait for a worker to appear, or because of the client's own ``LoadLimit``, use the same queue, but send no
+  demand.
 """
 
 from __future__ import annotations
@@ -92,7 +80,10 @@ class Workers(Protocol):
         """Return how many calls the client has on a worker, including calls that were just woken for it."""
 
     def is_at_limit(self, node: NodeInfo) -> bool:
-        """Return whether the client itself allows no further call on a worker: by its limit, or during a cooldown."""
+        """Return whether the client itself allows no further call on a worker.
+
+        That is the case at its ``LoadLimit``, and while retries are held back during an outage (``cooldown.py``).
+        """
 
     def slots_under_repair(self) -> int:
         """Return the slots of broken workers, which the calls could still use after a repair."""
@@ -196,7 +187,9 @@ class RemoteSlots:
             if backlog.workers.is_at_limit(node):
                 backlog.on_worker(node)  # This withdraws the backlog's demand from a worker at the client's limit.
             elif job.deadline != math.inf and (is_risky or not backlog.workers.admits(job, node)):
-                backlog.drop(node.id)  # The backlog's next review may ask this worker again.
+                # A call with a deadline declines the offer if it would wait for a busy slot for an unknown time, or if
+                # its upload would have to wait for other uploads. The backlog's next review may ask this worker again.
+                backlog.drop(node.id)
             else:
                 self.request_bytes = len(job.body)
                 left -= 1
@@ -286,7 +279,7 @@ class Backlog:
 
     @property
     def reports_to(self) -> RemoteSlots | None:
-        """The slots whose node counts these calls as waiting."""
+        """The slots whose node counts these calls as waiting. Only one node does, so that each call counts once."""
         return next(iter(self._asked), None)
 
     @property
@@ -508,7 +501,11 @@ class Backlog:
         # Callers take turns, so this caller can count on the slots that it is using now.
         servers = sum([min(slots.in_flight, slots.slots) for slots in self._asked])
         servers = max(servers + sum([self.workers.in_flight(node) for node, _ in self._direct.values()]), 1)
+        # The best recent pace counts, because one long job, or a moment in which other callers have the slots, says
+        # little about a long wait.
         _, servers, cost = self._best_pace.including(_Pace(servers / cost, servers, cost), now)
+        # For retries, the slots of broken workers count too. Refusing a retry would lose a job that a repair could have
+        # saved.
         policy.assume(servers + self.workers.slots_under_repair(), cost, now)
         # The policy needs the method (always 0) and the start of each running call. Assume evenly spaced starts.
         running = [(0, now - cost * (index + 1) / servers) for index in range(servers)]

@@ -9,8 +9,8 @@ The rules of this file:
 * Only :meth:`Job.move` changes the state of a job, and with it the count of the node's slots. So a slot cannot leak.
 * If a job had an offer but is not sent, for example because it is cancelled, the offer is declined. So the node need
   not wait for the offer to expire.
-* If a job gets an error from the node, it has run as far as offers are concerned, and nothing is declined. The node has
-  used up that offer. It would take back another one instead, and so give a slot away twice.
+* If a job was sent and has ended with an error, its offer is not declined. The node has already used up that offer, so
+  it would take back another one, and give a slot away twice.
 * A job that is returned or retried gets a new record with the same ``order``, and so keeps its place in the backlog.
 """
 
@@ -24,7 +24,9 @@ class Slots(Protocol):
     """What a job needs from ``RemoteSlots``."""
 
     in_flight: int
+    """How many of the node's slots this caller's jobs have taken."""
     cost: float
+    """The seconds that a call usually takes on the node."""
 
     def tell(self, *, declined: int) -> None:
         """Give offers back."""

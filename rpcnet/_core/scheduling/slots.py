@@ -23,10 +23,10 @@ A call that waits at the node is *held*. Whether a call is held depends on its k
   wait. If it was promised no slot and does not start soon, it is returned after all.
 * A *bound* call must run here, for example because it has a key. It is held until ``concurrency`` lets it start. It is
   not held if it only lacks a thread, because threads have a queue of their own.
-* A *tentative* call has used an early offer, and is not idempotent. If it simply waited here and the node died, its
-  caller could not tell whether it had run. So when it gets a slot, the node asks the caller to *confirm* it. Until
-  then, the caller knows that the call has never run. An *old* caller, of version 0.5 or earlier, cannot confirm, so it
-  only gets early offers for idempotent methods.
+* A *tentative* call has used an early offer, and is not idempotent. It only starts when its caller has confirmed it
+  (:meth:`SlotScheduler.on_tentative_call`).
+
+An *old* caller is one of version 0.5 or earlier, which neither measures its uploads nor confirms calls.
 
 The rules of this file:
 
@@ -265,6 +265,7 @@ class SlotScheduler(Generic[C, P]):
         self._held = Counter[int]()
         self._starting = Counter[int]()
         self._promised = (self._offered, self._held, self._starting)
+        """All claims together."""
         self.durations: defaultdict[int, Durations] = defaultdict(Durations)
         """The durations of the calls that had a result, by method."""
         self._ended_at = -math.inf
@@ -316,7 +317,12 @@ class SlotScheduler(Generic[C, P]):
         return self._on_prefetched(call, method, capacity, now + self._patience(method, now - offer.made_at))
 
     def on_tentative_call(self, call: C, caller: P, method: int, now: float) -> Verdict:
-        """Hold a call that may only start when its caller has confirmed it."""
+        """Hold a call that may only start when its caller has confirmed it.
+
+        If such a call simply waited here and the node died, its caller could not tell whether it had run. So when it
+        gets a slot, the node asks the caller to *confirm* it. Until then, the caller knows that the call has never run.
+        An old caller cannot confirm, so it only gets early offers for idempotent methods.
+        """
         offer = self.settle(caller, method, is_tentative=True)
         patience = self._patience(method, 0.0 if offer is None else now - offer.made_at)
         return self._hold(call, _Held(method, now + patience, _Consent.NEEDED, caller))
@@ -386,8 +392,9 @@ class SlotScheduler(Generic[C, P]):
 
         Args:
             method: the method of the bound call.
-            capacity: None if the call is held here. If it waits for something that these slots may need too, such as a
-                thread, their capacity. It then only overtakes a caller if ``concurrency`` would allow another offer.
+            capacity: None if the call is held here. If it waits elsewhere, for something that these slots need too,
+                such as a thread, this is the capacity of these slots. The call then only overtakes a caller if
+                ``concurrency`` would have allowed another offer.
         """
         if self._turns and (capacity is None or capacity.allowed > sum(map(Counter.total, self._promised))):
             self._overtaken_by = method

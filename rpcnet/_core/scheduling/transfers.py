@@ -14,15 +14,8 @@ The rules for one link:
 * While results queue on a link, a node only takes another job if the link will be almost free when that job ends.
 
 Uploads to several nodes may share one thin link, such as the caller's own. They would then all end late, so the caller
-makes them take turns (:class:`UploadTurns`):
-
-* The link counts as slow once an upload has taken longer than a moment, and until a second passes without uploads.
-* On a slow link, a job with a deadline waits while the uploads to other nodes need over an eighth of its time left.
-* An upload cannot be taken back, so some caution is needed even before the link has proved slow. A job with seconds to
-  spare does not join a burst that would be too much for a thin link, unless the link has been measured to be faster. A
-  job with less time never waits on mere suspicion.
-* A full link has a queue, which delays every packet. So if a node still answers as quickly as ever during uploads, it
-  is not behind the full link, and its jobs do not wait (:class:`Path`).
+makes them take turns (:class:`UploadTurns`). A job with a deadline waits while the uploads to other nodes would need
+over an eighth of its remaining time. Jobs for a node that is not behind the full link do not wait (:class:`Path`).
 """
 
 from __future__ import annotations
@@ -234,8 +227,8 @@ class Distance:
 class Path:
     """Finds out whether the route to one node passes through a full link.
 
-    A node answers a new demand for slots immediately, with an offer. So the time until that answer shows whether
-    packets on this route wait in a queue.
+    A full link has a queue, which delays every packet. A node answers a caller's new *demand* for slots immediately,
+    with an offer. So if that answer comes as quickly as ever during uploads, the node is not behind the full link.
     """
 
     usual: Distance = attrs.field(factory=Distance)
@@ -300,7 +293,14 @@ class Link(Protocol):
 
 
 class UploadTurns:
-    """Decides which uploads of one caller wait for others, because they may share a slow link."""
+    """Decides which uploads of one caller wait for others, because they may share a slow link.
+
+    * The link counts as slow once an upload has taken longer than a moment, and until a second passes without uploads.
+    * On a slow link, a job waits while the uploads to other nodes need over an eighth of its remaining time.
+    * An upload cannot be taken back, so some caution is needed even before the link has proved slow. A job with seconds
+      to spare does not join a burst that would be too much for a thin link, unless the link has been measured to be
+      faster. A job with less time never waits on mere suspicion.
+    """
 
     def __init__(self) -> None:
         self._latest: weakref.WeakKeyDictionary[Link, tuple[int, float]] = weakref.WeakKeyDictionary()
@@ -320,7 +320,7 @@ class UploadTurns:
             self._is_slow = False
         self._is_slow |= any(throughput.slow_at > self._busy_since for throughput, _ in recent.values())
         is_on_other_route = link.path.passes(self._busy_since)
-        bytes_ahead = sum([unsent for other, (_, unsent) in recent.items() if other is not link])
+        bytes_ahead = sum([unsent for busy_link, (_, unsent) in recent.items() if busy_link is not link])
 
         if self._is_slow:
             if is_on_other_route:

@@ -10,8 +10,8 @@ The second half of the file concerns partitions, and uses these terms from ``_co
 * Halted nodes exchange *standings*, to find out whose voters are newer.
 * With ``StaticQuorum`` and ``LeaseQuorum``, a node is only writable while it has a *proof*: recent answers of a quorum.
   The *prover* is the state machine that asks for these answers.
-* Each node reports an *epoch* as a part of its vitals. Newer releases start with higher epochs, so the epoch also shows
-  which messages a node understands.
+* Each node's record has a counter, its *epoch*, among the *vitals* that it reports about itself. Newer releases start
+  with higher epochs, so the epoch also shows which messages a node understands.
 """
 
 from __future__ import annotations

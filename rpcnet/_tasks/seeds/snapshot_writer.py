@@ -1,7 +1,8 @@
 """The snapshot writer: keeps the file of ``Node(snapshot=...)`` up to date.
 
-That file stores the node's boot id and some of the nodes that it knows. After a restart, the node can then find its
-cluster without seeds, and choose a higher boot id even if the clock was set back.
+That file stores some of the nodes that the node knows, and its *boot id*: the time of its start, by which other nodes
+tell its newest process from earlier ones. After a restart, the node can then find its cluster without seeds, and choose
+a higher boot id even if the clock was set back.
 
 The rules of this file:
 
