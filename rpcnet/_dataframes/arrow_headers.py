@@ -1,6 +1,7 @@
-"""Checks the headers of an Arrow IPC stream from a peer before pyarrow interprets them. pyarrow has no such options.
+"""Checks the headers of an Arrow IPC stream from a peer before pyarrow reads it, because pyarrow has no such limits.
 
-A stream consists of messages: a schema, its dictionaries, and *batches* of rows. Each message has a header and a body.
+A stream consists of messages: a schema, its *dictionaries* (the categories of categorical columns), and *batches* of
+rows. Each message has a header and a body.
 
 The rules of this file:
 
@@ -10,8 +11,9 @@ The rules of this file:
   space either, so the number of values has a limit.
 * Extension types are rejected, because their names would let a peer choose the class that parses its bytes.
 
-The headers are FlatBuffers. pyarrow verifies them later, so a malformed one only has to fail here in bounded time. The
-numbers of their fields are those of ``Message.fbs`` and ``Schema.fbs`` in the Arrow format.
+The headers are FlatBuffers, in which a *table* is a record whose fields have numbers instead of names. The numbers here
+are from ``Message.fbs`` and ``Schema.fbs`` in the Arrow format. pyarrow verifies the FlatBuffers later, so a malformed
+header only has to fail here in bounded time.
 """
 
 from __future__ import annotations
@@ -23,45 +25,58 @@ from collections.abc import Iterator
 MAX_FIELDS = 10_000
 MAX_HEADER_BYTES = 4 << 20
 FREE_VALUES = 1 << 25
-"""How many values a table may have besides those that its size explains."""
+"""How many values any table may have, however few bytes it has."""
 VALUES_PER_BYTE = 16
+"""How many more values a table may have for each of its bytes."""
 _CONTINUATION = 0xFFFF_FFFF
-_VERSION_5 = 4
+"""The marker at the start of each message."""
+_VERSION_5 = 4  # The enum MetadataVersion counts from 0.
+# The kinds of messages, from the union MessageHeader:
 _SCHEMA = 1
 _DICTIONARY = 2
 _BATCH = 3
+# The kinds of types, from the union Type:
 _TIMESTAMP = 10
 _UNION = 14
 _LAST_PLAIN_TYPE = 21
+"""The types with higher numbers are the views and run-end encoding."""
 _MOST_FIELDS = 7
-"""No table that is read here has more."""
+"""No FlatBuffers table that is read here has more fields."""
 
 
 class _Table:
-    """A table of FlatBuffers. It begins with the distance to a list that has the offset of each numbered field."""
+    """Reads one table of FlatBuffers, at ``start`` in ``data``. Each method takes the number of a field.
+
+    A table begins with the distance back to its *vtable*. The vtable has its own size and the table's size, in two
+    bytes each, and then the offset of each field in the table; 0 if the field is absent. A field holds a number, or the
+    distance to another table or to a vector. A vector is its length in four bytes, and then its items.
+    """
 
     __slots__ = ("_offsets", "data", "start")
 
     def __init__(self, data: bytes, start: int) -> None:
         self.data = data
         self.start = start
-        offsets = start - self._read("<i", start)
-        count = min(max(self._read("<H", offsets) - 3, 0) // 2, _MOST_FIELDS)
-        self._offsets: tuple[int, ...] = struct.unpack_from(f"<4x{count}H", data, offsets)
+        vtable = start - self._read("<i", start)
+        count = min(max(self._read("<H", vtable) - 3, 0) // 2, _MOST_FIELDS)
+        self._offsets: tuple[int, ...] = struct.unpack_from(f"<4x{count}H", data, vtable)
 
     def _read(self, code: str, position: int) -> int:
         number: int = struct.unpack_from(code, self.data, position)[0]
         return number
 
     def _position(self, field: int) -> int | None:
+        """Return the position of a field in the data; None if it is absent."""
         offset = self._offsets[field] if field < len(self._offsets) else 0
         return self.start + offset if offset else None
 
     def _target(self, field: int) -> int | None:
+        """Return the position of the table or vector that a field refers to; None if the field is absent."""
         position = self._position(field)
         return None if position is None else position + self._read("<I", position)
 
     def number(self, field: int, code: str) -> int:
+        """Return a number in the format ``code`` of the module ``struct``; 0 if the field is absent."""
         position = self._position(field)
         return 0 if position is None else self._read(f"<{code}", position)
 
@@ -70,16 +85,18 @@ class _Table:
         return None if start is None else _Table(self.data, start)
 
     def required(self, field: int) -> _Table:
-        found = self.table(field)
-        if found is None:
+        table = self.table(field)
+        if table is None:
             raise ValueError("a header is incomplete")
-        return found
+        return table
 
     def vector(self, field: int, item_bytes: int = 1) -> bytes:
+        """Return the bytes of a vector or a string; empty if the field is absent."""
         start = self._target(field)
         return b"" if start is None else self.data[start + 4 : start + 4 + item_bytes * self._read("<I", start)]
 
     def tables(self, field: int) -> Iterator[_Table]:
+        """Yield the tables in a vector. Each item is the distance from that item to its table."""
         first = (self._target(field) or 0) + 4
         for index, (offset,) in enumerate(struct.iter_unpack("<I", self.vector(field, 4))):
             yield _Table(self.data, first + 4 * index + offset)
@@ -100,8 +117,8 @@ def check_stream(stream: memoryview) -> None:
 
 
 def _check_messages(stream: memoryview) -> int:
-    """Return the number of values."""
-    dictionaries: set[int] | None = None
+    """Check each message and their order, and return the number of values in the stream."""
+    dictionaries: set[int] | None = None  # the ids of the dictionaries that may still come; None before the schema
     values = 0
     has_batch = False
     for kind, header, body_bytes in _messages(stream):
@@ -112,7 +129,8 @@ def _check_messages(stream: memoryview) -> int:
         elif kind == _BATCH:
             values += _count_values(header, body_bytes)
             has_batch = True
-        elif header.number(0, "q") in dictionaries and not header.number(2, "B"):  # its id, and isDelta
+        elif header.number(0, "q") in dictionaries and not header.number(2, "B"):
+            # In the header of a dictionary, field 0 is its id, 1 has its values, and 2 says whether it is a delta.
             dictionaries.remove(header.number(0, "q"))
             values += _count_values(header.required(1), body_bytes)
         else:
@@ -127,13 +145,14 @@ def _messages(stream: memoryview) -> Iterator[tuple[int, _Table, int]]:
         marker, size = struct.unpack_from("<II", stream, position)
         if marker != _CONTINUATION:
             raise ValueError("it is not in the streaming format")
-        if not size:
+        if not size:  # This marks the end of the stream.
             return
         if size > MAX_HEADER_BYTES:
             raise ValueError(f"a header has more than {MAX_HEADER_BYTES} bytes")
         data = bytes(stream[position + 8 : position + 8 + size])
+        # In a Message, field 0 is the version, 1 the kind, 2 the header, 3 the size of the body, and 4 the metadata.
         message = _Table(data, int.from_bytes(data[:4], "little"))
-        if message.number(0, "h") != _VERSION_5:  # version 4 has another way to turn on compression
+        if message.number(0, "h") != _VERSION_5:  # Version 4 has another way to turn on compression.
             raise ValueError("it must have version 5 of the format")
         if message.vector(4):
             raise ValueError("only the schema and its fields may have metadata")
@@ -146,7 +165,9 @@ def _messages(stream: memoryview) -> Iterator[tuple[int, _Table, int]]:
 
 def _count_values(batch: _Table, body_bytes: int) -> int:
     """Check a batch, and return the number of its values at all levels."""
-    if batch.table(3) is not None:  # Field 0 is the length, 1 has the nodes, 2 the buffers, and 3 the compression.
+    # Field 0 is the number of rows, 1 has (length, nulls) for each array, 2 has (offset, size) for each buffer, and 3
+    # is the compression.
+    if batch.table(3) is not None:
         raise ValueError("it is compressed")
     sizes = [size for _, size in struct.iter_unpack("<QQ", batch.vector(2, 16))]
     if sum(sizes) > body_bytes:
@@ -156,7 +177,11 @@ def _count_values(batch: _Table, body_bytes: int) -> int:
 
 
 class _SchemaCheck:
-    """Checks a schema. pyarrow copies a string for each reference to it, so every reference counts."""
+    """Checks the header with the schema.
+
+    Many fields can refer to the same long string, and pyarrow would copy it for each of them. So the strings are added
+    up as often as they are referred to, and the sum must not exceed the size of the header.
+    """
 
     def __init__(self, schema: _Table) -> None:
         self._schema = schema
@@ -164,7 +189,8 @@ class _SchemaCheck:
         self._dictionaries: set[int] = set()
 
     def run(self) -> set[int]:
-        """Return the ids of its dictionaries."""
+        """Check the schema, and return the ids of its dictionaries."""
+        # In a Schema, field 0 is the byte order (1 for big-endian), 1 has the columns, and 2 the metadata.
         if self._schema.number(0, "h") != (sys.byteorder == "big"):
             raise ValueError("it has another byte order")
         self._check_metadata(self._schema, 2)
@@ -176,7 +202,7 @@ class _SchemaCheck:
                 if count > MAX_FIELDS:
                     raise ValueError(f"it has more than {MAX_FIELDS} columns and nested fields")
                 self._check_field(field)
-                waiting.append(field.tables(5))
+                waiting.append(field.tables(5))  # the fields that are nested in this one
         return self._dictionaries
 
     def _check_field(self, field: _Table) -> None:
@@ -195,7 +221,7 @@ class _SchemaCheck:
             self._dictionaries.add(encoding.number(0, "q"))
 
     def _check_metadata(self, owner: _Table, field: int) -> list[bytes]:
-        """Count the keys and values, and return the keys."""
+        """Count the strings in the metadata that ``owner`` has in a field, and return the keys."""
         keys = []
         for pair in owner.tables(field):
             keys.append(self._counted(pair.vector(0)))

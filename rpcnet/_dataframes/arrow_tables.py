@@ -1,6 +1,11 @@
-"""Arrow tables, which are sent in the streaming format of Arrow IPC, and fully validated when they arrive.
+"""Converts Arrow tables to the streaming format of Arrow IPC, and back. Polars and some columns of pandas use it too.
 
-In Arrow's *view* types (``string_view``, ``binary_view``), each value is a reference into shared memory. Views may
+pyarrow trusts the offsets in a table, so a table from a peer is fully validated when it arrives. ``arrow_headers.py``
+first checks that the stream is cheap to read and to validate. It allows only one batch of rows, so the sender joins the
+*chunks* of each column, which are the separate arrays that a column may consist of. A *dictionary* is Arrow's
+categorical type: an array of categories, and an index into it for each row.
+
+In Arrow's *view* types (``string_view``, ``binary_view``), each value is a reference into a common buffer. Views may
 overlap, so validating them could take quadratic time. They are therefore sent as plain strings, with a mark in the
 metadata of their field, from which the receiver turns them into views again.
 """
@@ -22,9 +27,11 @@ from .common import naming
 _ALIGNMENT = 8
 _VIEW_MARK = b"rpcnet:view"
 _PLAIN = {pa.string_view().id: pa.large_string(), pa.binary_view().id: pa.large_binary()}
+"""The plain type that is sent for each view type, by the id of the view type."""
 _VIEWS = {pa.large_string().id: pa.string_view(), pa.large_binary().id: pa.binary_view()}
+"""The reverse of ``_PLAIN``."""
 _VIEW = pa.binary(16)
-"""One view as plain bytes. The first four are its length."""
+"""One view as plain bytes. The first four are the length of the value that it refers to."""
 
 
 def encode_table(table: pa.Table) -> memoryview:
@@ -34,13 +41,14 @@ def encode_table(table: pa.Table) -> memoryview:
     try:
         stream = _written(table)
     except (ValueError, pa.ArrowException):
-        check_stream(memoryview(table.schema.serialize()).cast("B"))  # it names the column, unlike pyarrow
+        check_stream(memoryview(table.schema.serialize()).cast("B"))  # Unlike pyarrow's, this error names the column.
         raise
-    check_stream(stream)  # so that a result which no caller accepts is reported at the server
+    check_stream(stream)  # The receiver checks this too, but a server should learn that its result is unacceptable.
     return stream
 
 
 def _written(table: pa.Table) -> memoryview:
+    """Return the stream for a table whose columns have at most one chunk."""
     sink = pa.BufferOutputStream()
     options = pa.ipc.IpcWriteOptions(use_threads=False)  # without options, environment variables choose the format
     with pa.ipc.new_stream(sink, table.schema, options=options) as writer:
@@ -56,7 +64,7 @@ def decode_table(data: memoryview) -> pa.Table:
     """Return the table in a stream from a peer."""
     check_stream(data)
     stream = pa.py_buffer(data)
-    if stream.address % _ALIGNMENT:
+    if stream.address % _ALIGNMENT:  # Arrow needs aligned memory, which the copy has.
         stream = pa.py_buffer(bytearray(data))
     table = pa.ipc.open_stream(stream, options=pa.ipc.IpcReadOptions(use_threads=False)).read_all()
     validate(table, full=True)  # otherwise a wrong offset would read other memory of the process
@@ -67,9 +75,10 @@ def validate(table: pa.Table, *, full: bool = False) -> None:
     """Check each column of a table, as :func:`check_sizes` does; if ``full``, also every offset and all text."""
     try:
         table.validate(full=full)
-    except pa.ArrowException:  # its message only has the number of the column
+    except pa.ArrowException:  # Its message only has the number of the column. Check again to get the name.
         _validate_columns(table, range(table.num_columns), full=full)
         raise
+    # pyarrow's own validation misses some faults in nested columns.
     _validate_columns(table, [index for index, kind in enumerate(table.schema.types) if _has_parts(kind)], full=False)
 
 
@@ -81,6 +90,7 @@ def _validate_columns(table: pa.Table, indices: Iterable[int], *, full: bool) ->
 
 
 def _has_parts(kind: pa.DataType) -> bool:
+    """Return whether the arrays of a type contain other arrays, as lists, structs and dictionaries do."""
     return bool(kind.num_fields) or isinstance(kind, pa.DictionaryType)
 
 
@@ -88,7 +98,7 @@ def check_sizes(values: pa.ChunkedArray | pa.Array) -> None:
     """Check that the parts of an array are long enough. If not, pyarrow reads other memory, or aborts the process.
 
     Raises:
-        ValueError: they are not, as in some slices that Polars exports.
+        ValueError: a part is too short, as in some slices that Polars exports.
     """
     values.validate()
     waiting = list(getattr(values, "chunks", [values])) if _has_parts(values.type) else []
@@ -101,21 +111,23 @@ def check_sizes(values: pa.ChunkedArray | pa.Array) -> None:
 
 
 def viewed_bytes(values: pa.Table | pa.ChunkedArray | pa.Array) -> int:
-    """Return the size of the text and bytes in views, which may all show the same memory."""
+    """Return the total size of the values in views. It can far exceed their memory, because views may overlap."""
     if isinstance(values, pa.Table):
         kinds = enumerate(values.schema.types)
-        return sum(viewed_bytes(values.column(at)) for at, kind in kinds if kind.num_fields or kind.id in _PLAIN)
+        return sum(viewed_bytes(values.column(index)) for index, kind in kinds if kind.num_fields or kind.id in _PLAIN)
     if not any(field.type.id in _PLAIN for field in fields_in(pa.field("", values.type))):
         return 0
-    with contextlib.suppress(ValueError, pa.ArrowException):  # encoding reports what is wrong
+    with contextlib.suppress(ValueError, pa.ArrowException):  # If the array is invalid, encoding it reports that.
         check_sizes(values)
         return sum(map(_viewed_bytes, getattr(values, "chunks", [values])))
     return 0
 
 
 def _viewed_bytes(array: pa.Array) -> int:
+    """Do the work of :func:`viewed_bytes` for one chunk."""
     kind = array.type
     if kind.id in _PLAIN and len(array):
+        # Read the views as 32-bit words, without the nulls. Each view has four words, and the first is the length.
         views = pa.Array.from_buffers(_VIEW, len(array), array.buffers()[:2], offset=array.offset).drop_null()
         words = memoryview(views.buffers()[1] or b"")[16 * views.offset : 16 * (views.offset + len(views))].cast("I")
         return sum(words[::4])
@@ -139,6 +151,7 @@ def _own_values(column: pa.ChunkedArray, name: str) -> pa.Array:
     if not column.num_chunks:
         return pa.nulls(0, column.type)
     with naming(f"column {name!r:.60}"):
+        # If the column uses all of its buffers, it is not a slice.
         is_whole = column.num_chunks == 1 and len(column) and column.nbytes == column.get_total_buffer_size()
         try:
             return column.chunk(0) if is_whole else pa.concat_arrays(column.chunks)
@@ -150,24 +163,28 @@ def in_one_chunk(table: pa.Table) -> pa.Table:
     """Join the chunks of each column."""
     try:
         joined = table.combine_chunks()
-    except (pa.ArrowInvalid, pa.ArrowNotImplementedError):  # some dictionaries cannot be joined
+    except (pa.ArrowInvalid, pa.ArrowNotImplementedError):  # Some dictionaries cannot be joined as they are.
         joined = table
         for index in range(table.num_columns):
             single = _joined(table.select([index]))
             joined = joined.set_column(index, single.field(0), single.column(0))
     for index, column in enumerate(table.columns):
-        if column.num_chunks > 1 and any(getattr(one.type, "ordered", 0) for one in fields_in(table.field(index))):
+        if column.num_chunks > 1 and any(getattr(field.type, "ordered", 0) for field in fields_in(table.field(index))):
             with naming(f"column {table.field(index).name!r:.60}"):
                 _check_order(column, joined.column(index))
     return joined
 
 
 def _check_order(column: pa.ChunkedArray, joined: pa.ChunkedArray) -> None:
-    """Check that joining has kept the order of each chunk's categories. It appends those that a chunk adds."""
+    """Check that joining a column has kept the order of each chunk's ordered categories.
+
+    Joining appends the categories that a later chunk adds, so ``[low, high]`` and ``[low, medium, high]`` would become
+    ``[low, high, medium]``.
+    """
     for position, categories in enumerate(_ordered_categories(joined.chunk(0))):
         for chunk in filter(len, column.chunks):
-            own = _ordered_categories(chunk)[position]
-            if not own.equals(categories) and not categories.filter(_is_in(categories, own)).equals(own):
+            of_chunk = _ordered_categories(chunk)[position]
+            if not of_chunk.equals(categories) and not categories.filter(_is_in(categories, of_chunk)).equals(of_chunk):
                 raise ValueError("its chunks have different ordered categories; give all of them the same dictionary")
 
 
@@ -176,6 +193,7 @@ def _is_in(values: pa.Array, others: pa.Array) -> pa.Array:
 
 
 def _ordered_categories(array: pa.Array) -> list[pa.Array]:
+    """Return the categories of each ordered dictionary in an array, at any depth."""
     if pa.types.is_dictionary(array.type):
         return [array.dictionary] if array.type.ordered else []
     return [categories for inner in arrays_in(array) for categories in _ordered_categories(inner)]
@@ -210,12 +228,14 @@ def _widened(index: pa.DataType, field: pa.Field) -> pa.Field:
 
 
 def _without_view(field: pa.Field) -> pa.Field:
+    """Replace a view type by its plain type, and mark the field."""
     if field.type.id not in _PLAIN:
         return field
     return field.with_type(_PLAIN[field.type.id]).with_metadata({**(field.metadata or {}), _VIEW_MARK: b""})
 
 
 def _with_view(field: pa.Field) -> pa.Field:
+    """Undo ``_without_view``."""
     metadata = field.metadata or {}
     if metadata.pop(_VIEW_MARK, None) is None or field.type.id not in _VIEWS:
         return field
@@ -223,7 +243,7 @@ def _with_view(field: pa.Field) -> pa.Field:
 
 
 def _cast(table: pa.Table, change: Callable[[pa.Field], pa.Field]) -> pa.Table:
-    """Apply a change to the fields of a table at every depth."""
+    """Apply ``change`` to the fields of a table at every depth, and cast the columns to the resulting types."""
     schema = pa.schema([_changed(change, field) for field in table.schema], table.schema.metadata)
     if schema == table.schema:
         return table
@@ -232,11 +252,13 @@ def _cast(table: pa.Table, change: Callable[[pa.Field], pa.Field]) -> pa.Table:
 
 
 def _changed(change: Callable[[pa.Field], pa.Field], field: pa.Field) -> pa.Field:
+    """Apply ``change`` to the fields inside a field, and then to the field itself."""
     kind = field.type
     inside = functools.partial(_changed, change)
     if not _has_parts(kind):
         return change(field)
     if pa.types.is_dictionary(kind):
+        # The categories have no field of their own, so this field stands in for one, and gets its mark.
         field = change(field.with_type(kind.value_type))
         kind = pa.dictionary(kind.index_type, field.type, kind.ordered)
     elif pa.types.is_struct(kind):

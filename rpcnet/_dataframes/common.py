@@ -12,10 +12,12 @@ from typing import Any
 from .arrow_headers import MAX_FIELDS
 
 _EXACT_FLOATS = 1 << 53
+"""A float holds every integer up to this size exactly."""
 
 
-class naming:  # noqa: N801 - like contextlib's own; a generator would take several times as long
-    """Turns every failure into a ``ValueError`` that starts with a place, such as a column."""
+# This is a class, because a context manager from a generator would take several times as long.
+class naming:  # noqa: N801 - lower case, like the context managers in contextlib
+    """A context manager that turns every error into a ``ValueError`` that starts with a place, such as a column."""
 
     __slots__ = ("_place",)
 
@@ -32,13 +34,13 @@ class naming:  # noqa: N801 - like contextlib's own; a generator would take seve
 
 
 def check_class(value: object, cls: type) -> None:
-    """Reject an object of a subclass."""
+    """Reject an object whose class is a subclass of ``cls``, because it would arrive as a ``cls``."""
     if type(value) is not cls:
         raise TypeError(f"its subclass {type(value).__name__} would be lost; convert it, or use register_type")
 
 
 def json_cell(cell: Any) -> Any:
-    """Return a cell as plain data. A missing value becomes None, and a type that JSON lacks becomes text."""
+    """Return a cell, or a whole column, as plain data. Missing values become None, and types that JSON lacks text."""
     if type(cell).__name__ in ("NAType", "NaTType") or (isinstance(cell, float) and math.isnan(cell)):
         return None
     if cell is None or isinstance(cell, (int, float, str, bytes)):

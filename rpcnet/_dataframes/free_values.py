@@ -26,7 +26,11 @@ _LONGEST_ESCAPE = 6
 
 
 def free_values(value: Any) -> int:
-    """Return the number of values in an array or a container, minus ``VALUES_PER_BYTE`` for each byte that it takes."""
+    """Return how many values in an array or a container take no space.
+
+    That is the number of its values, minus ``VALUES_PER_BYTE`` for each byte that it takes. For ordinary data the
+    result is negative, which makes up for free values in other parts of the same frame. A Python object counts as -1.
+    """
     if value is None or isinstance(value, (str, int, float)):
         return -1
     if isinstance(value, (list, tuple, dict)):
@@ -40,16 +44,18 @@ def free_values(value: Any) -> int:
 
 def _in_array(array: Any) -> int:
     """Do the work of :func:`free_values` for an array of numpy, or a column or an index of pandas."""
-    if hasattr(type(array), "levels"):  # its tuples would repeat them
+    if hasattr(type(array), "levels"):  # This is a MultiIndex. Its tuples would repeat the labels, so count the codes.
         return free_values(list(array.codes))
     if hasattr(array.dtype, "pyarrow_dtype"):
         return free_values(pa.array(getattr(array, "array", array)))
     if isinstance(array.dtype, np.dtypes.ObjectDType) and array.size:
         return sum(map(free_values, np.asarray(array).flat)) - VALUES_PER_BYTE * int(array.size)
+    # An empty dimension counts as 1, because the shape (1000, 0) still becomes 1000 lists.
     return int(math.prod(length or 1 for length in array.shape) - VALUES_PER_BYTE * array.nbytes)
 
 
 def _arrow_values(array: Any) -> int:
+    """Return the number of values in an Arrow array, and in the arrays inside it."""
     return len(array) + sum(map(_arrow_values, arrays_in(array)))
 
 
@@ -62,7 +68,7 @@ def repeated_bytes(value: Any) -> int:
         return _arrow_bytes(value, is_repeated=False)
     if not getattr(value, "ndim", 0):
         return 0
-    if hasattr(type(value), "levels"):
+    if hasattr(type(value), "levels"):  # a MultiIndex
         return sum(map(_label_bytes, value.levels, value.codes))
     if hasattr(value.dtype, "categories"):
         return _label_bytes(value.dtype.categories, getattr(value, "array", value).codes)
@@ -74,11 +80,12 @@ def repeated_bytes(value: Any) -> int:
 def _label_bytes(labels: Any, codes: Any) -> int:
     """Return the size of the labels that codes stand for. A negative code is a missing value."""
     used, counts = np.unique(codes[codes >= 0], return_counts=True)
-    cells = json_cell([labels[at].as_py() for at in used] if isinstance(labels, pa.Array) else labels.take(used))
+    cells = json_cell([labels[code].as_py() for code in used] if isinstance(labels, pa.Array) else labels.take(used))
     return sum(map(operator.mul, map(_cell_bytes, cells), counts.tolist()))
 
 
 def _cell_bytes(cell: Any) -> int:
+    """Estimate the size of the JSON for one cell."""
     if isinstance(cell, dict):
         cell = [*cell, *cell.values()]
     if isinstance(cell, list):
@@ -87,7 +94,10 @@ def _cell_bytes(cell: Any) -> int:
 
 
 def _arrow_bytes(array: Any, *, is_repeated: bool) -> int:
-    """Return an upper bound of the repeated bytes. If the array is repeated itself, that is all of it."""
+    """Return an upper bound of the repeated bytes in an Arrow array.
+
+    ``is_repeated`` says that an outer array repeats the values of this array. Then all of its bytes count.
+    """
     kind = array.type
     inner = arrays_in(array)
     own = VALUE_BYTES * len(array) if is_repeated else 0
@@ -101,6 +111,7 @@ def _arrow_bytes(array: Any, *, is_repeated: bool) -> int:
         if not arrays_in(inner[0]):
             return own + _label_bytes(inner[0], positions)
     elif getattr(kind, "mode", "") == "dense" and len(array):
+        # One number holds both the offset in a member's array and the member, whose code has 8 bits.
         positions = np.asarray(array.offsets).astype(np.int64) << 8 | np.asarray(array.type_codes)
     # `times` is how often the most used inner value occurs.
     times = int(np.unique(positions, return_counts=True)[1].max(initial=1))

@@ -1,7 +1,10 @@
 """Decides which columns stay in the memory of the message in which they arrived.
 
-That saves a copy, but a column that the program keeps then keeps the whole message. So a column only stays if it is a
-large part of it. The mapped memory of a repeated argument does not count, because worker processes share it.
+A received column can be a view of the message, which saves a copy. But if the program keeps only that column, the whole
+message stays in memory. So a column is copied if it is only a small part of its message.
+
+An argument that repeats in many calls may arrive in a memory-mapped file instead. Worker processes share that memory,
+so keeping it costs nothing, and its columns are not copied.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ import numpy as np
 from rpcnet._util.mappings import file_of, side_by_side
 
 _MOST_KEPT = 8
-"""A column keeps at most this many times its own size."""
+"""A column may keep a message alive that is at most this many times as large as the column."""
 _LEAST_MESSAGE_BYTES = 64 << 10
 """In a shorter message, copies cost more than they free."""
 
@@ -31,7 +34,7 @@ def detached(array: Any) -> Any:
 
 
 def memory_bytes(buffer: Any) -> int:
-    """Return the size of the unshared memory that an array or a memoryview keeps."""
+    """Return how much memory an array or a memoryview keeps alive; 0 if that memory is a shared mapping."""
     owner = _owner(buffer)
     if isinstance(owner, mmap.mmap):
         return 0
@@ -67,7 +70,7 @@ def stacked(arrays: list[Any]) -> Any:
 
 
 def _rows(arrays: list[Any], memory: Any, start: int, step: int) -> Any:
-    """Return a view of some memory with a row for each array."""
+    """Return a view of ``memory`` with a row for each array. The rows begin at ``start``, ``step`` bytes apart."""
     first = arrays[0]
     return np.ndarray((len(arrays), len(first)), first.dtype, memory, start, (step, first.itemsize))
 

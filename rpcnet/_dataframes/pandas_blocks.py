@@ -3,8 +3,8 @@
 pandas keeps columns of one dtype together in blocks of two dimensions. Programs notice that: ``frame.values`` is only a
 view of a single block, and operations on rows or groups take time for each block.
 
-pandas has no public API that reads blocks. Each use of its internals here has a fallback, which is only slower, or
-joins all columns of a dtype.
+pandas has no public API that reads blocks, so this file uses its internals. If they are missing, each function has a
+fallback, which is either slower, or puts all columns of a dtype into one block.
 """
 
 from __future__ import annotations
@@ -42,11 +42,16 @@ def column_dtypes(frame: Any) -> Any:
 
 
 def block_numbers(frame: Any, dtypes: Any) -> list[int] | None:
-    """Return the number of each column's block, from the left; None if the receiver should join them by dtype."""
+    """Return the number of each column's block, with the blocks numbered from the left.
+
+    The result is None if the receiver should make one block for each dtype: because the frame has just those blocks,
+    because it has too many, or because its blocks cannot be read.
+    """
     try:
         blocks = frame._mgr.blknos.tolist()  # noqa: SLF001 - no public API has the blocks
     except AttributeError:
         return None
+    # The dtype of each block that is an ndarray.
     plain = {block: dtype for block, dtype in zip(blocks, dtypes, strict=True) if isinstance(dtype, np.dtype)}
     if len(plain) > MAX_BLOCKS or len(set(plain.values())) == len(plain):
         return None
@@ -55,7 +60,10 @@ def block_numbers(frame: Any, dtypes: Any) -> list[int] | None:
 
 
 def frame_of(columns: list[Any], numbers: list[Any] | None, index: Any, labels: Any) -> Any:
-    """Return a frame. The caller must check the lengths of the columns, which pandas does not do here."""
+    """Return a frame with the blocks that ``numbers`` from :func:`block_numbers` describe.
+
+    The caller must check the lengths of the columns, which pandas does not do here.
+    """
     if numbers is None:
         numbers = [0] * len(columns)
     elif len(numbers) != len(columns) or not all(type(block) is int and 0 <= block < MAX_BLOCKS for block in numbers):
@@ -81,4 +89,5 @@ def _in_supported_unit(column: Any) -> Any:
 
 
 def _block(columns: list[Any]) -> Any:
+    """Return the values of one block. An array of pandas, such as a categorical one, is a block by itself."""
     return stacked(columns) if type(columns[0]) is np.ndarray else columns[0]

@@ -1,17 +1,24 @@
 """Converts the columns, axes and cells of pandas to plain data (*packs* them), and back.
 
 A column of plain numbers is packed as its ndarray. Any other column, axis or special cell becomes a list that starts
-with a word for its kind, such as ``["masked", numbers, mask]``. docs/reference/frames.md has the whole grammar. An
-*axis* is the index of the rows or of the columns, and a *level* is a level of a MultiIndex, or a list of categories.
+with a word for its kind. For example, the ``Int64`` column ``[7, <NA>]`` becomes ``["masked", [7, 0], [False, True]]``,
+with two ndarrays. docs/reference/frames.md has the whole grammar, and ``pandas_frames.py`` puts the parts together.
+
+An *axis* is the index of the rows or of the columns, and its values are *labels*. A *level* is a list of distinct
+labels, to which *codes* refer by position: a level of a MultiIndex, or the categories of a categorical column. A *cell*
+is a single Python object. In the functions that unpack, ``sent`` is packed data that has not been checked yet.
 
 The rules of this file:
 
-* Whatever is packed arrives equal. The sender rejects everything else.
-* The sender's errors quote labels and types, but no cells, because the caller may read why a result is rejected.
+* Whatever is packed arrives equal. The sender rejects every value for which that would not hold.
+* The sender's errors quote labels and types, but no cells. If a handler's result is rejected, the caller gets that
+  error, and must not learn the data from it.
 * The data comes from a peer. So classes and dtypes are chosen here, and never looked up by a name in the data. pandas'
   own Arrow metadata is not read either.
-* Unpacking takes memory in proportion to the message. Ranges and Arrow's nulls take no space, and are not expanded.
-* A peer can choose numbers whose hashes collide, so only text and short containers are ever hashed.
+* Unpacking takes memory in proportion to the message. A range or an Arrow column of nulls may have any length without
+  taking space, so nothing here expands them.
+* A peer can choose numbers whose hashes collide, which makes building a hash table take quadratic time. So only text,
+  whose hashes Python randomizes, and short containers are ever hashed.
 """
 
 from __future__ import annotations
@@ -45,14 +52,17 @@ from .memory import detached
 MAX_CELL_DEPTH = 32
 _MAX_INTEGER_BITS = 8192
 _SAMPLE = 1000
+"""How many rows of text are examined to guess whether a column has repetitions."""
 _YEAR_NANOSECONDS = 366 * 86_400 * 10**9
 _FREQUENCY = re.compile(r"-?[0-9]{0,18}[A-Za-z]{1,4}(-[A-Z0-9]{1,4}){0,4}")
+"""The names of frequencies that are passed to pandas, such as ``15min`` or ``W-MON``."""
 _OFFSET = re.compile(r"UTC|[-+][0-9]{2}:[0-9]{2}")
 _PYTZ_YEARS = dt.datetime.fromisoformat("1901-12-14"), dt.datetime.fromisoformat("2037-12-31")
 """The range in which pytz knows the changes of a zone's offset."""
 _LAST_ODD_OFFSET = dt.datetime.fromisoformat("1972-01-08")
 """Since then, the offsets of all zones are whole minutes."""
 _MASKED = {"b": pd.arrays.BooleanArray, "f": pd.arrays.FloatingArray, **dict.fromkeys("iu", pd.arrays.IntegerArray)}
+"""pandas' arrays that have a mask for missing values, by the ``dtype.kind`` of their numbers."""
 _MISSING = (None, np.nan, pd.NA, pd.NaT)
 _CONTAINERS = {"list": list, "tuple": tuple, "set": set, "frozenset": frozenset}
 _FROM_TEXT: dict[str, Any] = {
@@ -64,7 +74,7 @@ _FROM_TEXT: dict[str, Any] = {
 
 
 def is_numeric(dtype: Any) -> bool:
-    """Return whether the columns of a dtype are sent as they are."""
+    """Return whether a dtype is one of numpy's dtypes for numbers or times, whose columns are sent as they are."""
     return isinstance(dtype, np.dtype) and name_of(dtype).partition("[")[0] in ELEMENTS
 
 
@@ -72,7 +82,7 @@ def is_numeric(dtype: Any) -> bool:
 
 
 def pack_column(values: Any, depth: int = MAX_CELL_DEPTH) -> Any:
-    """Pack the values of a series, an index or an array of one dimension."""
+    """Pack the values of a series, an index or a flat array. ``depth`` is how deep its cells may still nest."""
     dtype = values.dtype
     if is_numeric(dtype):
         return np.asarray(values)
@@ -114,7 +124,7 @@ def unpack_values(sent: Any) -> Any:
 
 
 def unpack_column(sent: Any) -> Any:
-    """Return an ndarray or an array of pandas."""
+    """Return the ndarray or the array of pandas that :func:`pack_column` has packed."""
     match sent:
         case np.ndarray():
             return _vector(sent, "biufcmM")
@@ -142,7 +152,10 @@ def unpack_column(sent: Any) -> Any:
 
 
 def _vector(sent: Any, kinds: str) -> Any:
-    """Check that received data is a flat array of one of these dtype kinds, and copy it if it is a small part."""
+    """Check that received data is a flat array whose ``dtype.kind`` is one of the letters in ``kinds``, and return it.
+
+    An array that is only a small part of its message is copied, so that it does not keep the whole message alive.
+    """
     return detached(_checked_vector(sent, kinds))
 
 
@@ -157,7 +170,10 @@ def _masked(data: Any, mask: Any) -> Any:
 
 
 def _categorical_dtype(labels: Any, *, ordered: bool) -> Any:
-    """Return the dtype for distinct labels. Its constructor would hash them, so it is only the fallback."""
+    """Return the categorical dtype for labels that are known to be distinct, without hashing them.
+
+    The public constructor would hash the labels, so it is only used if pandas lacks its private fast path.
+    """
     if labels.hasnans:
         raise ValueError("a category is missing")
     getattr(labels, "_cache", {})["is_unique"] = True  # Otherwise pandas 2.2 would hash the labels anyway.
@@ -165,7 +181,7 @@ def _categorical_dtype(labels: Any, *, ordered: bool) -> Any:
 
 
 def _codes(sent: Any, labels: Any) -> Any:
-    """Check and return the codes, which are positions in ``labels`` or -1. pandas does not check their bounds."""
+    """Check and return codes: positions in ``labels``, or -1 for a missing value. pandas does not check them."""
     codes = _vector(sent, "i")
     if len(codes) and not -1 <= codes.min() <= codes.max() < len(labels):
         raise ValueError("a code has no label")
@@ -173,6 +189,7 @@ def _codes(sent: Any, labels: Any) -> Any:
 
 
 def _ends(sent: Any) -> Any:
+    """Unpack the left or the right ends of a column of intervals."""
     ends = unpack_column(sent)
     if ends.dtype.kind not in "iufmM":
         raise ValueError("the ends of intervals must be numbers or times")
@@ -180,7 +197,7 @@ def _ends(sent: Any) -> Any:
 
 
 def _pack_objects(cells: Any, depth: int) -> list[Any]:
-    """Pack a column of objects: text or dates as arrays, and anything else cell by cell.
+    """Pack a column of objects. A column of only strings or only dates becomes arrays; others go cell by cell.
 
     The arrays can only represent one kind of missing value, such as None or NaN.
     """
@@ -198,6 +215,7 @@ def _pack_objects(cells: Any, depth: int) -> list[Any]:
 
 
 def _missing(sent: Any) -> Any:
+    """Unpack the object that a column uses for its missing values."""
     missing = unpack_cell(sent)
     if not any(missing is known for known in _MISSING):
         raise ValueError("its missing value is malformed")
@@ -205,7 +223,9 @@ def _missing(sent: Any) -> Any:
 
 
 def _dates(missing: Any, days: Any, mask: Any) -> Any:
+    """Return a column of ``date`` objects. ``days`` has the ordinals for the rows that ``mask`` does not mark."""
     cells = np.full(len(mask), np.array(missing, object))
+    # Each distinct date is created only once.
     distinct, positions = np.unique(days, return_inverse=True)
     cells[~mask] = np.fromiter(map(dt.date.fromordinal, distinct), object, len(distinct))[positions]
     return cells
@@ -219,11 +239,12 @@ def _pack_text(text: Any) -> list[Any]:
     if text.null_count:
         mask = np.asarray(text.is_null())
         text = text.fill_null("")
+    # Arrow has all text in one buffer, and a 64-bit offset for each boundary. Lengths are sent, as they are smaller.
     _, offsets, data = text.buffers()
-    ends = np.frombuffer(offsets, np.int64, len(text) + 1, 8 * text.offset) if len(text) else np.zeros(1, np.int64)
-    lengths = ends[1:] - ends[:-1]
-    smallest = np.min_scalar_type(lengths.max(initial=0))
-    return [lengths.astype(smallest), np.frombuffer(data or b"", np.uint8)[ends[0] : ends[-1]], mask]
+    bounds = np.frombuffer(offsets, np.int64, len(text) + 1, 8 * text.offset) if len(text) else np.zeros(1, np.int64)
+    lengths = bounds[1:] - bounds[:-1]
+    smallest_dtype = np.min_scalar_type(lengths.max(initial=0))
+    return [lengths.astype(smallest_dtype), np.frombuffer(data or b"", np.uint8)[bounds[0] : bounds[-1]], mask]
 
 
 def _unpack_text(lengths: Any, data: Any, mask: Any) -> Any:
@@ -238,6 +259,7 @@ def _unpack_text(lengths: Any, data: Any, mask: Any) -> Any:
 
 
 def _text_column(text: Any, storage: str, missing: Any) -> Any:
+    """Convert Arrow strings to the kind of column that was sent: of objects, or with a ``StringDtype``."""
     if storage == "object":
         return _text_objects(text, missing)
     dtype = _text_dtype(storage, has_na=missing is pd.NA)
@@ -248,15 +270,17 @@ def _text_column(text: Any, storage: str, missing: Any) -> Any:
 
 @functools.cache
 def _text_dtype(storage: str, *, has_na: bool) -> Any:
+    """Return the dtype for text whose missing value is ``pd.NA`` (called "string"), or else NaN (called "str")."""
     if has_na:
         return pd.StringDtype(storage)
-    is_old = pd.__version__.startswith("2.2.")  # which has the dtype "str" under another name
+    is_old = pd.__version__.startswith("2.2.")  # This version has the dtype "str" under another name.
     return pd.StringDtype("pyarrow_numpy") if is_old else pd.StringDtype(storage, np.nan)
 
 
 def _text_objects(text: Any, missing: Any) -> Any:
-    """Return Arrow strings as Python objects. If a sample has repetitions, equal rows share one object."""
+    """Return Arrow strings as Python objects. If the column has repetitions, equal rows share one object."""
     cells = np.asarray(text)
+    # Sharing saves memory, but takes time. So first look at the start, and at rows that are spread over the column.
     samples = cells[:_SAMPLE], cells[:: len(cells) // _SAMPLE + 1]
     if any(len(set(sample)) < 0.99 * len(sample) for sample in samples):
         seen: dict[str, str] = {}  # pyarrow could find the repetitions too, but a peer can make its hashes collide.
@@ -268,6 +292,7 @@ def _text_objects(text: Any, missing: Any) -> Any:
 
 
 def _pack_zone(zone: Any) -> list[Any] | None:
+    """Pack a time zone as its library and its name, or as a fixed offset in seconds."""
     if zone is None:
         return None
     if (key := key_of(zone)) is not None:
@@ -276,7 +301,7 @@ def _pack_zone(zone: Any) -> list[Any] | None:
         return ["pytz", zone.zone]
     offset = zone.utcoffset(None)
     sent = ["offset", int(offset.total_seconds()) if offset else 0]
-    # UTC has many classes, which pandas does not all treat as equal.
+    # The offset will do if pandas takes it for the same zone. UTC always does, although pandas tells its classes apart.
     if offset == dt.timedelta(0) or pd.DatetimeTZDtype(tz=_unpack_zone(sent)) == pd.DatetimeTZDtype(tz=zone):
         return sent
     raise TypeError(f"the time zone {type(zone).__name__} is not supported; use tz_convert() with the name of a zone")
@@ -295,6 +320,7 @@ def _unpack_zone(sent: Any) -> Any:
 
 @functools.cache
 def _pytz() -> Any:
+    """Return the module ``pytz``; None if it is not installed."""
     try:
         return importlib.import_module("pytz")
     except ImportError:
@@ -302,9 +328,10 @@ def _pytz() -> Any:
 
 
 def _zoned(instants: Any, sent: Any) -> Any:
-    """Return a Timestamp or an array of them in a zone, given their clock times in UTC."""
+    """Return a Timestamp or an array of them in the packed zone ``sent``, given their clock times in UTC."""
     zone = _unpack_zone(sent)
     zoned = instants.tz_localize(dt.UTC).tz_convert(zone)
+    # If this machine lacks pytz, a ZoneInfo stands in for the sender's zone. They may disagree, unless it is fixed.
     if isinstance(zone, zoneinfo.ZoneInfo) and sent[0] == "pytz" and zone.utcoffset(None) is None:
         _check_pytz_agrees(pd.DatetimeIndex([instants] if isinstance(instants, pd.Timestamp) else instants), zone)
     return zoned
@@ -313,6 +340,7 @@ def _zoned(instants: Any, sent: Any) -> Any:
 def _check_pytz_agrees(instants: Any, zone: zoneinfo.ZoneInfo) -> None:
     """Reject times that pytz shows differently: it knows no change outside its years, and rounds offsets to minutes."""
     first, last = _PYTZ_YEARS
+    # Between 1972 and pytz's last year, the two libraries always agree. After that year, pytz keeps the last offset.
     instants = instants[(instants < _LAST_ODD_OFFSET) | (instants > last)]
     offsets = instants.tz_localize(dt.UTC).tz_convert(zone).tz_localize(None) - instants
     is_wrong = (instants < first) | (offsets.total_seconds() % 60 != 0)
@@ -325,14 +353,15 @@ def _check_pytz_agrees(instants: Any, zone: zoneinfo.ZoneInfo) -> None:
 
 
 def _with_known_zones(table: Any) -> Any:
-    """Check the time zones of a column: pandas would open a file that one of them names."""
+    """Return a table after checking that the time zones in its column exist. pandas would open any file so named."""
     for field in fields_in(table.field(0)):
         if (key := getattr(field.type, "tz", None)) and not _OFFSET.fullmatch(key):
-            _unpack_zone(["zoneinfo", key])
+            _unpack_zone(["zoneinfo", key])  # This raises for an unknown zone.
     return table
 
 
 def _pack_frequency(labels: Any) -> str | None:
+    """Return the name of the frequency of an index of times; None if it has none."""
     if not isinstance(labels, (pd.DatetimeIndex, pd.TimedeltaIndex)) or labels.freq is None:
         return None
     name: str = labels.freqstr
@@ -346,7 +375,9 @@ def _set_frequency(labels: Any, name: str) -> None:
     if not isinstance(labels, (pd.DatetimeIndex, pd.TimedeltaIndex)) or not _FREQUENCY.fullmatch(name):
         raise ValueError("its frequency is malformed")
     offset = to_offset(name)
-    if len(labels):  # If the ends are too far apart, a later shift() would create every label between them.
+    if len(labels):
+        # If the first and last label are too far apart, a later shift() would create every label between them.
+        # A calendar frequency, such as a month, has no fixed length. A year is an upper bound for its unit.
         step = offset.nanos if isinstance(offset, (pd.offsets.Tick, pd.offsets.Day)) else offset.n * _YEAR_NANOSECONDS
         span = (int(labels.asi8[-1]) - int(labels.asi8[0])) * pd.Timedelta(1, labels.unit).value
         if abs(span) > 2 * len(labels) * abs(step):
@@ -379,6 +410,7 @@ def _is_text_subclass(kind: type) -> bool:
 
 
 def _plain_labels(labels: Any) -> Any:
+    """Apply :func:`plain_label` to each label of an index. If no label changes, return the same index."""
     if type(labels) is not pd.Index or not isinstance(labels.dtype, np.dtypes.ObjectDType):
         return labels
     cells = np.asarray(labels)
@@ -393,20 +425,20 @@ def _pack_index(labels: Any) -> list[Any]:
     if type(labels) is pd.MultiIndex:
         levels = list(map(_pack_level, labels.levels))
         return ["levels", pack_cell(list(map(plain_label, labels.names))), levels, list(map(np.asarray, labels.codes))]
-    if type(labels) is not getattr(pd, type(labels).__name__, None):
+    if type(labels) is not getattr(pd, type(labels).__name__, None):  # The class is not one of pandas' own.
         raise TypeError(f"a {type(labels).__name__} is not supported")
     return ["labels", pack_cell(plain_label(labels.name)), pack_column(labels), _pack_frequency(labels)]
 
 
 def unpack_axis(sent: Any) -> Any:
-    """Return an index. If it is a range, the caller must check its length."""
+    """Return the index that :func:`pack_axis` has packed. A range may have any length, which the caller must check."""
     match sent:
         case ["range", name, int(start), int(stop), int(step)]:
             return pd.RangeIndex.from_range(range(start, stop, step), name=unpack_cell(name))
         case ["levels", ["list", *names], list(axes), list(codes)]:
             levels = list(map(_unpack_level, axes))
             codes = list(itertools.starmap(_codes, zip(codes, levels, strict=True)))
-            if len(set(map(len, codes))) == 1:
+            if len(set(map(len, codes))) == 1:  # Each level must have a code for each row.
                 return pd.MultiIndex(levels, codes, names=list(map(unpack_cell, names)), verify_integrity=False)
         case ["labels", name, column, None | str() as frequency]:
             values = unpack_column(column)
@@ -419,14 +451,19 @@ def unpack_axis(sent: Any) -> Any:
 
 
 def _pack_level(labels: Any) -> list[Any]:
-    """Pack categories, or a level of a MultiIndex. pandas expands a range there, so it is sent with its labels."""
+    """Pack categories, or a level of a MultiIndex.
+
+    pandas expands a range in these places. So a range is sent with all its labels, which makes the size of the message
+    limit the receiver's memory.
+    """
     _check_level(labels)
     if labels.dtype == object and labels.inferred_type != "string":
-        _are_distinct(labels)  # raises if the receiver could not tell
+        _are_distinct(labels)  # This raises if the receiver would be unable to check the labels.
     return [*_pack_index(labels), np.asarray(labels)] if type(labels) is pd.RangeIndex else _pack_index(labels)
 
 
 def _unpack_level(sent: Any) -> Any:
+    """Return the labels that ``_pack_level`` has packed, after checking that they are distinct."""
     match sent:
         case ["range", *_, values] if len(labels := unpack_axis(sent[:-1])) == len(_vector(values, "i")):
             return labels
@@ -436,8 +473,9 @@ def _unpack_level(sent: Any) -> Any:
 
 
 def _check_level(labels: Any) -> Any:
-    """Reject labels that could be far larger than their encoding when they are compared."""
+    """Return the labels of a level, unless comparing them could take far more memory than their encoding has."""
     kind = getattr(labels.dtype, "pyarrow_dtype", None)
+    # The last condition finds labels that take less than one bit each, as Arrow's nulls do.
     if kind is not None and (
         pa.types.is_nested(kind) or pa.types.is_dictionary(kind) or len(labels) > 8 * labels.array.nbytes + 1
     ):
@@ -448,15 +486,16 @@ def _check_level(labels: Any) -> Any:
 
 
 def _are_distinct(labels: Any) -> bool:
-    """Return whether no label repeats. Many labels that are not text are sorted, because hashing them is not safe."""
+    """Return whether no label repeats. Raises ``TypeError`` or ``ValueError`` if that cannot be checked safely."""
     if isinstance(labels, pd.CategoricalIndex):
         labels = pd.Index(labels.codes)
     if labels.dtype == object:
-        hash(tuple(labels.to_numpy()))  # rejects arrays, whose comparison broadcasts
+        hash(tuple(labels.to_numpy()))  # This rejects labels that are arrays, whose comparison would broadcast.
         if labels.inferred_type != "string":
             labels = pd.Index(_comparable(labels), dtype=object, tupleize_cols=False)
     if len(labels) <= MAX_HASHED or labels.inferred_type == "string":
         return bool(labels.is_unique)
+    # `is_unique` would hash the labels, which is not safe for so many. Sort them, and compare neighbours instead.
     with contextlib.suppress(TypeError):
         ordered = labels.dropna().sort_values()
         return not (ordered[1:] == ordered[:-1]).any()
@@ -467,7 +506,10 @@ def _are_distinct(labels: Any) -> bool:
 
 
 def pack_cell(cell: Any, depth: int = MAX_CELL_DEPTH) -> Any:
-    """Pack a label, a name, ``attrs``, or a value in a column of objects."""
+    """Pack one object: a label, a name, the ``attrs`` of a frame, or a value in a column of objects.
+
+    ``depth`` is how many more levels of containers the object may have.
+    """
     kind = type(cell)
     if kind is str:
         cell.encode()  # This raises for a lone surrogate. If the codec found it later, it could not name the column.
@@ -481,20 +523,23 @@ def pack_cell(cell: Any, depth: int = MAX_CELL_DEPTH) -> Any:
         return ["dict", *(pack_cell(inner, depth - 1) for key in _hashable(cell) for inner in (key, cell[key]))]
     if kind in (list, tuple):
         return [kind.__name__, *(pack_cell(inner, depth - 1) for inner in cell)]
-    if kind in (set, frozenset):
+    if kind in (set, frozenset):  # The elements are sorted, so that equal sets are packed alike.
         return [kind.__name__, *sorted((pack_cell(inner, depth - 1) for inner in _hashable(cell)), key=repr)]
     if isinstance(cell, ExtensionArray) or (kind is np.ndarray and cell.ndim == 1 and cell.dtype == object):
+        # A column in a cell adds three levels of lists to the packed data.
         return ["column" if kind is np.ndarray else "array", pack_column(cell, depth - 3)]
     if kind is np.ndarray or isinstance(cell, np.generic):
         array = np.asarray(cell)
         pack_array(array)  # This raises for an array that cannot be sent, while the column can still be named.
         return cell if kind is np.ndarray else ["numpy", array]
     if isinstance(cell, (np.dtype, ExtensionDtype)):
+        # A dtype is sent as an empty column of that dtype.
         return ["dtype", pack_column(np.empty(0, cell) if isinstance(cell, np.dtype) else pd.array([], cell))]
     return _pack_scalar(cell)
 
 
 def _pack_scalar(cell: Any) -> list[Any]:
+    """Pack a missing value, a time, a duration, a period or an interval. Raise ``TypeError`` for anything else."""
     kind = type(cell)
     if cell is pd.NA or cell is pd.NaT:
         return ["NA" if cell is pd.NA else "NaT"]
@@ -519,9 +564,10 @@ def _pack_scalar(cell: Any) -> list[Any]:
 def unpack_cell(sent: Any) -> Any:
     """Return the value that :func:`pack_cell` has packed."""
     if type(sent) is not list:
-        return np.nan if type(sent) is float and math.isnan(sent) else sent  # containers compare NaN by identity
+        # Containers only find a NaN equal to the same object, so every NaN becomes the one object np.nan.
+        return np.nan if type(sent) is float and math.isnan(sent) else sent
     match sent:
-        case ["dict", *items]:
+        case ["dict", *items]:  # Keys and values alternate.
             cells = list(map(unpack_cell, items))
             return dict(zip(_hashable(cells[::2]), cells[1::2], strict=True))
         case [str(name), *items] if name in _CONTAINERS:
@@ -531,6 +577,7 @@ def unpack_cell(sent: Any) -> Any:
             return unpack_column(column)
         case ["array", column]:
             values = unpack_column(column)
+            # pandas' arrays of times and durations are packed as plain ndarrays, and must be wrapped again.
             return pd.array(_vector(values, "mM"), copy=False) if type(values) is np.ndarray else values
         case ["dtype", column]:
             return unpack_column(column).dtype
@@ -561,8 +608,8 @@ def _unpack_scalar(sent: list[Any]) -> Any:
 
 
 def _in_zone(fixed: Any, zone: Any, fold: int) -> Any:
-    """Give a datetime or a time its zone, if that changes neither its clock time nor its offset."""
-    if type(fixed) is dt.datetime and hasattr(zone, "localize"):  # pytz has an object for each offset
+    """Replace the fixed offset of a datetime or a time by its zone, if the zone has that offset at that clock time."""
+    if type(fixed) is dt.datetime and hasattr(zone, "localize"):  # pytz has a separate tzinfo for each offset.
         zone = fixed.astimezone(zone).tzinfo
     zoned = fixed.replace(tzinfo=zone, fold=fold)
     if zoned.utcoffset() != fixed.utcoffset():
@@ -574,14 +621,14 @@ def _hashable(keys: Any) -> Any:
     """Return the keys of a dict or the elements of a set, or raise ``ValueError`` if hashing them could take long."""
     if len(keys) > MAX_HASHED and set(map(type, keys)) != {str}:
         raise ValueError(f"a set or dict with more than {MAX_HASHED} keys must only have text as keys")
-    _comparable(keys)
+    _comparable(keys)  # This raises for keys that are slow to compare.
     return keys
 
 
 def _comparable(keys: Any) -> list[Any]:
     """Reject keys that are slow to compare, and return the keys with builtins in place of numpy's scalars.
 
-    Comparing such a scalar with a tuple would turn the tuple into an array.
+    The scalars are replaced because comparing one with a tuple would turn the tuple into an array.
     """
     members = 0
 

@@ -3,6 +3,10 @@
 ``_types/custom_types.py`` uses ``TYPES``, at the end of this file. Each typed dict has two forms. Programs send the
 exact form, a tuple under the key ``pandas`` or ``pandas_series``, whose columns and axes ``pandas_columns.py`` packs.
 JSON has a readable form with ``columns``, ``index`` and ``data``, which loses the dtypes. Decoding accepts both.
+
+In the exact form, a frame is ``(attrs, index, labels of the columns, values)``. The values are a list of packed
+columns, or one ndarray of two dimensions if all columns have the same numeric dtype. A series has its name in place of
+the labels. A *free value* takes no space in a message, as a null does in Arrow; see ``free_values.py``.
 """
 
 import contextlib
@@ -91,6 +95,7 @@ def _unpack_head(attributes: Any, index: Any) -> tuple[Any, Any]:
 
 
 def _check_shape(rows: int, columns: int) -> None:
+    """Limit the size of a frame that is sent column by column."""
     if columns > MAX_FIELDS:
         raise ValueError(f"with more than {MAX_FIELDS} columns, it must have rows, and one dtype of numbers")
     if rows > FREE_VALUES and not columns:
@@ -98,9 +103,10 @@ def _check_shape(rows: int, columns: int) -> None:
 
 
 def _check_free_values(columns: list[Any]) -> None:
-    """Apply the limit of one Arrow table to all columns together."""
+    """Limit the free values of all columns together. Each Arrow column is a table, which has this limit by itself."""
     arrow = [column for column in columns if isinstance(column.dtype, pd.ArrowDtype)]
-    if arrow and free_values(arrow) > FREE_VALUES and free_values(columns) > FREE_VALUES:  # the first is quicker
+    # Only Arrow columns have free values, and other columns lower the count. So the quick first count usually decides.
+    if arrow and free_values(arrow) > FREE_VALUES and free_values(columns) > FREE_VALUES:
         raise ValueError(f"at most {FREE_VALUES} values of all its columns may take no space")
 
 
@@ -109,23 +115,27 @@ def _encode_frame(frame: Any) -> PandasFrame:
     with naming("the labels of the columns"):
         labels = pack_axis(frame.columns)
     dtypes = column_dtypes(frame)
-    numbers = block_numbers(frame, dtypes)
-    is_one_block = numbers is None or len(dtypes) > MAX_BLOCKS
-    if is_one_block and len(frame) and len(dtypes) > 1 and _has_one_numeric_dtype(dtypes):
-        values = frame.to_numpy()  # the codec would copy a slice row by row, which makes its columns slow
+    numbers = block_numbers(frame, dtypes)  # These say which columns pandas stores together; see pandas_blocks.py.
+    may_be_one_block = numbers is None or len(dtypes) > MAX_BLOCKS
+    if may_be_one_block and len(frame) and len(dtypes) > 1 and _has_one_numeric_dtype(dtypes):
+        # Send a single array. The codec would copy a slice row by row, which makes its columns slow to use, so a slice
+        # is copied column by column here.
+        values = frame.to_numpy()
         return {"pandas": (*head, labels, values if values.flags.forc else np.asfortranarray(values))}
     _check_shape(*frame.shape)
     columns = column_arrays(frame)
     sent: PandasFrame = {"pandas": (*head, labels, _each_column(pack_column, columns, frame.columns))}
     _check_free_values(columns)
     if numbers is not None:
-        sent["columns"] = numbers  # 0.5.0 ignores this field here, and a new one would change the contract
+        # The numbers borrow a field of the JSON form, because a new field would change the contract. Release 0.5.0
+        # ignores this field in the exact form.
+        sent["columns"] = numbers
     return sent
 
 
 def _has_one_numeric_dtype(dtypes: Any) -> bool:
     # The hash of a categorical dtype is slow, and fails for some categories.
-    return is_numeric(dtypes[0]) and all(isinstance(one, np.dtype) for one in dtypes) and len(set(dtypes)) == 1
+    return is_numeric(dtypes[0]) and all(isinstance(dtype, np.dtype) for dtype in dtypes) and len(set(dtypes)) == 1
 
 
 def _decode_frame(sent: PandasFrame) -> Any:
@@ -141,23 +151,28 @@ def _decode_frame(sent: PandasFrame) -> Any:
         frame = _frame(_each_column(unpack_values, values, labels), sent.get("columns"), index, labels)
     elif isinstance(values, list) or not values.size or not is_numeric(values.dtype) or values.ndim != 2:
         raise ValueError("its values do not match its labels")
-    else:
+    else:  # The values are a single array.
         frame = pd.DataFrame(detached(values), index, labels, copy=False)
     frame.attrs = attributes
     return frame
 
 
 def _each_column(convert: Callable[[Any], Any], columns: list[Any], labels: Any) -> list[Any]:
+    """Convert each column, and name the column in the error if that fails."""
     converted: list[Any] = []
+    # `naming` would need the text of every label in advance, and a long label may repeat without taking space.
     try:
         converted.extend(map(convert, columns))
-    except Exception as error:  # noqa: BLE001 - not `naming`, because a long label may repeat without taking space
+    except Exception as error:  # noqa: BLE001 - pandas and pyarrow raise many kinds
         raise ValueError(f"column {_shown(labels, len(converted))}: {error}") from None
     return converted
 
 
 def _shown(labels: Any, position: int) -> str:
-    """Return a peer's label if it is simple, or else its position: Arrow's values can be far larger as text."""
+    """Return the text that names a column in an error: its label if that is simple, or else its position.
+
+    The labels may come from a peer, and a nested Arrow value can be far larger as text than in the message.
+    """
     kind = getattr(getattr(labels, "dtype", None), "pyarrow_dtype", None)
     if kind is None or pa.types.is_string(kind):
         label = labels[position]
@@ -167,6 +182,7 @@ def _shown(labels: Any, position: int) -> str:
 
 
 def _frame(columns: list[Any], numbers: list[Any] | None, index: Any, labels: Any) -> Any:
+    """Check unpacked columns, and put them into a frame. ``numbers`` are the numbers of their blocks, if known."""
     _check_free_values(columns)
     for column in columns:
         _check_length(column, index)
@@ -180,6 +196,7 @@ def _check_length(values: Any, index: Any) -> None:
 
 def _series(values: Any, index: Any, name: Any = None) -> Any:
     _check_length(values, index)
+    # Without the explicit dtype, pandas would infer another one for a column of objects.
     series = pd.Series(values, dtype=object if values.dtype == object else None, name=name, copy=False)
     series.index = index
     return series
@@ -210,7 +227,10 @@ def _count_objects(value: Any) -> int:
 
 
 def _least_bytes(value: Any) -> int:
-    """Return the length of the text in the columns whose rows can share it."""
+    """Return a lower bound for the encoded size of a frame or a series, from the length of its text.
+
+    Many rows can share one string in memory, but each row is sent in full. So a small frame can have a huge encoding.
+    """
     dtypes = column_dtypes(value) if value.ndim == 2 else [value.dtype]
     columns = [] if isinstance(value.index, (pd.RangeIndex, pd.MultiIndex)) else [value.index]
     if not all(isinstance(dtype, np.dtype) and dtype.kind != "O" for dtype in dtypes):
@@ -219,8 +239,9 @@ def _least_bytes(value: Any) -> int:
 
 
 def _text_bytes(column: Any) -> int:
+    """Return the total length of the values in a column whose rows can share their text; 0 for other columns."""
     dtype = column.dtype
-    with contextlib.suppress(Exception):  # encoding reports what is wrong
+    with contextlib.suppress(Exception):  # If the column is invalid, encoding it reports that.
         if isinstance(dtype, pd.ArrowDtype):
             return viewed_bytes(pa.array(getattr(column, "array", column)))
         if isinstance(dtype, np.dtypes.ObjectDType) or getattr(dtype, "storage", None) == "python":
@@ -244,16 +265,18 @@ def _series_json(series: Any) -> SeriesValues:
 
 
 def _json_column(cells: list[Any]) -> Any:
+    """Return the cells of a column from JSON as an array, with a dtype that holds them exactly."""
     kind = common_type(cells)
     if kind is object:
         return np.fromiter(cells, object, len(cells))
-    is_masked = kind in (int, bool) and None in cells  # pandas would round large ints to floats
+    is_masked = kind in (int, bool) and None in cells  # With NaN for None, pandas would round large ints to floats.
     return pd.array(cells, "Int64" if kind is int else "boolean") if is_masked else pd.Series(cells).values.copy()
 
 
 def _json_label(label: Any) -> Any:
+    """Return a label from JSON, in which a list stands for a tuple."""
     if not isinstance(label, list):
-        hash(label)
+        hash(label)  # This raises TypeError for a dict, which cannot be a label.
         return label
     return tuple(map(_json_label, label))
 

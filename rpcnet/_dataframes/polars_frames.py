@@ -30,12 +30,14 @@ from .memory import is_small_part, memory_bytes
 
 _KINDS = "null boolean integer floating decimal128 date32 time64 timestamp duration large_string large_binary"
 _IS_KNOWN = [getattr(pa.types, f"is_{kind}") for kind in (*_KINDS.split(), "large_list", "fixed_size_list", "struct")]
+"""The predicates for the Arrow types that Polars writes itself, apart from dictionaries."""
 _METADATA = re.compile(rb"_PL_(ENUM_VALUES|CATEGORICAL)[0-9]*")
+"""The keys that Polars writes into the metadata of a field."""
 _VERSION = tuple(map(int, pl.__version__.split(".")[:2]))
 _HAS_FLOAT16 = hasattr(pl, "Float16")
-"""Older versions read it as ``Float32``."""
+"""Versions of Polars without this type would silently read it as ``Float32``."""
 _FREE_IN_COPY = 100_000
-"""Polars takes over 100 bytes for each null that it copies into an ``Array``."""
+"""The most free values in a column that is copied. Polars takes over 100 bytes for each null in a copied ``Array``."""
 
 if _VERSION < (1, 35):  # in older ones, some frames change on their way to Arrow
     raise ImportError("Polars is older than 1.35")
@@ -72,6 +74,7 @@ class PolarsSeries(TypedDict, total=False):
 
 
 def _encode(frame: Any) -> memoryview:
+    """Return the Arrow stream for a frame."""
     if frame.height and not frame.width:
         raise ValueError("it has rows, but no columns")
     return encode_table(_naming_columns(_table, frame, frame.columns, lambda at: frame.to_series(at).to_frame()))
@@ -97,12 +100,14 @@ def _table(frame: Any) -> Any:
     dtypes = frame.dtypes
     table = None if any(isinstance(dtype, pl.Object) for dtype in dtypes) else _exported(frame)
     if table is None or _imported(table.slice(0, 0)).dtypes != dtypes:
-        shown = dtypes[0].base_type() if "Enum" in str(dtypes[0]) else dtypes[0]  # an enum shows its values
+        # The user only sees this error for a frame with one column. The full name of an enum would show its values.
+        shown = dtypes[0].base_type() if "Enum" in str(dtypes[0]) else dtypes[0]
         raise TypeError(f"the dtype {shown} is not supported; convert it with cast()")
     return table
 
 
 def _exported(frame: Any) -> Any:
+    """Return a frame as an Arrow table, working around the faults of older versions of Polars with nested columns."""
     if _VERSION >= (2, 2) or not any(dtype.is_nested() for dtype in frame.dtypes):
         return frame.rechunk().to_arrow()
     frame = pl.DataFrame({column.name: _copied(column) if column.dtype.is_nested() else column for column in frame})
@@ -121,12 +126,13 @@ def _copied(series: Any) -> Any:
 
 
 def _free_values(series: Any) -> int:
+    """Return the number of free values in a nested column, even if Polars exports it as an invalid array."""
     size = 0
     try:
         array = series.to_arrow()
         size = array.get_total_buffer_size()
         check_sizes(array)
-    except (ValueError, pa.ArrowException):  # looking inside it could abort the process
+    except (ValueError, pa.ArrowException):  # Looking inside the array could abort the process, so ask Polars.
         return sum(map(len, _levels(series))) - VALUES_PER_BYTE * max(size, int(series.estimated_size()))
     return free_values(array)
 
@@ -151,8 +157,8 @@ def _has_text(dtype: Any) -> bool:
 def _least_bytes(value: Any) -> int:
     """Return the size of all text and bytes in the rows. That can far exceed their memory, as after a join."""
     frame = value.to_frame() if isinstance(value, pl.Series) else value
-    columns = [frame.to_series(at) for at, dtype in enumerate(frame.dtypes) if _has_text(dtype)]
-    with contextlib.suppress(ValueError), naming("its text"):  # encoding reports what is wrong
+    columns = [frame.to_series(position) for position, dtype in enumerate(frame.dtypes) if _has_text(dtype)]
+    with contextlib.suppress(ValueError), naming("its text"):  # If a column is invalid, encoding it reports that.
         levels = [level for column in columns for level in _levels(column)]
         texts = [level.cast(pl.Binary) for level in levels if isinstance(level.dtype, (pl.String, pl.Binary))]
         return int(pl.concat(texts, rechunk=False).bin.size().cast(pl.UInt64).sum()) if texts else 0
@@ -160,6 +166,7 @@ def _least_bytes(value: Any) -> int:
 
 
 def _decode(stream: memoryview) -> Any:
+    """Return the frame in an Arrow stream from a peer. Its small columns are copied out of the message."""
     table = decode_table(stream).replace_schema_metadata()
     size = memory_bytes(stream)
     is_shared = size == 0  # The stream is a repeated argument, in memory that worker processes share.
@@ -177,7 +184,7 @@ def _decode(stream: memoryview) -> Any:
 
 def _detached(table: Any, message_bytes: int) -> Any:
     """Copy the small columns out of their message; see ``memory.py``."""
-    if not table.num_rows or not is_small_part(0, message_bytes):
+    if not table.num_rows or not is_small_part(0, message_bytes):  # In a short message, no column counts as small.
         return table
     columns = [
         pa.concat_arrays(column.chunks) if is_small_part(column.get_total_buffer_size(), message_bytes) else column
@@ -203,7 +210,8 @@ def _imported(table: Any) -> Any:
     names = table.column_names
     if "" not in names:
         return pl.from_arrow(table)
-    frame = pl.from_arrow(table.rename_columns(list(map(str, range(len(names))))))  # Polars would invent a name
+    # Polars would invent a name for a column without one. So import the columns under numbers, and then rename them.
+    frame = pl.from_arrow(table.rename_columns(list(map(str, range(len(names))))))
     frame.columns = names
     return frame
 
@@ -236,6 +244,7 @@ def _decode_series(sent: PolarsSeries) -> Any:
 
 
 def _from_json(cells: list[Any], name: str) -> Any:
+    """Return a series for the cells of a column from JSON."""
     with naming(f"column {name!r:.60}"):
         kind = common_type(cells)
         if kind is object and any(cell is not None for cell in cells):
@@ -253,7 +262,7 @@ def _spend_on(columns: Iterable[Any]) -> None:
                 array = _exported(series.to_frame()).column(0)
                 values += free_values(array)
                 repeated += repeated_bytes(array)
-        else:
+        else:  # A null is a free value. Any other value is counted as if it took one byte.
             values += len(series) * (1 if series.dtype == pl.Null else -VALUES_PER_BYTE)
     spend_on_json(values=values, repeated_bytes=repeated)
 

@@ -1,6 +1,7 @@
 """Lets annotations name the scalars of numpy and pandas, such as ``np.float32`` or ``pd.Timestamp``.
 
-Each is sent as the equal builtin, and the sender may also pass that builtin. ``_types/custom_types.py`` uses ``TYPES``.
+Each is sent as the equal builtin, such as ``float`` or ``datetime``, and the sender may also pass that builtin.
+``_types/custom_types.py`` uses ``TYPES``, at the end of this file.
 """
 
 from __future__ import annotations
@@ -31,22 +32,25 @@ def _number(cls: Any, value: Any) -> Any:
 
 
 def _builtin_number(cls: Any, value: Any) -> Any:
-    if isinstance(value, np.timedelta64):  # numpy counts it among the integers
+    """Return the builtin number to send for a value that is annotated with the numpy type ``cls``."""
+    if isinstance(value, np.timedelta64):  # numpy counts it among the integers.
         raise TypeError("it is a timedelta64, whose unit would be lost")
     plain = value.item() if isinstance(value, np.generic) else value
     if type(plain) is bool and cls is not np.bool_:
         raise TypeError("it is a bool")
-    _number(cls, plain)
+    _number(cls, plain)  # This raises if the receiver would reject the number.
     return plain
 
 
 def _number_type(cls: Any) -> CustomType:
+    """Return how a type of numpy is sent. ``accepted`` has the types that a sender may pass, by the builtin."""
     accepted = {bool: (bool,), int: (int, np.integer), float: (float, int, np.floating, np.integer)}
     builtin = type(cls(0).item())
     return CustomType(builtin, partial(_builtin_number, cls), partial(_number, cls), stands_for=accepted[builtin])
 
 
 def _builtin_time(value: Any) -> Any:
+    """Return the ``datetime`` or ``timedelta`` to send for a ``Timestamp`` or ``Timedelta``, if nothing is lost."""
     if value is sys.modules["pandas"].NaT:
         raise ValueError("it is NaT; send None, and allow that in the annotation")
     if getattr(value, "nanosecond", 0) or getattr(value, "nanoseconds", 0):
@@ -54,7 +58,7 @@ def _builtin_time(value: Any) -> Any:
     convert = getattr(value, "to_pydatetime", None) or getattr(value, "to_pytimedelta", None)
     try:
         return value if convert is None else convert()
-    except (ValueError, OverflowError):  # their messages quote the value
+    except (ValueError, OverflowError):  # Their messages are not passed on, because they quote the value.
         raise ValueError("it is outside the range of Python's datetime module; send a Series") from None
 
 

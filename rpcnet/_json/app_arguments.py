@@ -1,11 +1,12 @@
-"""Convert the ``name=value`` texts of ``rpcnet run`` to the arguments of a service class or a factory.
+"""Converts the ``name=value`` texts of ``rpcnet run`` to the arguments of a service class or a factory.
 
 The rules of this file:
 
 * A text becomes what a handler with the same annotation would get from ``rpcnet call``.
 * Only the annotations of the given arguments are read, so other parameters may have any type.
-* Without an annotation, the type of the default counts if the text matches it. Other texts are JSON, or else strings.
-* An error shows no value, whatever its type: a password may be a plain string, or a part of a URL.
+* If a parameter has no annotation, the type of its default is used, provided that the text matches that type. Any other
+  text is read as JSON, or else is a string.
+* An error never shows a value, whatever its type, because a password may be a plain string, or a part of a URL.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ _BOOLEANS = {"true": True, "yes": True, "on": True, "false": False, "no": False,
 _LOSES_ZERO = re.compile(r"\d+\.\d+0")
 """Matches a text such as the version ``3.10``, which would become ``3.1`` as a number."""
 _SHORTEST_SECRET = 4
-"""Shorter values are likely to be in a message by chance."""
+"""Shorter values are not removed from an error message, because they are likely to be in it by chance."""
 
 
 @hides_variables
@@ -54,9 +55,9 @@ def converted_arguments(spec: str, found: Any, arguments: Arguments) -> Argument
     """Return the arguments of an application, with each :class:`ArgumentText` converted.
 
     Args:
-        spec: the name that the user gave, for messages.
-        found: the object of that name.
-        arguments: by name.
+        spec: the name that the user gave for the application, for messages.
+        found: the class or factory of that name.
+        arguments: the arguments by name.
 
     Raises:
         ApplicationConfigError: the application has no such parameter, or a text does not match its annotation.
@@ -80,7 +81,10 @@ def _argument(spec: str, found: Any, name: str, parameter: inspect.Parameter, te
     if kind is not Any and not _replaces_word(text, default):
         with suppress(ApplicationConfigError):
             return _typed(spec, name, kind, text)
-    value = False if text.lower() == "false" else _typed(spec, name, Any, text)  # as a string, it would be true
+
+    # The type is unknown, so read the text as JSON or as a string, and warn if the result may surprise the user.
+    # "False" is not JSON, and as a string it would count as true.
+    value = False if text.lower() == "false" else _typed(spec, name, Any, text)
     if kind is not Any or text in ("True", "False", "TRUE", "FALSE", "None"):
         log.warning("%s: %s: is passed as %s; annotate the parameter", spec, name, type(value).__name__)
     elif _LOSES_ZERO.fullmatch(text):
@@ -97,6 +101,7 @@ def _replaces_word(text: str, default: object) -> bool:
 
 
 def _typed(spec: str, name: str, annotation: Any, text: str) -> object:
+    """Convert a text to a value of an annotation, or raise ``ApplicationConfigError`` without showing the text."""
     if annotation in (bool, bool | None) and text in ("True", "False"):
         return text == "True"
     method = _method_for(spec, name, annotation)
@@ -105,6 +110,7 @@ def _typed(spec: str, name: str, annotation: Any, text: str) -> object:
     except InvalidInput as invalid:
         raise ApplicationConfigError(f"{spec}: {name}{invalid.path}: {_without(text, invalid.problem)}") from None
     except StatusError as error:
+        # Remove the names of the made-up method and of its parameter, which would mean nothing to the user.
         problem = error.message.removeprefix(f"{method.full_name}: ").removeprefix("value").lstrip(": ")
         raise ApplicationConfigError(f"{spec}: {name}: {_without(text, problem)}") from None
 
@@ -122,11 +128,12 @@ def _without(text: str, problem: str) -> str:
 
 
 def _values_in(data: object) -> Iterator[str]:
+    """Yield the strings in JSON data, apart from keys."""
     if isinstance(data, str):
         yield data
     elif isinstance(data, (dict, list)):
-        for each in data.values() if isinstance(data, dict) else data:
-            yield from _values_in(each)
+        for item in data.values() if isinstance(data, dict) else data:
+            yield from _values_in(item)
 
 
 def _annotation(spec: str, found: Callable[..., object], parameter: inspect.Parameter) -> Any:
@@ -140,15 +147,16 @@ def _annotation(spec: str, found: Callable[..., object], parameter: inspect.Para
 
 
 def _type_of_default(default: object) -> Any:
+    """Return the annotation that a default suggests; ``Any`` if it suggests none."""
     if isinstance(default, enum.Enum):
         return type(default) | None
     if type(default) in (int, float):
-        return int | float | None  # as in timeout=5
+        return int | float | None  # A default such as timeout=5 does not mean that 0.5 is wrong.
     return next((kind | None for kind in _OF_DEFAULTS if isinstance(default, kind)), Any)
 
 
 def _method_for(spec: str, name: str, annotation: Any) -> MethodDefinition:
-    """Return a method whose only parameter has an annotation."""
+    """Return a made-up RPC method whose only parameter has this annotation, so that the codec can convert the value."""
 
     async def start(self: object, value: object) -> None: ...
 
@@ -170,7 +178,7 @@ def _convert(text: str, method: MethodDefinition) -> object:
     values = Values(described, messages=message_readers(method.parameters[0].annotation))
     sent = values.from_text(text, described.parameters[0].type)
     caller, handler = (
-        compile_method(each, max_depth=config.max_depth, max_bytes=config.max_message_bytes)
-        for each in (definition_of(described_service(description)).methods[method.name], method)
+        compile_method(definition, max_depth=config.max_depth, max_bytes=config.max_message_bytes)
+        for definition in (definition_of(described_service(description)).methods[method.name], method)
     )
     return handler.decode_arguments(caller.encode_arguments((sent,), {}))[0]

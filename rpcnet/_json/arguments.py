@@ -1,7 +1,8 @@
-"""Convert JSON and ``key=value`` texts to the arguments of a call.
+"""Converts the JSON and the ``key=value`` texts of ``rpcnet call`` to the arguments of a call. A gateway uses it too.
 
 Arguments are sent by position, without the stream. Omitted trailing arguments are not sent, so that the node's own
-defaults apply; a gap before a given argument is filled with the default from the node's description.
+defaults apply. An argument that is omitted before a given one leaves a *gap*, which is filled with the default from the
+node's description.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ def arguments(method: MethodSchema, values: Values, words: Sequence[str], data: 
         method: the method to call.
         values: converts values of its types.
         words: ``key=value`` texts.
-        data: JSON: an object by name or an array by position.
+        data: JSON text: an object with arguments by name, or an array with arguments by position.
 
     Raises:
         InvalidInput: they do not match the method; the message names method and parameter.
@@ -38,6 +39,7 @@ def arguments(method: MethodSchema, values: Values, words: Sequence[str], data: 
 
 
 def _add_words(given: dict[str, Any], words: Sequence[str], values: Values, method: MethodSchema) -> None:
+    """Convert ``key=value`` texts, and add them to the arguments that are already ``given``."""
     for word in words:
         name, equals, text = word.partition("=")
         if not equals:
@@ -48,17 +50,19 @@ def _add_words(given: dict[str, Any], words: Sequence[str], values: Values, meth
 
 
 def _from_data(data: str, values: Values, method: MethodSchema) -> dict[str, Any]:
-    found = read_json(data)
-    if isinstance(found, list):
-        if len(found) > len(method.parameters):
-            raise InvalidInput(f"takes {len(method.parameters)} arguments, got {len(found)}")
-        found = {field.name: value for field, value in zip(method.parameters, found, strict=False)}
-    if not isinstance(found, dict):
+    """Return the converted arguments in a JSON text, by name."""
+    parsed = read_json(data)
+    if isinstance(parsed, list):
+        if len(parsed) > len(method.parameters):
+            raise InvalidInput(f"takes {len(method.parameters)} arguments, got {len(parsed)}")
+        parsed = {field.name: value for field, value in zip(method.parameters, parsed, strict=False)}
+    if not isinstance(parsed, dict):
         raise InvalidInput("the data must be an object by name, or an array by position")
-    return {name: _typed_argument(values.from_json, value, name, method) for name, value in found.items()}
+    return {name: _typed_argument(values.from_json, value, name, method) for name, value in parsed.items()}
 
 
 def _typed_argument(convert: Any, value: Any, name: str, method: MethodSchema) -> Any:
+    """Convert an argument from the command line, which cannot be the stream."""
     if method.requests is not None and name == method.requests_name:
         raise InvalidInput("is a stream: it comes from standard input, a JSON value per line", f".{name}")
     return convert_argument(convert, value, name, method)
@@ -86,11 +90,12 @@ def in_order(given: dict[str, Any], parameters: Sequence[FieldSchema], gap: Any 
 
     Args:
         given: the arguments by name.
-        parameters: the parameters.
-        gap: stands for a default that only the node knows, if the node understands that.
+        parameters: the parameters of the method.
+        gap: the marker to send for an omitted argument whose default only the node knows; ``ABSENT`` if the node does
+            not understand such a marker.
 
     Raises:
-        InvalidInput: one is missing; the message names it.
+        InvalidInput: an argument is missing; the message names it.
     """
     if len(given) == len(parameters):
         return [given[parameter.name] for parameter in parameters]

@@ -1,7 +1,10 @@
 """The format of *JSON calls*, in which the node writes results and errors as JSON. See docs/protocol.md.
 
 The arguments begin with a *head* of three bytes: ``0x42``, the number of the JSON style, and whether the arguments are
-*separate*. A result is JSON text inside a CBOR tag, or plain data after the marker ``DATA``.
+*separate*. Usually they are not, and an ordinary list of arguments follows. Separate arguments are a list in which each
+argument is None if it is omitted, JSON text for the node to read, or the bytes of its own encoding.
+
+A result is JSON text inside a CBOR tag, or plain data after the marker ``DATA``.
 
 The rules of this file:
 
@@ -16,7 +19,7 @@ from .styles import Style
 
 _STYLES = (Style.RPCNET, Style.FASTAPI)
 HEAD_START = b"\x42"
-"""The first byte of the arguments of a JSON call."""
+"""The first byte of the arguments of a JSON call. In CBOR, it starts a string of two bytes."""
 HEAD_BYTES = 3
 _HEADS = {
     HEAD_START + bytes((number, is_separate)): (style, is_separate)
@@ -48,4 +51,4 @@ def embedded(body: bytes) -> bytes | None:
     """Return the JSON text in a body; None if it is another kind of body."""
     if body[:4] != _TEXT:
         return None
-    return body[8:] if type(body) is bytes else bytes(body[8:])
+    return body[8:] if type(body) is bytes else bytes(body[8:])  # The text follows the marker and its length.

@@ -10,7 +10,10 @@ from rpcnet.service import MethodDefinition
 
 
 class VariantCodec(MethodCodec):
-    """The ordinary codec of a method, for subclasses to build on. It reuses the classes that ``usual`` has compiled."""
+    """The base of the codecs for JSON calls. By itself, it behaves like the ordinary codec of a method.
+
+    If that ordinary codec already exists, it can be given as ``usual``, so that its classes are not compiled again.
+    """
 
     def __init__(
         self,

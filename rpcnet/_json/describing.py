@@ -1,13 +1,20 @@
 """Describes the JSON of a service as JSON Schema, for a gateway's OpenAPI. It runs in the node, which has the classes.
 
-A class has two schemas, one for requests (``is_input``) and one for results. A *written* annotation still has all its
-metadata, such as constraints and descriptions. A class *hides* a value if it excludes, masks or rewrites it in JSON.
+Three terms are used here:
+
+* A *written* annotation is an annotation as the source code has it, with all its metadata, such as constraints and
+  descriptions. Many functions take it along with the plain ``annotation``, which is what the codecs use.
+* An *adapter* is pydantic's ``TypeAdapter``. A class or field is *customised* if the application has defined a
+  serializer for it.
+* A class *hides* a value if its JSON excludes the value, masks it, or shows what a serializer makes of it.
 
 The rules of this file:
 
-* A schema describes what ``writers.py`` writes, or what requests may contain. pydantic describes what pydantic writes.
-* Nothing that a class hides is described for results, and a default is only shown if it hides nothing.
-* If a type cannot be described, its schema allows anything, and the log says why: the method can still be called.
+* A class has two schemas: one for requests (``is_input``), and one for results, which matches what ``writers.py``
+  writes. Where pydantic converts a value, pydantic also generates the schema.
+* The description is public, so it must not reveal what a class hides. Hidden fields are not described for results, and
+  a default is only shown if no part of it is hidden.
+* If a type cannot be described, its schema allows anything, and the log says why. The method can still be called.
 """
 
 from __future__ import annotations
@@ -71,6 +78,7 @@ from .writers import Writers
 logger = logging.getLogger("rpcnet.rpc")
 
 _FORMATS = {"EmailStr": "email", "IPv4Address": "ipv4", "IPv6Address": "ipv6", "_BaseUrl": "uri"}
+"""The ``format`` in JSON Schema for classes that are sent as text, by the name of the class or of a base class."""
 
 
 def describe_json(definition: ServiceDefinition, style: Style) -> dict[str, Any]:
@@ -87,14 +95,16 @@ class _Describer:
     def __init__(self, style: Style) -> None:
         self._style = style
         self._keys: dict[tuple[Annotation, bool], str] = {}
-        """The key in ``schemas`` of each class and enum, by its description and ``is_input``."""
+        """The key in ``schemas`` of each class and enum, by its type and ``is_input``."""
         self._wholes: dict[tuple[int, int, bool], tuple[Schema, bool]] = {}
         """The cache of ``_whole``."""
         self._generated: dict[tuple[Any, bool], Any] = {}
         """The root schema and the named schemas that pydantic has generated, by adapter and ``is_input``."""
         self.schemas: dict[str, Schema] = {}
+        """The schemas of classes and enums, by the keys with which other schemas refer to them."""
 
     def method(self, method: MethodDefinition) -> JsonMethod:
+        """Describe the parameters, the result and the declared errors of a method."""
         inputs = {parameter.name: parameter.annotation for parameter in method.parameters}
         aliases = {
             alias: name
@@ -105,7 +115,7 @@ class _Describer:
         if method.requests is not None and not describe_type(method.requests).is_raw_bytes:
             inputs[method.requests_name] = method.requests
         schemas = {}
-        as_json = []
+        as_json = []  # the inputs whose JSON the gateway must pass on unconverted, for the node to read
         for name, annotation in inputs.items():
             schemas[name], is_pydantic = self._whole(method, annotation, method.written(name), is_input=True)
             if is_pydantic or message_readers(annotation):
@@ -125,7 +135,7 @@ class _Describer:
 
     def _whole(self, method: MethodDefinition, annotation: Any, written: Any, *, is_input: bool) -> tuple[Schema, bool]:
         """Return the schema of a parameter, a result or an error, and whether pydantic converts all of it."""
-        key = id(annotation), id(written), is_input  # the service keeps both alive
+        key = id(annotation), id(written), is_input  # The service keeps both alive, so their ids are not reused.
         if key not in self._wholes:
             self._wholes[key] = self._describe_whole(method, annotation, written, is_input=is_input)
         return self._wholes[key]
@@ -133,6 +143,7 @@ class _Describer:
     def _describe_whole(
         self, method: MethodDefinition, annotation: Any, written: Any, *, is_input: bool
     ) -> tuple[Schema, bool]:
+        """Do the work of ``_whole``, without its cache."""
         adapter = None
         before = (dict(self.schemas), dict(self._keys))
         try:
@@ -142,7 +153,7 @@ class _Describer:
             return self._from_pydantic(adapter, is_input=is_input) | notes_of(outermost(written)[1]), True
         except Exception as error:  # noqa: BLE001 - classes may describe themselves with code of their own
             logger.warning("%s: OpenAPI cannot describe a type: %r", method.full_name, error)
-            self.schemas, self._keys = before
+            self.schemas, self._keys = before  # Remove the schemas that were left unfinished.
             return {}, adapter is not None
 
     def _parameter_default(self, parameter: Parameter, method: MethodDefinition) -> Schema:
@@ -153,10 +164,12 @@ class _Describer:
         """Return ``{"default": ...}``; empty if there is no default, or if it might reveal something hidden."""
         if default is None:
             return {"default": None} if _allows_none(annotation) else {}
+        # msgspec's UNSET is not a value, but marks a field that is absent.
         if default is attrs.NOTHING or isinstance(default, attrs.Factory) or comes_from(default, "msgspec"):  # type: ignore[arg-type]
             return {}
         try:
-            if type(default) in (list, dict) and not default:  # quicker than going through all classes in it
+            if type(default) in (list, dict) and not default:
+                # An empty container hides nothing, so the slow search through the classes of its items is not needed.
                 return {"default": default.copy()} if customising_adapter(written) is None else {}
             if may_hide(annotation, written) or (self._style is Style.FASTAPI and _has_bytes(annotation, written)):
                 return {}
@@ -165,12 +178,13 @@ class _Describer:
             return {}
         return {} if data is None else {"default": data}
 
-    # --- by pydantic
+    # --- schemas that pydantic generates
 
     def _from_pydantic(self, adapter: Any, *, is_input: bool, field: str | None = None) -> Schema:
         """Return pydantic's schema for an annotation, or for one field of a class."""
         if (adapter, is_input) not in self._generated:
-            roots, definitions = adapter.json_schemas(  # which, unlike json_schema, also names the outermost class
+            # Unlike json_schema, json_schemas also gives the outermost class a named schema.
+            roots, definitions = adapter.json_schemas(
                 [("root", "validation" if is_input else "serialization", adapter)],
                 by_alias=self._style is Style.FASTAPI,
                 ref_template=REFERENCES + "{model}",
@@ -200,6 +214,10 @@ class _Describer:
         return self._type(written, (), is_input=is_input)
 
     def _type(self, written: Any, aliases: tuple[Any, ...], *, is_input: bool) -> Schema:
+        """Return the schema of a written annotation, with its constraints and descriptions.
+
+        ``aliases`` are the type aliases that enclose it. Where an alias contains itself, any value is allowed.
+        """
         if is_alias(written):
             if written in aliases:
                 return {}
@@ -216,7 +234,7 @@ class _Describer:
         match described.form:
             case Form.CUSTOM:
                 custom = CUSTOM_TYPES[described.type]
-                if custom.message is not None:
+                if custom.message is not None:  # a protobuf message
                     schema, named = custom.message.json_schemas(reference)
                     return adopt(self.schemas, named, schema, key_of)
                 return inner(root_of(described) if custom.json is None else custom.json.annotation)
@@ -244,6 +262,7 @@ class _Describer:
         """Return a reference to the schema of a class or an enum, which is added to ``schemas`` on first use."""
         if (described, is_input) not in self._keys:
             wanted = key_of(described.class_name) + (INPUT if is_input else "")
+            # Different classes may have the same name. They get the keys Item, Item-2, Item-3 and so on.
             keys = itertools.chain([wanted], (f"{wanted}-{number}" for number in itertools.count(2)))
             key = self._keys[described, is_input] = next(key for key in keys if key not in self.schemas)
             self.schemas[key] = {}  # a placeholder, for a class that contains itself
@@ -253,6 +272,7 @@ class _Describer:
         return reference(self._keys[described, is_input])
 
     def _class(self, described: Annotation, *, is_input: bool) -> Schema:
+        """Return the schema of a class with fields."""
         layout = layout_of(described, self._style)
         is_fastapi = self._style is Style.FASTAPI
         is_root = is_root_model(described.type)
@@ -285,8 +305,9 @@ class _Describer:
         return schema
 
     def _field(self, field: JsonField, layout: Layout, *, is_input: bool) -> Schema:
+        """Return the schema of a field of a class, with its default if that may be shown."""
         annotation = field.field.annotation
-        if field.field.delegate is not None or (field.is_customised and not is_input):
+        if field.field.delegate is not None or (field.is_customised and not is_input):  # pydantic converts the field.
             schema = self._from_pydantic(layout.adapter, is_input=is_input, field=field.key)
         elif field.field.declared is not None:
             schema = self._type(annotation, (), is_input=is_input) | notes_of(outermost(field.written)[1])
@@ -304,7 +325,7 @@ def _enum(cls: type[enum.Enum]) -> Schema:
 def _without_unset(kind: Any) -> Any:
     """Remove msgspec's ``UnsetType`` from a union."""
     members = typing.get_args(kind) if typing.get_origin(kind) in (typing.Union, types.UnionType) else ()
-    others = tuple(one for one in members if getattr(one, "__name__", "") != "UnsetType")
+    others = tuple(member for member in members if getattr(member, "__name__", "") != "UnsetType")
     return kind if len(others) == len(members) else typing.Union[others]  # noqa: UP007 - computed
 
 
@@ -314,7 +335,7 @@ def _allows_none(annotation: Any) -> bool:
 
 
 def _has_bytes(annotation: Any, written: Any) -> bool:
-    """Return whether pydantic converts an annotation whose bytes it would not write as base64."""
+    """Return whether pydantic converts an annotation that contains bytes. Unlike rpcnet, it does not use base64."""
     return any(part.type is bytes for part in parts(annotation)) and whole_adapter(annotation, written) is not None
 
 
@@ -328,7 +349,11 @@ def _without_hidden_defaults(schema: Mapping[str, Any], found: Schema) -> Schema
 
 @functools.cache
 def _generator() -> type:
-    """Return pydantic's generator of schemas, with the rules of this file."""
+    """Return a subclass of pydantic's generator of JSON Schemas that follows the rules of this file.
+
+    pydantic calls its methods with parts of the *core schema*, which is pydantic's internal description of a type. The
+    class is defined in a function because pydantic is optional.
+    """
     base: Any = importlib.import_module("pydantic.json_schema").GenerateJsonSchema
 
     class Generator(base):  # type: ignore[misc]
@@ -337,16 +362,16 @@ def _generator() -> type:
             return super().generate_definitions(inputs)
 
         def field_title_should_be_set(self, _: Any) -> bool:
-            return False  # generators would name different types alike
+            return False  # Generators of clients name types after titles, and would give different types one name.
 
         def emit_warning(self, *_: Any) -> None:
-            pass  # it has left out a default, or a discriminator
+            pass  # pydantic only warns that it has left out a default or a discriminator.
 
         def handle_invalid_for_json_schema(self, *_: Any) -> Schema:
-            return {}
+            return {}  # A type that pydantic cannot describe allows anything.
 
         def enum_schema(self, schema: Mapping[str, Any]) -> Schema:
-            is_flag = issubclass(schema["cls"], enum.Flag)  # for which pydantic would allow no sums
+            is_flag = issubclass(schema["cls"], enum.Flag)  # pydantic would allow no combinations of flags.
             return _enum(schema["cls"]) if is_flag else super().enum_schema(schema)
 
         def default_schema(self, schema: Mapping[str, Any]) -> Schema:

@@ -1,10 +1,10 @@
-"""Read a node's description of a service, and show it as text, similar to Python code.
+"""Reads a node's description of a service, and shows it as text that resembles Python code.
 
 The rules of this file:
 
 * A node may be newer than this program, or hostile: unreadable data is rejected, and additional data is ignored.
-* Types are written as Python annotations, without the names that identify members of some unions; an error message
-  lists them if they are required.
+* Types are written as Python annotations. The members of some unions are sent with names, which are not shown here. If
+  a user has to write such a name, the error message lists the names.
 """
 
 from __future__ import annotations
@@ -33,6 +33,8 @@ class Unreadable(Exception):
 
 @attrs.frozen
 class ServiceSchema:
+    """The description of a service, with its methods by name."""
+
     name: str
     version: int
     methods: Mapping[str, MethodSchema] = attrs.field(hash=False)
@@ -121,14 +123,15 @@ def _definitions(method: MethodSchema) -> Iterator[list[str]]:
 
 
 def _reached(method: MethodSchema, types: Iterable[TypeSchema], seen: dict[str, None]) -> Iterator[list[str]]:
+    """Yield the lines of each class and enum inside these types, unless its name is in ``seen``, and add it there."""
     waiting = list(types)
     while waiting:
-        found = waiting.pop(0)
-        waiting[:0] = found.items
-        if found.name and found.name not in seen:
-            seen[found.name] = None
-            definition = method.definitions[found.name]
-            yield _definition_lines(found.name, definition)
+        kind = waiting.pop(0)
+        waiting[:0] = kind.items
+        if kind.name and kind.name not in seen:
+            seen[kind.name] = None
+            definition = method.definitions[kind.name]
+            yield _definition_lines(kind.name, definition)
             waiting += [field.type for field in definition.fields]
 
 

@@ -47,7 +47,7 @@ class Omitted(enum.Enum):
     OMITTED = "omitted"
 
 
-@attrs.define  # a frozen class is slower to create, and there is one for each token
+@attrs.define  # A frozen class is slower to create, and a stream needs one object for each item.
 class JsonText:
     """A result as the node has written it."""
 
@@ -63,7 +63,7 @@ def json_contract(
         description: the ordinary description of the method, as plain data.
         style: the style of the results.
         as_json: the parameters, including the stream, whose values are JSON data that the node reads itself.
-        values: converts the keys in such parameters.
+        values: converts the routing key, if it is inside such a parameter.
         parses: whether results are data instead of a :class:`JsonText`, so that middleware can read them.
     """
     service = described_service(description)
@@ -87,6 +87,8 @@ def inputs_with_messages(method: MethodSchema) -> frozenset[str]:
 
 @attrs.define(eq=False)
 class _JsonContract(Contract):
+    """A contract with one method, whose codec is a :class:`GatewayCodec` instead of the ordinary one."""
+
     asks_for_json = True
     _make: functools.partial[GatewayCodec] = attrs.field(kw_only=True)
 
@@ -96,7 +98,10 @@ class _JsonContract(Contract):
 
 
 class GatewayCodec(VariantCodec):
-    """Encodes the arguments of JSON calls, and takes the JSON out of their results and errors."""
+    """Encodes the arguments of JSON calls, and takes the JSON out of their results and errors.
+
+    :func:`json_contract` explains the arguments.
+    """
 
     def __init__(
         self,
@@ -118,11 +123,13 @@ class GatewayCodec(VariantCodec):
         self._parses = parses
         self._as_json = frozenset(as_json)
         self._with_messages = inputs_with_messages(method)
-        self._is_separate = any(one.name in as_json for one in definition.parameters)
+        self._is_separate = any(parameter.name in as_json for parameter in definition.parameters)
+        """Whether the arguments of every call are separate, even if none is omitted."""
         self._compile = functools.partial(compile_method, max_depth=max_depth, max_bytes=max_bytes, engine=engine)
         self._heads = head_of(style, is_separate=False), head_of(style, is_separate=True)
         self._streams_bytes = definition.shape.streams_results and method.result.is_raw_bytes
         self._single: dict[str, MethodCodec] = {}
+        """The codec for each separate argument, by the name of its parameter."""
         self._error_classes = {error.__name__: error for error in definition.raises}
 
     def encode_arguments(
@@ -136,7 +143,8 @@ class GatewayCodec(VariantCodec):
         if is_separate:
             pairs = zip(self.definition.parameters, args, strict=False)
             args = tuple([self._separate(parameter, value, may_block=may_block) for parameter, value in pairs])
-        # Long arguments are never shared between calls: from the timing, one HTTP client could learn what another sent.
+        # Ordinary calls may share a long argument with an earlier call that had the same one. JSON calls never do: one
+        # HTTP client could learn from the timing what another has sent.
         body: bytes | Parts = unshared(super().encode_arguments(args, kwargs, may_block))
         head = self._heads[is_separate]
         return cast(bytes, body.after(head)) if isinstance(body, Parts) else head + body
@@ -165,7 +173,8 @@ class GatewayCodec(VariantCodec):
         return bytes(self._single[parameter.name].encode_arguments((value,), {}, may_block))
 
     def _json_text(self, name: str, value: object) -> str:
-        # pydantic reads floats. Beside a message, a number may be meant for a Decimal, which keeps all its digits.
+        # pydantic reads numbers as floats. But an argument with protobuf messages is converted by `Values` in the node,
+        # where a number may be meant for a Decimal, which must keep all its digits.
         return _with_all_digits(value) if name in self._with_messages else _ENCODER.encode(value)
 
     def encode_request(self, item: object, *, may_block: bool = True) -> bytes:
@@ -194,11 +203,11 @@ class GatewayCodec(VariantCodec):
         text = embedded(fields)
         if declared is None or text is None or declared.status not in Status.__members__:
             return None
-        if name not in self._error_classes:  # The contract has no class if a name in the error is no identifier.
+        if name not in self._error_classes:  # The contract has no class for an error with a name that Python forbids.
             self._error_classes[name] = type(name, (ApplicationError,), {"status": Status[declared.status]})
         cls = self._error_classes[name]
         data = json_data(json.loads(text), self._style)
-        error = cls.__new__(cls)
+        error = cls.__new__(cls)  # The constructor is skipped, because the fields are JSON data and not objects.
         vars(error).update({field: data.get(field) for field in class_fields(cls)})
         vars(error).update({"message": message or name, JSON_FIELDS: data})
         error.args = (error.message,)

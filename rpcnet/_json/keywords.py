@@ -1,4 +1,8 @@
-"""The keywords of JSON Schema for the metadata of an annotation: descriptions, examples and constraints."""
+"""Translates the metadata of an annotation into keywords of JSON Schema: descriptions, examples and constraints.
+
+For example, ``Field(gt=0, description="The price")`` gives ``{"exclusiveMinimum": 0, "description": "The price"}``. One
+item of metadata is called a *mark* here.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,9 @@ _BOUNDS = {
     "le": "maximum",
     "multiple_of": "multipleOf",
 }
+"""The keyword of JSON Schema for each attribute with which a mark limits a number."""
 _LENGTHS = {"string": "Length", "array": "Items", "object": "Properties"}
+"""For each type of JSON Schema, the ending of its keywords for lengths, as in ``minItems`` and ``maxItems``."""
 
 
 def _marks(metadata: Iterable[Any]) -> Iterator[Any]:
@@ -55,7 +61,7 @@ def constrained(schema: Schema, metadata: Iterable[Any]) -> Schema:
     result = dict(schema)
     kind = schema.get("type")
     for mark in marks:
-        if kind in ("integer", "number", ["string", "number"]):
+        if kind in ("integer", "number", ["string", "number"]):  # The last is the type of a Decimal.
             bounds = ((keyword, getattr(mark, name, None)) for name, keyword in _BOUNDS.items())
             result |= {keyword: _number(bound) for keyword, bound in bounds if _is_number(bound)}
         elif isinstance(kind, str) and kind in _LENGTHS and schema.keys().isdisjoint(("enum", "contentEncoding")):
@@ -75,6 +81,7 @@ def _number(value: Any) -> int | float:
 
 
 def _is_json(value: Any) -> bool:
+    """Return whether a value from a mark consists only of data that JSON can hold."""
     if isinstance(value, dict):
         return all(type(key) is str and _is_json(inner) for key, inner in value.items())
     if isinstance(value, list):

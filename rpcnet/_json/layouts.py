@@ -39,20 +39,22 @@ from .styles import Style
 
 @attrs.frozen(eq=False)
 class JsonField:
-    """A field of a class."""
+    """How JSON shows one field of a class."""
 
     field: Field
+    """The field as the codecs see it."""
     written: Any
-    """Its annotation with all metadata."""
+    """The annotation of the field, with all its metadata."""
     key: str
-    """Its name in responses."""
+    """The name of the field in responses."""
     aliases: tuple[str, ...] = ()
-    """Its other names in requests."""
+    """The other names that the field may have in requests."""
     is_excluded: bool = False
+    """Whether responses always leave the field out."""
     exclude_if: Callable[[Any], object] | None = None
-    """Returns whether a value is left out."""
+    """Takes a value of the field, and returns whether a response leaves it out."""
     is_customised: bool = False
-    """Whether the adapter of the class writes it."""
+    """Whether the field must be written by the adapter of its class."""
 
     @property
     def default(self) -> Any:
@@ -100,6 +102,7 @@ CACHE_CLEARERS.append(layout_of.cache_clear)
 
 
 def _field(field: Field, written: Any, style: Style) -> JsonField:
+    """Return a field with the settings from pydantic's ``Field`` in its annotation, if there is one."""
     alias = setting_of(written, "serialization_alias") if style is Style.FASTAPI else None
     return JsonField(
         field,
@@ -118,12 +121,13 @@ def _with_metadata(field: JsonField, metadata: Mapping[str, Any]) -> JsonField:
 
 
 def _struct(cls: Any, fields: Mapping[str, JsonField], style: Style) -> Layout:
+    """Return the layout of a msgspec struct, which may rename its fields."""
     config = cls.__struct_config__
     keys = dict(zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True))
     return Layout(
         {
-            name: attrs.evolve(one, key=keys[name] if style is Style.FASTAPI else name, aliases=(keys[name],))
-            for name, one in fields.items()
+            name: attrs.evolve(field, key=keys[name] if style is Style.FASTAPI else name, aliases=(keys[name],))
+            for name, field in fields.items()
         },
         tag=None if config.tag is None else (config.tag_field, config.tag),
         is_array=config.array_like,
@@ -132,6 +136,7 @@ def _struct(cls: Any, fields: Mapping[str, JsonField], style: Style) -> Layout:
 
 
 def _pydantic(cls: Any, fields: Mapping[str, JsonField], style: Style) -> Layout:
+    """Return the layout of one of pydantic's classes. Its core schema has the final settings of each field."""
     adapter = adapter_of(cls)
     schema = CoreSchema(adapter.core_schema)
     found = schema.fields()
@@ -172,13 +177,14 @@ def may_hide(annotation: Any, written: Any) -> bool:
 
 
 def hidden_fields(described: Annotation) -> frozenset[str]:
-    """Return the fields of a class whose JSON may lack something that they have."""
+    """Return the names of the fields of a class whose JSON may leave out or mask some of their data."""
     layout = layout_of(described, Style.RPCNET)
     fields = layout.fields.items()
     return frozenset(name for name, one in fields if _hides(one, layout) or may_hide(one.field.annotation, one.written))
 
 
 def _hides(field: JsonField, layout: Layout) -> bool:
+    """Return whether a field itself may be excluded, or has a serializer. The classes inside it are not examined."""
     is_customised = field.is_customised or (layout.adapter is None and customising_adapter(field.written) is not None)
     return field.is_excluded or field.exclude_if is not None or is_customised
 
@@ -199,11 +205,12 @@ def json_classes(names: Mapping[Annotation, str], style: Style) -> dict[str, Jso
 def _class_of(described: Annotation, style: Style) -> JsonClass:
     try:
         layout = layout_of(described, Style.FASTAPI) if described.form is Form.CLASS else Layout({})
-    except Exception:  # noqa: BLE001 - the description of its schema has logged it
+    except Exception:  # noqa: BLE001 - `describing.py` has met the same error, and logged it
         return JsonClass()
     fields = layout.fields
-    aliases = {alias: name for name, one in fields.items() for alias in one.aliases if alias != name}
-    if style is Style.RPCNET:  # where the name of a field has always meant that field
+    aliases = {alias: name for name, field in fields.items() for alias in field.aliases if alias != name}
+    if style is Style.RPCNET:  # In this style, a field's name means that field, even if it is another field's alias.
         aliases = {alias: name for alias, name in aliases.items() if alias not in fields}
+    # Computed fields are ignored under their names and under their aliases.
     ignored = tuple(dict.fromkeys((*layout.computed, *layout.computed.values())))
     return JsonClass(aliases, ignored, layout.tag, layout.is_array)

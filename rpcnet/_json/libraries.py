@@ -5,8 +5,10 @@ this file works with *written* annotations, as they are in the source code. An *
 
 The rules of this file:
 
-* The libraries are recognized by the modules of classes, and only imported for annotations that use them.
-* If pydantic runs code of the application to write a value, the value is *customised*: only pydantic may write it.
+* The three libraries are optional. Their classes are recognized by the names of their modules, and a library is only
+  imported for an annotation that uses it.
+* A value is *customised* if the application has defined a serializer for it. Only pydantic may write such a value,
+  because only pydantic runs that serializer, which may hide something.
 """
 
 from __future__ import annotations
@@ -41,12 +43,12 @@ _GUARDED = ("fractions", "zoneinfo")
 
 
 def pydantic() -> Any:
-    """Return the module ``pydantic``."""
+    """Return the module ``pydantic``, which is imported on first use."""
     return importlib.import_module("pydantic")
 
 
 def comes_from(value: Any, *libraries: str) -> bool:
-    """Return whether a class, or the class of another value, derives from one of these libraries."""
+    """Return whether a class, or the class of an instance, is defined in one of these libraries or derives from one."""
     cls = value if isinstance(value, type) else type(value)
     return any(base.__module__.partition(".")[0] in libraries for base in cls.__mro__)
 
@@ -57,6 +59,7 @@ def is_pydantic_class(cls: Any) -> bool:
         return True
     is_configured = hasattr(cls, "__pydantic_config__") or hasattr(cls, "__get_pydantic_core_schema__")
     members = (member for base in cls.__mro__ for member in vars(base).values())
+    # A decorated method is a PydanticDescriptorProxy. Once pydantic has seen the class, it moves to a DecoratorInfos.
     is_decorated = any(type(member).__name__ in ("PydanticDescriptorProxy", "DecoratorInfos") for member in members)
     return not attrs.has(cls) and (is_configured or is_decorated)
 
@@ -73,7 +76,11 @@ def has_validator_methods(cls: Any) -> bool:
 
 
 def outermost(written: Any) -> tuple[Any, tuple[Any, ...]]:
-    """Return the type of an annotation without aliases and qualifiers, and the metadata of that level."""
+    """Unwrap an annotation, and return its type and the metadata that was around the type.
+
+    For ``Required[Annotated[list[Item], Field(...)]]``, that is ``list[Item]`` and ``(Field(...),)``. Type aliases and
+    ``NewType`` are unwrapped too.
+    """
     metadata: tuple[Any, ...] = ()
     while True:
         origin = typing.get_origin(written)
@@ -131,7 +138,8 @@ def setting_of(written: Any, name: str) -> Any:
 
 def input_names(alias: Any) -> tuple[str, ...]:
     """Return the keys that a ``validation_alias`` stands for, without the paths that lead into other objects."""
-    paths = (getattr(one, "path", [one]) for one in getattr(alias, "choices", [alias]))
+    # The alias is None, a string, an AliasPath (which has `path`), or AliasChoices of these (which has `choices`).
+    paths = (getattr(choice, "path", [choice]) for choice in getattr(alias, "choices", [alias]))
     return tuple(path[0] for path in paths if len(path) == 1 and isinstance(path[0], str))
 
 
@@ -140,20 +148,23 @@ def adapter_of(written: Any) -> Any:
     library = pydantic()
     kind, metadata = outermost(written)
     marks: list[Any] = []
-    for mark in metadata:  # outside a class, pydantic warns about a Field with a default or an alias
+    for mark in metadata:
         if not is_field_info(mark):
             marks.append(mark)
         else:
+            # Outside a class, pydantic warns about a Field with a default or an alias. Keep only what validates.
             marks += mark.metadata
             marks += [] if mark.discriminator is None else [library.Field(discriminator=mark.discriminator)]
     # TypeAdapter refuses a `config` if its type is a class with settings of its own. The NewType hides the class.
+    # The None is there because Annotated needs at least one item of metadata.
     config = library.ConfigDict(arbitrary_types_allowed=True)
     return library.TypeAdapter(typing.NewType("Value", Annotated[kind, None, *marks]), config=config)
 
 
 def whole_adapter(annotation: Any, written: Any) -> Any | None:
     """Return an adapter if an annotation uses pydantic, and pydantic can convert all of it; otherwise None."""
-    is_class = annotation is written and isinstance(written, type)  # other annotations may be equal but not alike
+    # Only classes are cached. Other annotations may compare equal although they differ, as `A | B` and `B | A` do.
+    is_class = annotation is written and isinstance(written, type)
     return _class_adapter(written) if is_class else _whole_adapter(annotation, written)
 
 
@@ -188,27 +199,35 @@ def _is_beyond_pydantic(part: Annotation) -> bool:
     if part.form is Form.CUSTOM:
         return not comes_from(part.type, "pydantic")
     if part.form is Form.CLASS:
-        is_limited = any(one.delegate and one.delegate.hashes for one in fields_of(part).values())
+        # The length of such a field must be limited before pydantic hashes its items.
+        is_limited = any(field.delegate and field.delegate.hashes for field in fields_of(part).values())
         return is_limited or is_beyond_pydantic_class(part.type)
     return part.form in (Form.ARRAY, Form.BUFFER) or (part.form is Form.LEAF and comes_from(part.type, *_GUARDED))
 
 
 def is_beyond_pydantic_class(cls: type) -> bool:
-    """Return whether a class with fields is of a kind that pydantic cannot create."""
+    """Return whether a class is an attrs class or a msgspec struct, which pydantic cannot create."""
     return attrs.has(cls) or hasattr(cls, "__struct_fields__")
 
 
 def needs_objects(written: Any) -> bool:
-    """Return whether pydantic would not convert the JSON data of a field, or not check all of its constraints."""
+    """Return whether pydantic would not convert the JSON data of a field, or not check all of its constraints.
+
+    Such a field must be converted by rpcnet first. ``Meta`` is the class of msgspec's constraints.
+    """
     return any(
-        type(one).__name__ in ("InstanceOf", "SkipValidation", "Meta")
-        or getattr(one, "__name__", "") == "SkipValidation"
-        for one in _pieces(written, [])
+        type(piece).__name__ in ("InstanceOf", "SkipValidation", "Meta")
+        or getattr(piece, "__name__", "") == "SkipValidation"
+        for piece in _pieces(written, [])
     )
 
 
 def customising_adapter(written: Any) -> Any | None:
-    """Return the adapter for an annotation that is customised outside the fields of classes; otherwise None."""
+    """Return an adapter if an annotation has a serializer, apart from those in the fields of classes; otherwise None.
+
+    An example is ``list[Annotated[int, PlainSerializer(hex)]]``.
+    """
+    # First look for anything that could define a serializer. That needs neither pydantic nor a new adapter.
     hooks = (getattr(piece, "__get_pydantic_core_schema__", None) for piece in _pieces(written, []))
     has_hook = any(is_foreign_hook(hook) for hook in hooks if hook is not None)
     names = ("PlainSerializer", "WrapSerializer", "GetPydanticSchema")
@@ -221,7 +240,8 @@ def customising_adapter(written: Any) -> Any | None:
 def serializer_of(adapter: Any) -> Any:
     """Return the serializer of an adapter, for values in which each ``Iterable`` is a list.
 
-    pydantic expects an iterator there. It would write a list without the schema of its items, and hide nothing.
+    pydantic expects an iterator for an ``Iterable``. Given a list, its own serializer would ignore the schema of the
+    items, and so write the fields that they hide.
     """
     schema = adapter.core_schema
     if not any(part["type"] == "generator" for part in schema_parts(schema)):
@@ -230,7 +250,7 @@ def serializer_of(adapter: Any) -> Any:
         return importlib.import_module("pydantic_core").SchemaSerializer(
             _with_list_schemas(schema), _use_prebuilt=False
         )
-    except TypeError:  # this version always takes the serializers of the models inside
+    except TypeError:  # This version of pydantic always reuses the original serializers of inner models.
         if CoreSchema(schema).may_hide(schema):
             raise TypeError(HIDES_NOTHING) from None
         return adapter.serializer
@@ -242,11 +262,12 @@ def _with_list_schemas(schema: Any) -> Any:
         return type(schema)(map(_with_list_schemas, schema))
     if type(schema) is not dict:
         return schema
-    kept = ("metadata", "default") if isinstance(schema.get("type"), str) else ()
-    found = {key: inner if key in kept else _with_list_schemas(inner) for key, inner in schema.items()}
-    if found.get("type") != "generator":
-        return found
-    return {"serialization": {"type": "function-wrap", "function": _as_list}, **found, "type": "list"}
+    # Under these two keys, a schema has data of the application, which only might look like a schema.
+    untouched = ("metadata", "default") if isinstance(schema.get("type"), str) else ()
+    changed = {key: inner if key in untouched else _with_list_schemas(inner) for key, inner in schema.items()}
+    if changed.get("type") != "generator":
+        return changed
+    return {"serialization": {"type": "function-wrap", "function": _as_list}, **changed, "type": "list"}
 
 
 def _as_list(value: Any, write: Callable[[Any], Any]) -> Any:
@@ -260,7 +281,7 @@ def dumping(adapter: Any, *, by_alias: bool) -> Callable[..., Any]:
 
 
 def message_readers(annotation: Any) -> dict[str, Callable[[Any], bytes]]:
-    """Return what serializes the JSON data of each protobuf message in an annotation, by the message's full name."""
+    """Return a function for each protobuf message in an annotation, by its full name, that turns JSON into bytes."""
     messages = (CUSTOM_TYPES[part.type].message for part in parts(annotation) if part.form is Form.CUSTOM)
     return {message.full_name: message.json_to_bytes for message in messages if message is not None}
 

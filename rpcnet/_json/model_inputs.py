@@ -1,15 +1,21 @@
 """Gives validators the input that they would get in FastAPI, although the gateway has already converted the request.
 
-The ordinary codec creates objects from the inside out. A validator with ``mode="before"`` would then get inner models
-and members of enums, and a check that looks for dicts and text would be skipped. The classes here extend the codec's
-conversions, which *unpack* the plain data of a message. A field is *seen* if such a validator can see its input.
+A gateway converts most arguments from JSON to *packed* data: the plain lists, dicts and scalars of an ordinary message.
+The node's codec *unpacks* that data into objects, from the inside out. That is wrong for a pydantic validator with
+``mode="before"``, which sees the raw input of its class::
+
+    in FastAPI, it gets:      {"owner": {"name": "Ann"}, "color": "red"}
+    from the ordinary codec:  {"owner": User(name="Ann"), "color": Color.RED}
+
+A check that looks for a dict or a string would be skipped. So if a method has such validators, ``node_codec.py``
+unpacks its arguments with the classes of this file. A field is *seen* if a validator can see the field's raw input.
 
 The rules of this file:
 
-* A seen field is turned into JSON data again, and pydantic validates the whole object at once.
+* A seen field is turned into JSON data again, and pydantic validates the whole object in one call.
 * A value that pydantic would not read back from JSON, such as bytes or an array, is given as an object.
-* A validator may also rely on getting objects, as it does in calls from stubs. So both forms are tried; see
-  ``text_inputs.py``. That includes validators in annotations outside pydantic's classes.
+* Another validator may rely on getting objects, as it does in calls from Python stubs. So both forms are tried; see
+  ``text_inputs.py``. The same goes for validators outside classes, as in ``Annotated[User, BeforeValidator(check)]``.
 * The types of values are checked as strictly as by the ordinary codec, and have the same limits.
 * With ``RpcConfig.validate_once``, validators run only once, on the JSON data; see ``OnceConversions``.
 """
@@ -57,9 +63,12 @@ _warn_once = functools.lru_cache(maxsize=1024)(logging.getLogger("rpcnet.rpc").w
 
 
 def is_seen_as_input(annotation: Any, *, once: bool) -> bool:
-    """Return whether a validator could tell that a part of a value has been converted."""
-    seen = _fields_validated_together if once else fields_seen_as_input
-    return any(map(seen, parts(annotation))) or bool(checked_as_data(annotation))
+    """Return whether the values of an annotation need the conversions of this file, because of their validators.
+
+    ``once`` is ``RpcConfig.validate_once``.
+    """
+    seen_fields = _fields_validated_together if once else fields_seen_as_input
+    return any(map(seen_fields, parts(annotation))) or bool(checked_as_data(annotation))
 
 
 def checked_as_data(annotation: Any) -> list[Any]:
@@ -72,26 +81,31 @@ def checked_as_data(annotation: Any) -> list[Any]:
 
 
 def _is_checked_as_data(annotation: Any) -> bool:
+    """Return whether an annotation has a validator for its raw input, and that input contains classes or enums."""
     return has_input_validator(annotation) and any(part.form in (Form.CLASS, Form.ENUM) for part in parts(annotation))
 
 
 def fields_seen_as_input(described: Annotation) -> frozenset[str]:
-    """Return the fields of a class whose input code of the application can see; none for other types."""
+    """Return the names of the fields of a class whose raw input a validator can see; empty for other types."""
     cls = described.type
     if described.form is not Form.CLASS or is_row_class(cls):
         return frozenset()
-    if not has_validator(cls):  # only pydantic runs the validators of a plain class
+    if not has_validator(cls):
+        # This is not one of pydantic's classes. If it has pydantic's decorators anyway, only pydantic can run them.
         return frozenset(fields_of(described) if has_validator_methods(cls) and _checking_reader(cls) else ())
-    if not validates_by_name():
+    if not validates_by_name():  # This version of pydantic is too old for `PydanticReader`.
         return frozenset()
-    if not any(map(gets_input, class_parts(cls))):  # much quicker for a large class
+    if not any(map(gets_input, class_parts(cls))):  # For a large class, this is much quicker than the search below.
         return frozenset()
     schema = CoreSchema(cls.__pydantic_core_schema__)
     return frozenset(name for name in fields_of(described) if schema.shows_input_of(name))
 
 
 def _fields_validated_together(described: Annotation) -> frozenset[str]:
-    """Return all fields of a class that has any validator. Given an object, pydantic would run its validators again."""
+    """Return the fields that count as seen with ``validate_once``: all fields of a class that has any validator.
+
+    If inner objects were created first, pydantic would run their validators again when it validates the outer object.
+    """
     cls = described.type
     is_class = described.form is Form.CLASS and not is_row_class(described.type)
     has_code = is_class and has_validator(cls) and validates_by_name() and runs_code(cls)
@@ -106,16 +120,26 @@ def _has_one_validator(cls: type) -> bool:
 def _fields_for_objects(described: Annotation) -> set[str]:
     """Return the fields that have classes, which stubs send as objects."""
     fields = fields_of(described).items()
-    return {name for name, one in fields if any(part.form is Form.CLASS for part in parts(one.annotation))}
+    return {name for name, field in fields if any(part.form is Form.CLASS for part in parts(field.annotation))}
 
 
 class _ModelConversions(Conversions):
-    """Lets pydantic create its classes from JSON data."""
+    """Unpacks like the ordinary codec, except that pydantic creates each class with seen fields from JSON data.
+
+    Args:
+        max_depth: how deep a value may nest.
+        max_bytes: the size limit of a message.
+        tries_objects: whether validators are also run with inner models as objects, to find checks that skip dicts.
+    """
 
     def __init__(self, max_depth: int, max_bytes: int, *, tries_objects: bool = True) -> None:
         super().__init__(max_depth, max_bytes)
-        # If both forms of a field tried objects, each level of a recursive class could double the work.
         self._for_data = type(self)(max_depth, max_bytes, tries_objects=False) if tries_objects else self
+        """The conversions for the inside of seen fields, which do not try objects.
+
+        Such a field is converted twice, to JSON data and to objects. If both conversions tried objects in turn, each
+        level of a recursive class could double the work.
+        """
         self._adapter = functools.cache(lambda described: adapter_of(described.type))
         self._converters = functools.cache(self._field_converters)
         self._reader = functools.cache(_reader)
@@ -123,6 +147,7 @@ class _ModelConversions(Conversions):
         self._inner = functools.cache(_fields_for_objects)
 
     def _make(self, described: Annotation) -> Conversion:
+        """Create the conversion for a type. The base class calls this once for each type."""
         usual = super()._make(described)
 
         def unpack(packed: Any, _: Any) -> Any:
@@ -159,7 +184,7 @@ class _ModelConversions(Conversions):
                     found[name] = convert(copied_data(given[name]))
             except SkippedCheck as mismatch:
                 raise mismatch.inside(f".{name}") from None
-            except Mismatch:  # a validator around it completes it
+            except Mismatch:  # The field is only valid after a validator of the outer class has completed it.
                 continue
         return found
 
@@ -168,7 +193,11 @@ class _ModelConversions(Conversions):
         return self.of(annotation).unpack(packed, None)
 
     def _data(self, annotation: Any, packed: Any) -> Any:
-        """Return the JSON data for a packed value, with the names of fields, and ``[name, value]`` in unions."""
+        """Return the JSON data for a packed value, with the names of fields, and ``[name, value]`` in unions.
+
+        A value that has two forms becomes a ``Text``. Data of the wrong shape falls through to ``_scalar``, where the
+        ordinary codec raises its usual error.
+        """
         described = describe(annotation)
         form = described.form
         arguments = described.arguments
@@ -181,6 +210,7 @@ class _ModelConversions(Conversions):
             for member, tag in tags.items():
                 if kind is list and len(packed) == 2 and packed[0] == tag:
                     data = self._data(member, packed[1])
+                    # Only these types can stand for several members. Any other value needs no name.
                     return [tag, data] if type(data) in (dict, list, str, int, Text) else data
         elif form is Form.UNION and kind in (dict, list) and (member := members_by_wire(arguments).get(kind)):
             return self._data(member, packed)
@@ -198,7 +228,7 @@ class _ModelConversions(Conversions):
         return self._scalar(described, packed)
 
     def _check_set(self, element: Any, packed: list[Any]) -> None:
-        """Check the hashes of the elements, for which they are created."""
+        """Refuse a set whose elements have colliding hashes. The codec checks that while it builds a throwaway set."""
         self._value(types.GenericAlias(set, strip(element)), copied(packed, {}))
 
     def _each(self, items: Iterable[tuple[Any, Any, Any]]) -> list[Any]:
@@ -224,7 +254,7 @@ class _ModelConversions(Conversions):
     def _object(self, packed: Any, described: Annotation, seen: frozenset[str] | None) -> Any:
         """Return the input for a class. The ``seen`` fields become JSON data; None stands for all fields."""
         converters = self._converters(described, seen)
-        extra = extra_of(described)
+        extra = extra_of(described)  # the annotation of undeclared fields; None if the class has none
         is_root = is_root_model(described.type)
         packed = {"root": packed} if is_root else packed
         found = {}
@@ -240,7 +270,7 @@ class _ModelConversions(Conversions):
         return found["root"] if is_root else found
 
     def _field_converters(self, described: Annotation, seen: frozenset[str] | None) -> dict[str, _Convert]:
-        """Return what converts each field, given those that become data; None stands for all."""
+        """Return a function for each argument of a class's constructor, which converts it for ``_class_input``."""
         written = written_fields(described)
         encoders = encoders_of(described.type) if has_validator(described.type) else {}
 
@@ -255,18 +285,19 @@ class _ModelConversions(Conversions):
 
 
 class InputConversions(_ModelConversions):
-    """Unpacks the arguments of JSON calls."""
+    """Unpacks the arguments of JSON calls. It adds support for validators in annotations, outside of any class."""
 
     def __init__(self, max_depth: int, max_bytes: int, *, tries_objects: bool = True) -> None:
         super().__init__(max_depth, max_bytes, tries_objects=tries_objects)
-        # If the extra runs used this object's own conversions, each level of a recursive class could double the work.
-        once = _ModelConversions(max_depth, max_bytes, tries_objects=False)
-        self._as_data = once._data  # noqa: SLF001 - of this file
-        self._as_object = once._value  # noqa: SLF001 - of this file
+        # `of` converts a value two more times. If it used this object for that, each level of a recursive class could
+        # double the work.
+        simple = _ModelConversions(max_depth, max_bytes, tries_objects=False)
+        self._as_data = simple._data  # noqa: SLF001 - of this file
+        self._as_object = simple._value  # noqa: SLF001 - of this file
         self._checking_reader = functools.cache(_checking_reader)
 
     def of(self, annotation: Any) -> Conversion:
-        """Return a conversion that also gives JSON data to the validators in the annotation itself."""
+        """Return a conversion that runs the validators in the annotation itself with objects, and with JSON data."""
         usual = super().of(annotation)
         if not _is_checked_as_data(annotation) or (reader := self._checking_reader(annotation)) is None:
             return usual
@@ -288,7 +319,10 @@ class InputConversions(_ModelConversions):
 
 
 class OnceConversions(InputConversions):
-    """Unpacks the arguments of JSON calls with a single run of pydantic for each outermost value with validators."""
+    """Unpacks the arguments of JSON calls if ``RpcConfig.validate_once`` is set.
+
+    pydantic runs once for each outermost value that has validators, and gets only JSON data.
+    """
 
     def __init__(self, max_depth: int, max_bytes: int) -> None:
         super().__init__(max_depth, max_bytes, tries_objects=False)
@@ -299,12 +333,13 @@ class OnceConversions(InputConversions):
     def of(self, annotation: Any) -> Conversion:
         """Return a conversion that gives only JSON data to the validators in the annotation itself."""
         reader = self._checking_reader(annotation) if _is_checked_as_data(annotation) else None
-        if reader is None or needs_objects(for_pydantic(annotation)):  # pydantic would skip msgspec's constraints
+        # The second condition covers what pydantic would not convert or check, such as msgspec's constraints.
+        if reader is None or needs_objects(for_pydantic(annotation)):
             return super().of(annotation)
-        usual = _ModelConversions.of(self, annotation)
+        usual = _ModelConversions.of(self, annotation)  # This bypasses the extra runs of InputConversions.
 
         def unpack(packed: Any, _: Any) -> Any:
-            if packed == []:  # perhaps a default that need not be valid
+            if packed == []:  # An empty list may be a default, which need not be valid.
                 return usual.unpack(packed, None)
             return reader.read(filled(self._data(annotation, packed), {}))
 
@@ -318,11 +353,13 @@ class OnceConversions(InputConversions):
             raise _rejection(described, mismatch) from None
 
     def _check_set(self, element: Any, packed: list[Any]) -> None:
+        # The check creates the elements, which would run their validators a second time. A short set does not need it.
         if len(packed) > MAX_COLLISIONS or not any(part.form is Form.CLASS for part in parts(element)):
             super()._check_set(element, packed)
 
 
 def _rejection(described: Annotation, mismatch: Mismatch) -> Mismatch:
+    """Return the same error with the name of the class in its message."""
     return type(mismatch)(f"{described.type.__name__} rejects it: {mismatch.problem}", mismatch.path)
 
 
@@ -337,7 +374,7 @@ def _checking_reader(annotation: Any, *, once: bool = False) -> PydanticReader |
 
 
 def _needs_object(error: BaseException | None) -> bool:
-    """Return whether a validator has asked for an attribute that JSON data never has."""
+    """Return whether an error shows that a validator expected an object: it read an attribute that JSON data lacks."""
     if not isinstance(error, AttributeError) or type(error.obj) not in (dict, str, int):
         return False
     return not any(hasattr(kind, str(error.name)) for kind in (dict, list, str))
@@ -347,9 +384,11 @@ def _is_object(packed: Any, described: Annotation) -> bool:
     """Return whether pydantic can create an object from the data. Only the default of an argument has unset fields."""
     if is_beyond_pydantic_class(described.type) or is_row_class(described.type):
         return False
+    # Data with UNSET_KEY does not come from the request's JSON. It is the default of an argument.
     return is_root_model(described.type) or (type(packed) is dict and UNSET_KEY not in packed)
 
 
 def _reader(described: Annotation, *, once: bool = False) -> PydanticReader:
+    """Return the reader that creates the objects of a class, which may be generic."""
     annotation = described.type[described.arguments] if described.arguments else described.type
     return PydanticReader(annotation, adapter_of(annotation), is_converted=True, once=once)

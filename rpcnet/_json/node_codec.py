@@ -60,7 +60,9 @@ _SHORT_BYTES = 256
 _MOST_GROWTH = 8
 """JSON is rarely more than this many times as long as the CBOR of the same value."""
 _ENDS_LINES = re.compile("\x85|\u2028|\u2029".encode())
+"""The characters that JSON allows inside a string, but at which ``str.splitlines`` ends a line."""
 _LIKE_REPR = re.compile(r"[\w.]+\(")
+"""Matches the start of a text such as ``Overdrawn(balance=3)``."""
 
 
 class NodeCodec(VariantCodec):
@@ -84,9 +86,12 @@ class NodeCodec(VariantCodec):
         self._once = validate_once
         self._compile = functools.partial(compile_method, max_depth=max_depth, max_bytes=max_bytes, engine=engine)
         self._readers: dict[str, Callable[[str | bytes], Any]] = {}
+        """The function that reads the JSON text of each parameter, by name."""
         self._single: dict[str, MethodCodec] = {}
+        """The cache of ``_codec_for_one``."""
         self._error_writers: dict[type, Write] = {}
         self._hidden: dict[type, frozenset[str]] = {}
+        """For each declared error: the fields whose JSON may leave out or mask something."""
 
     # --- arguments
 
@@ -102,12 +107,13 @@ class NodeCodec(VariantCodec):
 
     @functools.cached_property
     def _inputs(self) -> MethodCodec:
+        """The codec for arguments and stream items that the caller has already converted."""
         return self._for_validators(self.definition) or self
 
     def _for_validators(self, method: MethodDefinition) -> MethodCodec | None:
         """Return a codec that gives validators JSON data, as FastAPI does; None if no validator could tell."""
-        annotations = [method.requests, *(one.annotation for one in method.parameters)]
-        if not any(is_seen_as_input(each, once=self._once) for each in annotations):
+        annotations = [method.requests, *(parameter.annotation for parameter in method.parameters)]
+        if not any(is_seen_as_input(annotation, once=self._once) for annotation in annotations):
             return None
         conversions = (OnceConversions if self._once else InputConversions)(self._depth, self._limit)
         native = NativeCodecs(None, conversions, self._depth)
@@ -153,6 +159,7 @@ class NodeCodec(VariantCodec):
         return decode
 
     def _from_json(self, name: str, annotation: Any, text: str | bytes, *, never_ran: bool) -> object:
+        """Return the value for the JSON text of an argument or a stream item. Errors get the given ``never_ran``."""
         try:
             if name not in self._readers:
                 self._readers[name] = self._reader(name, annotation)
@@ -161,7 +168,8 @@ class NodeCodec(VariantCodec):
             problem = f"{self.definition.full_name}: {name}{mismatch.path}: {mismatch.problem}"
             raise InvalidArgument(problem, never_ran=never_ran) from None
         except (InvalidArgument, ResourceExhausted) as error:
-            error.never_ran = never_ran  # An item of the stream is decoded like an argument, but its handler runs.
+            # An item of the stream is decoded like an argument, whose errors say that the handler never ran.
+            error.never_ran = never_ran
             raise
 
     def _reader(self, name: str, annotation: Any) -> Callable[[str | bytes], Any]:
@@ -173,7 +181,7 @@ class NodeCodec(VariantCodec):
         if adapter is not None:
             read = PydanticReader(annotation, adapter, once=self._once).read
             return lambda text: read(_parsed(text, depth))
-        if annotation is Forwarded:  # a node shows its middleware what it passes on to a worker process
+        if annotation is Forwarded:  # The value is passed on to a worker process, and is only parsed for middleware.
             return lambda text: _parsed(text, depth)
         raise Mismatch("is JSON for pydantic or protobuf, which this version of the method does not use")
 
@@ -204,7 +212,7 @@ class NodeCodec(VariantCodec):
     @functools.cached_property
     def _untyped(self) -> MethodCodec:
         """The codec of this method with ``Any`` for every annotation, which passes plain data through."""
-        parameters = tuple(attrs.evolve(one, annotation=Any) for one in self.definition.parameters)
+        parameters = tuple(attrs.evolve(parameter, annotation=Any) for parameter in self.definition.parameters)
         return self._compile(attrs.evolve(self.definition, parameters=parameters, result=Any, raises=()))
 
     # --- results
@@ -213,6 +221,7 @@ class NodeCodec(VariantCodec):
         """Encode the result, or one item of a result stream."""
         if self._is_plain_bytes:
             return super().encode_result(value, may_change=may_change, may_block=may_block)
+        # The ordinary encoding checks the value, and gives its size. The bytes themselves are not used.
         size = len(self.result.encode(value, may_block, False))  # noqa: FBT003 - keywords are slower
         if size > _LONG_BYTES and not may_block:
             raise Bulky
@@ -221,7 +230,7 @@ class NodeCodec(VariantCodec):
 
     def _result_as_json(self, value: object, size: int, *, may_block: bool) -> bytes:
         """Return the body for a valid result, whose ordinary encoding has ``size`` bytes."""
-        if self._streams_bytes:
+        if self._streams_bytes:  # These bytes are secret or have a serializer, so the stream gets their JSON form.
             return self._untyped.encode_result(str(self._write(value)).encode())
         if self._dump is not None:
             return self._embedded(self._dump(value), "result")
@@ -231,6 +240,7 @@ class NodeCodec(VariantCodec):
                 return self._embedded(encode_basestring_ascii(data).encode(), "result")
             to_text = json_text if size < _SHORT_BYTES else json_text_with_vectors
             return self._embedded(to_text(data, self._style), "result")
+        # The JSON would be too long, so send plain data, and let the gateway write the JSON.
         body: bytes | Parts = self._untyped.encode_result(data, may_block=may_block)
         return cast(bytes, body.after(DATA)) if isinstance(body, Parts) else DATA + body
 
@@ -240,6 +250,7 @@ class NodeCodec(VariantCodec):
 
     @functools.cached_property
     def _is_plain_bytes(self) -> bool:
+        """Whether the result is a stream of bytes whose items are sent as they are."""
         return self._streams_bytes and not may_hide(self.definition.result, self.definition.written("return"))
 
     @functools.cached_property
@@ -248,7 +259,7 @@ class NodeCodec(VariantCodec):
 
     @functools.cached_property
     def _dump(self) -> Callable[[Any], bytes] | None:
-        """Returns the text of a result, if pydantic writes all of it."""
+        """A function that returns the JSON text of a result, if pydantic writes all of it; otherwise None."""
         method = self.definition
         adapter = whole_adapter(method.result, method.written("return")) if self._style is Style.FASTAPI else None
         if adapter is None:
@@ -257,6 +268,7 @@ class NodeCodec(VariantCodec):
         return (lambda value: _on_one_line(dump(value))) if method.shape.streams_results else dump
 
     def _embedded(self, text: bytes, what: str) -> bytes:
+        """Return the body for the JSON text of a result or an error, if it is within the size limit."""
         body = embed(text)
         if len(body) > self._limit:
             raise ResourceExhausted(
@@ -290,18 +302,22 @@ class NodeCodec(VariantCodec):
         hidden = self._hidden[declared]
         if "message" in fields:
             return declared.__name__ if "message" in hidden else message
-        is_all_shown = not hidden and type(error) is declared and not error.hops  # another node may have had a subclass
+        # A subclass may have more fields in its repr. So may an error from another node, where it had a subclass.
+        is_all_shown = not hidden and type(error) is declared and not error.hops
         if is_all_shown or not (_LIKE_REPR.match(message) or message == repr(error)):
             return message
-        names = [one.name for one in attrs.fields(declared) if one.repr and one.name in fields]
+        # Build a new repr, with only the declared fields, and with "..." for the hidden ones.
+        names = [field.name for field in attrs.fields(declared) if field.repr and field.name in fields]
         shown = (f"{name}={'...' if name in hidden else reprlib.repr(getattr(error, name, None))}" for name in names)
         return f"{type(error).__name__}({', '.join(shown)})"
 
     def _declared(self, error: ApplicationError) -> Any:
+        """Return the class in the method's ``raises`` that an error belongs to. The error may have a subclass."""
         return next(base for base in type(error).__mro__ if base in self.definition.raises)
 
 
 def _parsed(sent: str | bytes, max_depth: int) -> Any:
+    """Parse JSON text, or raise ``Mismatch``. Unlike with ``read_json``, numbers with a point become floats."""
     try:
         text = sent if isinstance(sent, str) else sent.decode()
         data = json.loads(text)

@@ -46,14 +46,18 @@ def json_service_of(method: MethodSchema, style: Style) -> JsonService:
 
 
 class _Describer:
+    """Turns the types of one method into JSON Schemas, and collects the schemas of its classes and enums."""
+
     def __init__(self, method: MethodSchema, style: Style) -> None:
         self._method = method
         self._style = style
         self._values = Values(method, has_bare_unions=style is Style.FASTAPI)
         self._keys: dict[tuple[str, bool], str] = {}
+        """The key in ``schemas`` of each class and enum, by its name and ``is_input``."""
         self.schemas: dict[str, Schema] = {}
 
     def fields(self, fields: Sequence[FieldSchema], *, is_input: bool) -> Schema:
+        """Return the schema of an object with these fields or parameters."""
         properties = {field.name: self.type(field.type, is_input=is_input) for field in fields}
         for field in fields:
             if field.default is not ABSENT:
@@ -78,6 +82,7 @@ class _Describer:
         return scalar_schema(kind, self._style)
 
     def _named(self, name: str, *, is_input: bool) -> Schema:
+        """Return a reference to the schema of a class or an enum, which is added to ``schemas`` on first use."""
         if (name, is_input) not in self._keys:
             key = key_of(name) + (INPUT if is_input else "")
             while key in self.schemas:

@@ -1,18 +1,23 @@
-"""Lets pydantic read the JSON of an argument, as it does in FastAPI.
+"""Lets pydantic turn the JSON of an argument into objects, as it does in FastAPI. This runs in the node.
 
-rpcnet accepts more than pydantic does: a field may come under its name or its alias, and the member of a union may be
-*named*, as in ``["Circle", {"radius": 1}]``. pydantic does not understand named members. So :class:`PydanticReader`
-first replaces each such pair by its *bare* value, or by the finished object if pydantic might choose another member.
+It takes more than one call of pydantic, because rpcnet accepts two things that pydantic does not:
+
+* A field may come under its name as well as under its alias.
+* The member of a union may be *named*: ``["Circle", {"radius": 1}]`` says that ``{"radius": 1}``, the *bare* value, is
+  a ``Circle``. :class:`PydanticReader` replaces each such pair before pydantic gets the data, either by the bare value
+  or by the finished object, ``Circle(radius=1)``. The object leaves pydantic no choice of another member.
 
 The rules of this file:
 
 * A field must not come under both its name and an alias. Middleware in another process may have checked one of the two
   values, while pydantic would use the other.
-* If a recursive union would take pydantic too long (see ``_types/union_work.py``), its members are chosen here by their
-  literal fields, and created from the inside out.
-* None of this may skip a check. Validators that see the raw input must also accept it in the form that FastAPI would
-  give them, with aliases and bare members.
-* pydantic builds sets and dicts from any numbers, so numbers that were chosen to have one hash are refused first.
+* pydantic tries several members of a union, so a recursive union can take it too long (see ``_types/union_work.py``).
+  The reader then chooses the members by their ``Literal`` fields, and creates the objects from the inside out.
+* The reader's changes to the data must not disable a check. A validator with ``mode="before"`` sees the raw input, and
+  may ignore a finished object or an unexpected key. So such validators must also accept the data in the form that
+  FastAPI would give them: with aliases, and with bare members.
+* Building a set or dict takes quadratic time if many keys have the same hash, and a client can choose such numbers.
+  pydantic does not prevent that, so the reader checks the hashes first.
 """
 
 from __future__ import annotations
@@ -45,25 +50,27 @@ from .styles import Style
 
 
 class _Create(enum.Enum):
-    """Which members of unions become objects before the whole value is validated."""
+    """For which members of unions the reader creates the objects itself, before pydantic validates the whole value."""
 
     NONE = enum.auto()
+    """For no member. Named members only lose their names."""
     MISTAKEN = enum.auto()
-    """The named members that pydantic would take for another member."""
+    """For the named members whose bare value pydantic would take for another member."""
     NAMED = enum.auto()
-    """All named members."""
+    """For all named members."""
     BY_LITERALS = enum.auto()
-    """All named members, and each dict whose literal fields fit only one member."""
+    """For all named members, and for each dict whose ``Literal`` fields fit only one member."""
 
 
 class PydanticReader:
-    """Reads the values of one annotation.
+    """Reads the JSON data for one annotation.
 
     Args:
-        annotation: the annotation as the codecs see it.
-        adapter: pydantic's adapter for it.
-        is_converted: whether the data comes from ``model_inputs.py``: by name, with checked types and hashes.
-        once: ``RpcConfig.validate_once``.
+        annotation: the annotation without its metadata.
+        adapter: pydantic's ``TypeAdapter`` for the annotation.
+        is_converted: whether the data comes from ``model_inputs.py`` instead of straight from a request. In such data,
+            fields have their names and never their aliases, and the types and hashes have been checked.
+        once: whether validators may run only once for a request; see ``RpcConfig.validate_once``.
     """
 
     def __init__(self, annotation: Any, adapter: Any, *, is_converted: bool = False, once: bool = False) -> None:
@@ -80,6 +87,7 @@ class PydanticReader:
         self._members = {union: _by_tag(union) for union in unions if union_tags(union.arguments)}
         """For each union whose members have names: these members by name."""
         self._names = {tag for members in self._members.values() for tag in members}
+        """The names of the members of all those unions."""
         self._layout = functools.cache(lambda described: layout_of(described, Style.FASTAPI))
         unchecked = [] if is_converted else found
         classes = (part for part in unchecked if part.form is Form.CLASS and not is_root_model(part.type))
@@ -98,15 +106,16 @@ class PydanticReader:
         """For each set or dict with keys that could collide: its form, and a validator that converts a list of keys."""
 
     def read(self, data: Any) -> Any:
-        """Return the object for JSON data, which it may change.
+        """Return the object for JSON data. The data may be modified.
 
         Raises:
-            Mismatch: it is not valid.
+            Mismatch: the data is not valid.
         """
         try:
             if self._hashed:
                 self._check_hashes(data)
-            if self._aliases and any(_given_twice(one, self._aliases) for one in containers_in(data)):
+            # First search quickly, without regard to types, for any dict that has both a name and its alias.
+            if self._aliases and any(_given_twice(container, self._aliases) for container in containers_in(data)):
                 self._check_aliases(data, self._described)
             made = self._make(data)
             return with_lists(made) if self._is_lazy else made
@@ -124,6 +133,7 @@ class PydanticReader:
             has_names = self._names and any(map(self._is_named, containers_in(data)))
             return self._with_named_members(data) if has_names else self._validator(data)
         except Mismatch as mismatch:
+            # If a validator sees the raw input of a union, finished objects could make it skip its check.
             if TOO_DEEP not in mismatch.problem or self._seen_as_input & _UNIONS:
                 raise
         return self._validator(self._with_members(data, self._described, _Create.BY_LITERALS))
@@ -132,10 +142,13 @@ class PydanticReader:
         """Validate data that has ``[name, value]`` in it, without hiding that input from validators."""
         if not self._seen_as_input:
             return self._validator(self._with_members(data, self._described, _Create.NAMED))
+
+        # `bare` is what FastAPI would get. `exact` is the same, but has objects wherever pydantic would choose wrongly.
         bare = self._with_members(copied(data, {}), self._described, _Create.NONE)
         exact = self._with_members(copied(data, {}), self._described, _Create.MISTAKEN)
         if difference(exact, bare) is None:
             return self._validator(exact)
+
         # Some members had to become objects, in which a validator may miss something. So validate the bare form too.
         checked = self._validator(copied_data(bare))
         made = self._validator(exact)
@@ -148,7 +161,10 @@ class PydanticReader:
         return made
 
     def _check_hashes(self, data: Any) -> None:
-        """Check every long container: validators and aliases may move it to any place."""
+        """Raise an error if the data could become a set or dict in which too many keys have the same hash.
+
+        Validators and aliases may move a container to any place, so each long container is tried as each set and dict.
+        """
         for container in containers_in(data, also_in_text=self._parses_text):
             if len(container) > MAX_COLLISIONS:
                 distinct = list({repr(item): item for item in container}.values())
@@ -165,8 +181,9 @@ class PydanticReader:
                 continue
             seen.add((id(data), described))
             if described.form is Form.UNION:
-                forms = (data, data[1]) if self._is_named(data) else (data,)
-                waiting += [(form, describe(member)) for form in forms for member in described.arguments]
+                # What looks like [name, value] may also be an ordinary list, so both readings are checked.
+                readings = (data, data[1]) if self._is_named(data) else (data,)
+                waiting += [(reading, describe(member)) for reading in readings for member in described.arguments]
             elif described.form is Form.CLASS and is_root_model(described.type):
                 waiting.append((data, describe(root_of(described))))
             elif described.form is Form.CLASS and (twice := _given_twice(data, _aliases_in(self._layout(described)))):
@@ -177,10 +194,14 @@ class PydanticReader:
                 waiting += [(inner, describe(at)) for step, inner in steps if (at := annotation_at(step)) is not None]
 
     def _is_named(self, value: Any) -> bool:
+        """Return whether a value looks like ``[name, value]``, with the name of a member of any union."""
         return type(value) is list and len(value) == 2 and type(value[0]) is str and value[0] in self._names
 
     def _with_members(self, data: Any, described: Annotation, create: _Create) -> Any:
-        """Replace each ``[name, value]`` by its value, and some members of unions by their objects."""
+        """Return the data with each ``[name, value]`` replaced by its value. Lists and dicts are modified in place.
+
+        The members of unions that ``create`` selects are replaced by their objects instead.
+        """
         if type(data) not in (list, dict):
             return data
         if described.form is Form.UNION:
@@ -212,7 +233,8 @@ class PydanticReader:
         return lambda _: arguments[-1] if fits else None
 
     def _member(self, data: Any, union: Annotation, create: _Create) -> Any:
-        """Do the work of ``_with_members`` for the data of a union."""
+        """Return what replaces the list or dict that is given for a union: its bare value, or its object."""
+        # Find out which member the data is: by its name, or else by its JSON type and its Literal fields.
         member = self._members.get(union, {}).get(data[0]) if self._is_named(data) else None
         if member is not None:
             data = data[1]
@@ -224,13 +246,15 @@ class PydanticReader:
                 option for option in fitting if type(data) is dict and self._fits_literals(data, describe(option))
             ]
             if len(fitting) != 1:
-                return data
+                return data  # The member is unknown, so the choice is left to pydantic.
             member = fitting[0]
             if create is not _Create.BY_LITERALS:
                 return self._with_members(data, describe(member), create)
+
+        # Replace the members further inside, and then decide whether this member becomes an object.
         data = self._with_members(data, describe(member), create)
         if describe(member).form is Form.CLASS and is_typed_dict(describe(member).type):
-            return data  # pydantic would validate the result again
+            return data  # The object would be a dict too, which pydantic would validate a second time.
         if create is _Create.NONE or (create is _Create.MISTAKEN and not self._is_mistaken(data, member, union)):
             return data
         if self._once and create is _Create.NAMED and self._is_evident(data, member, union):
@@ -258,6 +282,7 @@ class PydanticReader:
         )
 
     def _fits_literals(self, data: Any, member: Annotation) -> bool:
+        """Return whether a dict has an allowed value for each of the member's ``Literal`` fields that it contains."""
         if member.form is not Form.CLASS or is_root_model(member.type):
             return True
         return all(
@@ -285,15 +310,20 @@ def _aliases_in(layout: Layout) -> list[tuple[str, str]]:
 
 
 def _given_twice(data: Any, aliases: Iterable[tuple[str, str]]) -> list[str]:
+    """Return the names of the fields that a dict has both by name and by alias; empty if the data is not a dict."""
     return [name for name, alias in aliases if name in data and alias in data] if type(data) is dict else []
 
 
 def _by_tag(union: Annotation) -> dict[str, Any]:
+    """Return the members of a union by their names."""
     return {tag: member for member, tag in union_tags(union.arguments).items()}
 
 
 class _Validator:
-    """Validates data whose fields have their names or their aliases; raises ``Mismatch`` if it is invalid."""
+    """Calls pydantic for data whose fields have their names or their aliases; raises ``Mismatch`` if it is invalid.
+
+    The arguments have the same meaning as for :class:`PydanticReader`.
+    """
 
     def __init__(self, adapter: Any, *, is_converted: bool, once: bool) -> None:
         found = list(schema_parts(adapter.core_schema))
@@ -301,15 +331,19 @@ class _Validator:
         validate = with_work_limit(adapter.validator.validate_python, found)
         self._by_alias = not (is_converted and has_ambiguous_keys(found))
         self.is_limited = validate != adapter.validator.validate_python
+        """Whether the schema has a union that could take too long, so that the work for a value is limited."""
+        # Converted data already has checked types, and strict mode would refuse JSON forms, such as text for a date.
         self._validate = functools.partial(validate, strict=False) if is_converted else validate
         self._is_lazy = any(part["type"] == "generator" for part in found)
         self._keys = input_keys(CoreSchema(adapter.core_schema))
+        """The names and aliases in the schema; None if no validator could see which of the two the data uses."""
         self._is_converted = is_converted
 
     def __call__(self, data: Any) -> Any:
         try:
             if self._keys is None:
                 return self._validate(data, by_alias=self._by_alias, by_name=True)
+            # A validator may look for a field under its name or under its alias. `Spellings` translates the keys.
             if self._once:
                 return Spellings(self._keys, self._completely, data, is_by_name=self._is_converted).with_aliases()
             validate = isolated(self._completely, data) if self._is_converted else self._completely
@@ -324,6 +358,8 @@ class _Validator:
 
 
 def _check_collisions(hashes: list[int], form: Form) -> None:
+    """Raise an error if building a set or dict from keys with these hashes would take too long."""
+    # The hashes are counted as text, because as numbers they would collide in the Counter too.
     if max(collections.Counter(map(hex, hashes)).values(), default=0) > MAX_COLLISIONS:
         raise Mismatch(f"more than {MAX_COLLISIONS} of its keys or elements have the same hash")
     (check_elements if form is Form.SET else check_keys)(hashes)

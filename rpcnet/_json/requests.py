@@ -1,4 +1,8 @@
-"""Convert the JSON and the query of an HTTP request to the arguments of a call, and to the items of its stream."""
+"""Converts the body or the query of an HTTP request to the arguments of a call, and its lines to the items of a stream.
+
+This runs in the gateway, which only has the description of a method. Most values are converted by ``values.py``. The
+node reads some parameters itself, with pydantic or protobuf; those are only parsed here, and stay JSON data.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +45,7 @@ class RequestReader:
         method: the description of the method.
         values: converts the values of its types.
         described: the description of its JSON, which says which parameters the node reads itself (``as_json``).
-        fills_gaps: whether the node applies the defaults of arguments that are omitted before others.
+        fills_gaps: whether the node can apply its own default for an argument that is omitted before a given one.
     """
 
     def __init__(self, method: MethodSchema, values: Values, described: JsonMethod, *, fills_gaps: bool) -> None:
@@ -57,8 +61,9 @@ class RequestReader:
         self._has_json_items = method.requests_name in described.as_json
         shown = (_as_shown(one, described.parameters[one.name]) for one in method.parameters)
         self._shown = attrs.evolve(method, parameters=tuple(shown))
+        """The method as error messages show it: with only the defaults that OpenAPI shows. Others may be secret."""
         self.signature = signature(self._shown)
-        """The signature of the method, without the defaults that may hide something."""
+        """The signature of that method, as text."""
 
     def from_body(self, body: bytes, max_depth: int) -> list[Any]:
         """Return the arguments in a JSON object; an empty body has none."""
@@ -91,9 +96,9 @@ class RequestReader:
 
         def convert(text: str, kind: TypeSchema) -> Any:
             if _is_text(text, kind):
-                return self._values.from_json(text, kind)  # even with quotes, which the command line would remove
+                return self._values.from_json(text, kind)  # Quotes stay in the string; `from_text` would remove them.
             try:
-                read_json(text, max_depth)
+                read_json(text, max_depth)  # This only applies the limit of depth, which `from_text` does not know.
             except TooDeep:
                 raise
             except InvalidInput:
@@ -105,8 +110,8 @@ class RequestReader:
                 return parse(text.encode(), max_depth) if name in self._with_parts else text
             return convert_argument(convert, text, name, self._shown)
 
-        given = {name: argument(name, text) for name, text in self._by_name(pairs).items()}
-        return in_order(given, self._parameters, self._gap)
+        arguments = {name: argument(name, text) for name, text in self._by_name(pairs).items()}
+        return in_order(arguments, self._parameters, self._gap)
 
     def from_line(self, line: bytes, max_depth: int) -> Any:
         """Return one item of the stream of requests."""
@@ -117,6 +122,7 @@ class RequestReader:
 
 
 def _as_shown(parameter: FieldSchema, schema: Mapping[str, Any]) -> FieldSchema:
+    """Return a parameter with the default from its JSON Schema, which has none if the default may be secret."""
     return attrs.evolve(parameter, default=schema.get("default", ABSENT))
 
 

@@ -3,8 +3,9 @@
 The rules of this file:
 
 * A class has one schema for results, ``Class``, and one for arguments, ``Class-Input``. Only the second may forbid
-  unknown fields, so that a client keeps working when a result gets a new one.
-* Only the schema of an object refers to itself, because TypeScript allows no other cycle in generated types.
+  unknown fields, so that a client keeps working when a result gets a new field.
+* Only the schema of an object may refer to itself. Clients are generated from these schemas, and TypeScript allows no
+  other cycle in the generated types.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ Schema = dict[str, Any]
 REFERENCES = "#/components/schemas/"
 INPUT = "-Input"
 _DIMENSIONS = 4
-"""Of an array without a declared shape, so many levels are described. Deeper ones may be anything."""
+"""How many dimensions are described for an array without a declared shape. Deeper levels may be anything."""
 _FLOAT_OR_TEXT: Schema = {"anyOf": [{"type": "number"}, {"type": "string", "enum": ["NaN", "Infinity", "-Infinity"]}]}
 _TYPES = {type(None): "null", bool: "boolean", int: "integer", float: "number", str: "string"}
 
@@ -38,7 +39,8 @@ def scalar_schema(kind: TypeSchema, style: Style) -> Schema:
 
 
 def _array(kind: TypeSchema, style: Style) -> Schema:
-    kinds = {element.rstrip("0123456789") for element in kind.elements}
+    """Return the schema of an array as nested lists."""
+    kinds = {element.rstrip("0123456789") for element in kind.elements}  # "float32" becomes "float".
     if kinds and kinds <= {"int", "uint", "float"}:
         word = "float" if "float" in kinds else "int"
     else:
@@ -88,7 +90,9 @@ def union_schema(members: Sequence[Schema], tags: Sequence[str | None], style: S
     named = {tag: member for tag, member in zip(tags, members, strict=True) if tag}
     others = [member for tag, member in zip(tags, members, strict=True) if not tag]
     pairs = [tuple_schema([choice_schema([tag]), member]) for tag, member in named.items()]
-    if is_input:  # openapi-python-client would send every member of a union of arrays as the first
+    if is_input:
+        # openapi-python-client would send every member of a union of arrays as the first. So it gets a single array of
+        # any name and any value, and "allOf" keeps the exact pairs for tools that validate.
         pairs = [tuple_schema([choice_schema(named), {"anyOf": list(named.values())}]) | {"allOf": [{"anyOf": pairs}]}]
     return {"anyOf": [*pairs, *others]}
 
@@ -112,13 +116,13 @@ def key_of(name: str) -> str:
 def adopt(
     target: dict[str, Schema], source: Mapping[str, Schema], root: Schema, name_of: Callable[[str], str]
 ) -> Schema:
-    """Copy the named schemas that a schema refers to, and return it with references to the copies.
+    """Copy the named schemas that a schema refers to, and return the schema with references to the copies.
 
     Args:
-        target: gets the copies. If it has another schema under a name, the copy gets a number.
+        target: gets the copies. If it has a different schema under a name, the copy gets a number, as in ``Item-2``.
         source: the named schemas.
         root: the schema with the references.
-        name_of: returns the wanted name of a copy, given that of the original.
+        name_of: returns the wanted name of a copy, given the name of the original.
     """
     # Find all named schemas that the root needs. `numbers` has the suffix of each copy's name; 1 means none.
     numbers = dict[str, int]()
@@ -132,6 +136,7 @@ def adopt(
         keys = {name: name_of(name) + (f"-{number}" if number > 1 else "") for name, number in numbers.items()}
         copies = {name: _renamed(source[name], keys) for name in numbers}
         taken = dict(target)
+        # `setdefault` adds a copy under a free name. An equal schema under that name is no clash.
         clashes = [name for name, copy in copies.items() if taken.setdefault(keys[name], copy) != copy]
         if not clashes:
             target.update(taken)
@@ -141,13 +146,16 @@ def adopt(
 
 
 def _references(schema: Any) -> Iterator[str]:
-    if isinstance(schema, str) and schema.startswith(REFERENCES):  # also in the mapping of a discriminator
+    """Yield the names of the schemas that a schema refers to."""
+    # Any string counts, and not only "$ref", because the mapping of a discriminator has references too.
+    if isinstance(schema, str) and schema.startswith(REFERENCES):
         yield schema.removeprefix(REFERENCES)
     for inner in schema.values() if isinstance(schema, dict) else schema if isinstance(schema, list) else ():
         yield from _references(inner)
 
 
 def _renamed(schema: Any, keys: Mapping[str, str]) -> Any:
+    """Return a copy of a schema whose references use new names. ``keys`` has the new name for each old name."""
     if isinstance(schema, dict):
         return {key: _renamed(inner, keys) for key, inner in schema.items()}
     if isinstance(schema, list):

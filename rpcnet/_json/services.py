@@ -18,21 +18,21 @@ _MAX_DEPTH = 64
 
 @attrs.frozen
 class JsonClass:
-    """How requests may write a class, besides as an object with the names of its fields."""
+    """The other ways in which a request may write an object of a class, besides with the names of its fields."""
 
     aliases: dict[str, str] = attrs.field(factory=dict)
-    """The names of fields, by their other names."""
+    """The name of the field for each alias."""
     ignored: tuple[str, ...] = ()
-    """The keys that responses have besides the fields, so that a client may send back what it got."""
+    """The keys of computed fields. Responses have them, and a client must be able to send back what it got."""
     tag: tuple[str, str | int] | None = None
-    """A key and its value, which tell the class from others."""
+    """The key and the value with which msgspec names the class inside an object, such as ``("type", "Circle")``."""
     is_array: bool = False
-    """Whether the tag and the fields may be an array."""
+    """Whether an object may be written as an array: the value of the tag, if there is one, and then the fields."""
 
 
 @attrs.frozen
 class JsonMethod:
-    """A method. Its schemas are JSON Schema, and refer to those of the service."""
+    """The JSON of one method. Its schemas are JSON Schema, and may refer to ``JsonService.schemas``."""
 
     parameters: dict[str, dict[str, Any]] = attrs.field(factory=dict)
     """The schema of each parameter, by name."""
@@ -43,19 +43,19 @@ class JsonMethod:
     errors: dict[str, dict[str, Any]] = attrs.field(factory=dict)
     """The schema of the fields of each declared error, by name."""
     aliases: dict[str, str] = attrs.field(factory=dict)
-    """The names of parameters, by their other names."""
+    """The name of the parameter for each alias."""
     as_json: tuple[str, ...] = ()
-    """The parameters whose JSON the node reads itself, including the stream."""
+    """The parameters whose JSON the node reads itself, with pydantic or protobuf. The stream may be among them."""
     doc: str = ""
 
 
 @attrs.frozen
 class JsonService:
-    """A service."""
+    """The JSON of all methods of a service, and of the classes that they use."""
 
     methods: dict[str, JsonMethod] = attrs.field(factory=dict)
     classes: dict[str, JsonClass] = attrs.field(factory=dict)
-    """By their names in the ordinary description of the service."""
+    """The classes that have other ways to be written, by their names in the ordinary description of the service."""
     schemas: dict[str, dict[str, Any]] = attrs.field(factory=dict)
     """The schemas of classes and enums, by the names that references use."""
     doc: str = ""
@@ -74,10 +74,10 @@ def read_json_service(data: Mapping[str, Any]) -> JsonService:
         Unreadable: it is not such a description.
     """
     try:
-        found: JsonService = _conversion().unpack(dict(data), None)
+        service: JsonService = _conversion().unpack(dict(data), None)
     except Mismatch as mismatch:
         raise Unreadable(f"the description of its JSON cannot be read: {mismatch.path}: {mismatch.problem}") from None
-    return found
+    return service
 
 
 @functools.cache

@@ -6,9 +6,9 @@ import enum
 
 
 class Style(enum.Enum):
-    """How a gateway writes names, unions and floats."""
+    """How JSON shows the names of fields, the members of unions, and floats. A gateway uses one style."""
 
     RPCNET = "rpcnet"
-    """Names of fields; ``[name, value]`` for members of unions that look alike; ``"NaN"`` and ``"Infinity"``."""
+    """Fields have their names. Members of unions that look alike are ``[name, value]``. NaN is the string ``"NaN"``."""
     FASTAPI = "fastapi"
-    """Aliases; bare members of unions; ``null`` for floats that are not finite."""
+    """As in FastAPI: fields have their aliases, members of unions have no names, and NaN and infinity are ``null``."""

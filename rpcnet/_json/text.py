@@ -1,4 +1,8 @@
-"""Write plain data as JSON, which has neither bytes, nor arrays, nor floats that are not finite."""
+"""Writes plain data as JSON text. Plain data may have bytes, arrays and floats that are not finite, which JSON lacks.
+
+A *vector* is a long list of floats, such as an embedding. The module ``json`` is slow for those, so they have a fast
+path.
+"""
 
 from __future__ import annotations
 
@@ -14,10 +18,11 @@ from .styles import Style
 from .values import plain
 
 _MIN_VECTOR = 32
-"""Shorter lists of floats gain less from a faster library than it costs to take their containers apart."""
+"""The shortest vector. For shorter lists, the faster library gains less than it costs to take the data apart."""
 _MAX_FIELDS = 16
+"""Dicts with more keys are not searched for vectors."""
 _MAX_DEPTH = 4
-"""Vectors are not searched in larger dictionaries, or inside more containers."""
+"""The search for vectors enters at most this many levels of containers."""
 
 
 def json_data(data: Any, style: Style) -> Any:
@@ -26,7 +31,7 @@ def json_data(data: Any, style: Style) -> Any:
 
 
 def json_text(data: Any, style: Style) -> bytes:
-    """Return plain data as JSON on one line. It is ASCII, so that no character can end a line of an event."""
+    """Return plain data as JSON on one line. It is ASCII, so that no character can end a line of server-sent events."""
     try:
         return _ENCODER.encode(data).encode()
     except (TypeError, ValueError):  # it has bytes, arrays, or floats that are not finite
@@ -36,7 +41,8 @@ def json_text(data: Any, style: Style) -> bytes:
 def json_text_with_vectors(data: Any, style: Style) -> bytes:
     """Return the same values as :func:`json_text`, but faster if they have long lists of floats, such as embeddings.
 
-    pydantic-core writes those if it is installed. It gets nothing else, because its bytes and keys would differ.
+    pydantic-core writes the vectors if it is installed. It gets nothing else, because it would write bytes and keys
+    differently. So the containers around the vectors are written here.
     """
     if is_array(data):
         data = json_data(data, style)

@@ -1,16 +1,25 @@
-"""Validates dates, enums and inner models for validators that may expect either JSON data or objects.
+"""Validates a request several times, because a validator may expect either JSON data or objects.
 
-A validator with ``mode="before"`` gets ``"2030-01-02"`` in FastAPI, but ``date(2030, 1, 2)`` in a call from a stub. If
-it was written for one form, it may fail on the other, or silently skip its check. rpcnet cannot know which form it
-expects, so it validates several times. In the input, a :class:`Text` holds both forms of such a value.
+Take a pydantic validator with ``mode="before"`` for a field of the type ``date``::
+
+    if isinstance(value, date) and value.year < 2000:
+        raise ValueError("too early")
+
+In a call from a Python stub it gets ``date(1999, 1, 2)``, and refuses it. In FastAPI it gets ``"1999-01-02"``, and
+silently skips its check. Another validator may work only for the text. rpcnet cannot know which form a validator
+expects, so it tries both. One validation is a *run*, and the *outcome* of a run is an object or an exception.
+``model_inputs.py`` prepares the data, with a :class:`Text` for each value that has two forms.
 
 The rules of this file:
 
-* The first run uses the text. Objects only replace the text if a validator cannot read it at all.
-* Then the values of each type are tried as objects. If validators refuse or change an object, that counts too.
-* It does not count if they do the same to a made-up ``object()``. That only shows that they take nothing but text.
-* Inner models are given as dicts. If validators would refuse or change a value only in an object, the request is
-  refused.
+* The first run uses the text, as FastAPI would. If a validator cannot read the text of some type at all, the values
+  of that type are given as objects from then on.
+* Then the values of each other type are tried as objects. If a validator refuses or changes an object whose text it has
+  accepted, it has a check for objects, and the outcome of that run is used.
+* A validator that only takes text fails on every object, so its failure says nothing about the value. A control run
+  with a meaningless ``object()`` in place of the value tells the two cases apart.
+* Inner models also have two forms, and are given as dicts. If validators would refuse or change a value only when the
+  inner model is an object, the request is refused.
 """
 
 from __future__ import annotations
@@ -39,18 +48,20 @@ from rpcnet._types.validator_runs import (
 )
 
 _OTHER_FORMAT = re.compile(r"time data .* does not match format|unconverted data remains|not enough values to unpack")
-"""The errors of ``strptime``, and of ``day, month, year = text.split(".")``."""
+"""The errors of ``strptime``, and of ``day, month, year = text.split(".")``, for a date in an unexpected format."""
 _CONTAINERS = (list, tuple, set, frozenset, deque)
-"""Their subclasses, such as named tuples, count as objects."""
+"""The classes that count as mere containers. Their subclasses, such as named tuples, count as objects."""
 _DICTS = (dict, OrderedDict, defaultdict)
 
 
 @attrs.frozen(eq=False)
 class Text:
-    """A value in JSON data that stands for an object."""
+    """A placeholder in JSON data for a value that has two forms, such as a date, a UUID or a member of an enum."""
 
     data: str | int
+    """The JSON form, such as ``"2030-01-02"``. It is a number for a member of an enum with numbers as values."""
     value: Any
+    """The object, such as ``date(2030, 1, 2)``."""
 
 
 class SkippedCheck(Mismatch):
@@ -59,7 +70,7 @@ class SkippedCheck(Mismatch):
 
 @attrs.frozen(eq=False)
 class _Unknown:
-    """Stands in for an object, without its class and its attributes."""
+    """Stands in for an object in a control run. It can be iterated, but has neither its class nor its attributes."""
 
     _value: Any
 
@@ -77,9 +88,14 @@ def filled(data: Any, objects: Mapping[Text, Any]) -> Any:
 
 
 def read_in_both_forms(read: Callable[[Any], Any], data: Any) -> Any:
-    """Validate data that may contain ``Text`` with ``read``, and return the object; raises ``Mismatch``.
+    """Validate data that may contain ``Text`` placeholders, and return the object.
 
-    ``kept`` collects the values that are known to be needed as objects.
+    Args:
+        read: validates data without placeholders. It is called once for each run.
+        data: the JSON data.
+
+    Raises:
+        Mismatch: the data is not valid.
     """
     kinds: dict[type, dict[Text, Any]] = {}
     for container in containers_in([data]):
@@ -115,10 +131,15 @@ def read_in_both_forms(read: Callable[[Any], Any], data: Any) -> Any:
 def check_inner_objects(read: Callable[[Any], Any], data: Any, objects: dict[str, Any], made: Any) -> None:
     """Raise ``SkippedCheck`` if validators only check inner models when they get them as objects.
 
-    ``data`` has the fields as JSON data, ``made`` is its result, and ``objects`` has some of the fields as objects.
+    Args:
+        read: validates the input of the outer model.
+        data: the fields of the outer model as JSON data, in which inner models are dicts.
+        objects: the fields that contain inner models, by name, as the objects that a stub would send.
+        with_dicts: the result of validating ``data``.
     """
 
     def run(fields: dict[str, Any]) -> Any:
+        """Return the outcome for the data with some of its fields replaced."""
         return outcome(read_in_both_forms, read, fields.get("root", data) if is_root else data | fields)
 
     is_root = is_root_model(type(made))
@@ -127,6 +148,8 @@ def check_inner_objects(read: Callable[[Any], Any], data: Any, objects: dict[str
         if isinstance(other, Mismatch) and _refuses(other, run, _unknown(objects)):
             raise SkippedCheck(other.problem, other.path)
         return
+
+    # Do they change a value in the objects that they have left alone in the dicts?
     sent = objects["root"] if is_root else objects
     changed = [each for each in differences(made, other, sent) if each.was_sent and each.changes() == (False, True)]
     if not changed or not differing_paths(other, run(_unknown(objects))):
@@ -139,7 +162,7 @@ def check_inner_objects(read: Callable[[Any], Any], data: Any, objects: dict[str
 
 
 def _unknown(value: Any) -> Any:
-    """Replace the objects, and keep the classes of their containers, which validators may check too."""
+    """Replace each object in a value by an ``_Unknown``. Containers keep their classes, which validators may check."""
     if type(value) in _DICTS:
         made = copy.copy(value)
         for key, inner in value.items():
@@ -151,6 +174,7 @@ def _unknown(value: Any) -> Any:
 
 
 def _as_dicts(value: Any) -> Any:
+    """Return a copy of a value in which each model, dataclass and named tuple is a dict of its fields."""
     if is_root_model(type(value)):
         return _as_dicts(value.root)
     if is_pydantic_model(type(value)):
@@ -168,7 +192,14 @@ def _as_dicts(value: Any) -> Any:
 def _counts(made: Any, other: Any, objects: dict[Text, Any], run: Callable[[dict[Text, Any]], Any]) -> bool:
     """Return whether validators refuse or change one of these objects, although they have accepted its text.
 
-    ``made`` is the result with the text, and ``other`` is the result or the exception with the objects.
+    Args:
+        with_text: the result of the run that got these values as text.
+        with_objects: the outcome of the run that got them as objects.
+        objects: the values, which all have one type.
+        run: returns the outcome of another run, in which the given placeholders are replaced.
+
+    Raises:
+        Mismatch: the two results also differ in other values, so that neither result can be chosen.
     """
     if isinstance(other, Exception):
         return _refuses(other, run, dict.fromkeys(objects, object()))

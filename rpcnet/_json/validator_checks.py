@@ -6,7 +6,8 @@ validates a request from the gateway in several forms to satisfy both. With ``va
 The rules of this file:
 
 * With the setting, a validator that looks for the name of an aliased field would silently skip its check, so the node
-  refuses to start. The search only finds names that the validator or its helpers have as string constants.
+  refuses to start. To find such a validator, this file searches its code for string constants, and also the functions
+  and constants that the code refers to. A name that is computed at run time is not found.
 * Without the setting, a warning names the classes whose validators may run several times for one request.
 """
 
@@ -39,6 +40,7 @@ from .model_inputs import checked_as_data, fields_seen_as_input
 
 log = logging.getLogger("rpcnet.rpc")
 _MAX_NAMED = 5
+"""The warning names at most this many classes."""
 _MAX_STEPS = 10
 """How far the search goes from a validator: each function, closure, list or dict on the way to a string is one step."""
 
@@ -67,7 +69,10 @@ def check_validators(definition: ServiceDefinition, *, once: bool) -> None:
 
 
 def _is_repeated(described: Annotation) -> bool:
-    """Return whether a validator sees input that has a second form: another key, or an object."""
+    """Return whether a class's validators may run several times, because they see input that has two forms.
+
+    A key may be a name or an alias, and a value such as a date or an inner model may be JSON data or an object.
+    """
     if has_validator(described.type):
         seen: Collection[str] = fields_seen_as_input(described)
     else:  # pydantic only gets to know a plain class with the first request from a gateway
@@ -81,10 +86,11 @@ def _is_repeated(described: Annotation) -> bool:
 
 
 def _check_keys(service: str, annotation: Any) -> None:
+    """Raise ``ConfigError`` if a validator in an annotation mentions the name of a field, but none of its aliases."""
     try:
         is_model = isinstance(annotation, type) and has_validator(annotation)
         root = annotation.__pydantic_core_schema__ if is_model else adapter_of(for_pydantic(annotation)).core_schema
-    except pydantic().PydanticUserError:  # its validators do not see the JSON
+    except pydantic().PydanticUserError:  # pydantic does not support the type, so its validators never see JSON.
         return
     schema = CoreSchema(root)
     for part in filter(gets_input, schema.reachable(root)):
@@ -100,26 +106,30 @@ def _check_keys(service: str, annotation: Any) -> None:
 
 
 def _function_of(part: Schema) -> Any:
+    """Return the function of the application to which a part of a core schema passes its raw input."""
     if part.get("custom_init"):
         return part["cls"].__init__
     return part["discriminator"] if "discriminator" in part else part["function"]["function"]
 
 
 def _aliases_below(schema: CoreSchema, validator: Schema) -> dict[str, list[Any]]:
-    """Return the aliases of the fields in a validator's input, by name. Names that do occur as keys are left out."""
+    """Return the aliases of the fields in a validator's input, by the names of the fields.
+
+    A name is left out if the input can have it as a key, because the validator may then rightly mention it.
+    """
     aliases = dict[str, list[Any]]()
-    keys = set[Any]()
+    keys = set[Any]()  # the keys that the input can have
     for part in schema.reachable(validator):
         for name, field in field_schemas(part).items():
             paths = input_paths(name, field)
-            keys.add(paths[0][0])
+            keys.add(paths[0][0])  # The first path is the field's main alias, or else its name.
             aliases.setdefault(name, []).extend(path[0] for path in paths if path != [name])
-        if part.get("custom_init"):  # it gets its own parameters by their names
+        if part.get("custom_init"):  # A model's own __init__ gets its parameters by their names.
             keys.update(signature_of(part["cls"].__init__).parameters)
     for part in schema_parts(schema.root):
         if part.get("config", {}).get("validate_by_alias") is False:
             keys.update(getattr(part.get("cls"), "__pydantic_fields__", ()))
-    return {name: found for name, found in aliases.items() if name not in keys}
+    return {name: of_field for name, of_field in aliases.items() if name not in keys}
 
 
 def _strings_of(function: Any) -> set[str]:
@@ -161,6 +171,7 @@ def _references(value: Any, owner: Any) -> Iterator[Any]:
 
 
 def _codes_in(code: CodeType) -> Iterator[CodeType]:
+    """Yield a code object, and the code of the functions and comprehensions inside it."""
     yield code
     for constant in code.co_consts:
         if isinstance(constant, CodeType):

@@ -1,24 +1,31 @@
 """Converts between JSON and the values that are sent, using only the description of a method and not its classes.
 
 A gateway and ``rpcnet call`` do not have the application's code. They get a ``MethodSchema`` from the node, in which a
-``TypeSchema`` (called ``kind`` here) describes each type. :class:`Values` follows it to turn the user's JSON or text
-into the plain data that the codec sends, and the received data into JSON.
+``TypeSchema`` (called ``kind`` here) describes each type. :class:`Values` follows that description to turn the user's
+JSON or text into the plain data that the codec sends, and to turn received data into JSON.
+
+These types have no counterpart in JSON, and are written as follows::
+
+    bytes                                    base64
+    dates, times, durations, Decimal, UUID   strings
+    floats that are not finite               "NaN", "Infinity", "-Infinity"
+    a class                                  an object
+    a set, a tuple                           a list
+    a key that is not a string               its JSON inside the key, as in {"7": ...}
+    an array                                 nested lists; this needs numpy
+    an enum                                  its value; input may also have its name, or "READ|WRITE" for a flag
+    a protobuf message                       protobuf's canonical JSON; only a process with its class can convert it
 
 The rules of this file:
 
-* JSON represents the transmitted values: bytes are base64; dates, times, durations, decimals and UUIDs are strings; a
-  class is an object; a set is a list; a float that is not finite is ``"NaN"``, ``"Infinity"`` or ``"-Infinity"``. Keys
-  that are not strings are written as JSON within the key. An array is nested lists, which needs numpy; it gets
-  a type of elements that holds the numbers.
-* An enum is written as its value. Its name is accepted too, and for a flag a text such as ``"READ|WRITE"``.
-* If the members of a union look alike on the wire, each is sent with its name (its *tag*), and is written as ``[name,
-  value]``. The value alone is accepted if only one member fits. If several fit, the member with the exact JSON type
-  wins, so that no value changes. ``2.0`` is accepted as an int.
+* If the members of a union look alike on the wire, a value is sent with the name of its member (the *tag*), and is
+  written as ``["Circle", {"radius": 1}]``. Input may omit the tag if only one member fits. If several fit, the member
+  with the exact JSON type wins, so that ``1`` does not become ``1.0``.
+* ``2.0`` is accepted for an int.
 * A command-line argument is read as JSON if that fits the type, and as plain text otherwise: ``7`` is a number or a
   string, whichever is expected.
 * Outgoing values must match their type; errors name the path, the expected and the actual value. Incoming values are
   shown even if they do not fit: the node may be newer than its description.
-* A protobuf message has protobuf's canonical JSON. Only a process with its class can convert that.
 * Where a secret is expected, errors only name the type of the value, and do not quote it.
 * JSON may come from the web, so the time and memory for a conversion are proportional to its size.
 """
@@ -57,7 +64,7 @@ __all__ = ["InvalidInput", "Values", "is_deeper", "is_large", "plain", "read_jso
 
 
 class TooDeep(InvalidInput):
-    """JSON is nested too deeply to be read. Other invalid JSON is treated as plain text; this is an error."""
+    """JSON is nested too deeply to be read. Unlike other invalid JSON, such input is not tried as plain text."""
 
 
 def read_json(text: str, max_depth: int | None = None) -> Any:
@@ -86,7 +93,7 @@ def read_json(text: str, max_depth: int | None = None) -> Any:
 
 def is_deeper(text: str, value: Any, max_depth: int) -> bool:
     """Return whether ``value``, which was parsed from ``text``, nests deeper than ``max_depth`` lists and objects."""
-    if text.count("[") + text.count("{") <= max_depth:
+    if text.count("[") + text.count("{") <= max_depth:  # Most texts have too few brackets to need the search.
         return False
     level = [value]
     for _ in range(max_depth):
@@ -106,7 +113,10 @@ _DECODER = json.JSONDecoder(parse_float=decimal.Decimal, object_pairs_hook=_obje
 
 
 def plain(value: Any, *, keeps_floats: bool = True) -> Any:
-    """Convert data to JSON data, without knowing its type. Floats that are not finite become text, or else None."""
+    """Convert data to JSON data, without knowing its type.
+
+    Floats that are not finite become text such as ``"NaN"``, or None if ``keeps_floats`` is false.
+    """
     match value:
         case bytes() | bytearray() | memoryview():
             return base64.b64encode(bytes(value)).decode()
@@ -125,11 +135,12 @@ def plain(value: Any, *, keeps_floats: bool = True) -> Any:
 
 
 def _plain_array(value: Any, *, keeps_floats: bool) -> Any:
-    with contextlib.suppress(AttributeError):  # an array.array has no such types
+    """Convert an array to nested lists of JSON data."""
+    with contextlib.suppress(AttributeError):  # An array.array has no dtype.
         if value.dtype.kind in "cmM":  # complex numbers, durations and dates
             value = value.astype(str)
         elif value.dtype.kind in "biuf" and sys.modules["numpy"].isfinite(value).all():
-            return nested_lists(value)
+            return nested_lists(value)  # Booleans and finite numbers are JSON data already.
     return plain(nested_lists(value), keeps_floats=keeps_floats)
 
 
@@ -152,12 +163,14 @@ class Values:
 
     Args:
         method: the node's description of the method.
-        for_programs: whether programs write and read the JSON. Some languages only have 64-bit floats, so the
-            elements of float arrays are rounded. Objects in results have exactly the described fields.
-        classes: the other ways in which classes may be written, by their names.
-        has_bare_unions: whether the members of unions are shown without their names.
-        frames: converts an encoded frame to plain data, by the format of its class.
-        messages: serializes the JSON data of a protobuf message, by its full name; raises ``ValueError``.
+        for_programs: whether programs write and read the JSON, as through a gateway, instead of a person. Some
+            languages only have 64-bit floats, so the elements of float arrays may then be rounded to the array's type.
+            And objects in results have exactly the fields that the description lists.
+        classes: the other ways in which input may write a class, such as with aliases, by the name of the class.
+        has_bare_unions: whether results show the members of unions without their tags.
+        frames: functions that convert an encoded data frame to plain data, by the ``format`` of its type.
+        messages: functions that serialize the JSON data of a protobuf message, by the full name of the message. They
+            raise ``ValueError`` for invalid data.
     """
 
     def __init__(
@@ -175,6 +188,7 @@ class Values:
         self._classes = classes or {}
         self._has_bare_unions = has_bare_unions
         self._side = Side("server", method)
+        """Looks up the classes and enums in the method's description."""
         self._for_programs = for_programs
         self._fields = {
             name: (
@@ -207,13 +221,14 @@ class Values:
             found = read_json(text)
         except TooDeep:
             raise
-        except InvalidInput:
+        except InvalidInput:  # The text is not JSON, so it can only be meant as a string.
             return self.from_json(text, kind)
         try:
             return self.from_json(found, kind)
         except TooDeep:
             raise
         except InvalidInput as invalid:
+            # The text may only look like JSON, such as the date 20300102. If it fits neither way, blame the JSON.
             try:
                 return self.from_json(text, kind)
             except InvalidInput:
@@ -233,7 +248,8 @@ class Values:
     def pruned(self, value: Any, kind: TypeSchema, path: Sequence[str]) -> Any:
         """Convert only the field at a path, such as a routing key, and return it inside a dict for each level.
 
-        The field may also be written as text, as in a query.
+        For the path ``["user", "id"]``, the result is like ``{"user": {"id": 7}}``. A dict is empty if the data lacks
+        that field. The field may also be written as text, as in a query.
 
         Raises:
             InvalidInput: the data does not match the type on that path.
@@ -251,6 +267,7 @@ class Values:
         return {path[0]: self.pruned(found[path[0]], inner, path[1:])} if path[0] in found else {}
 
     def _from_json(self, value: Any, kind: TypeSchema) -> Any:  # noqa: PLR0912 - a table
+        """Convert JSON data of any type. If an error could quote a secret, replace it by one that quotes nothing."""
         try:
             match kind.type:
                 case "class":
@@ -271,7 +288,7 @@ class Values:
                     return self._union_from_json(value, kind)
                 case "int" if _is_whole(value):
                     return int(value)
-                case "str" if kind.format == "array":
+                case "str" if kind.format == "array":  # The description of an array has the type "str".
                     return _array(value, kind, rounds=self._for_programs)
                 case "bytes" if kind.message in self._messages:
                     return self._message_from_json(value, kind)
@@ -303,7 +320,8 @@ class Values:
                     seen.add(part.name)
                     waiting += self._fields[part.name][0].values()
                     waiting += filter(None, [self._side.named(part).extra])
-            # The loop has only left something in `waiting` if it found a secret. The entry keeps the type's id in use.
+            # The loop has only left something in `waiting` if it found a secret.
+            # The entry also holds the type, so that no other object gets its id.
             self._with_secret[id(kind)] = kind, bool(waiting)
         return self._with_secret[id(kind)][1]
 
@@ -364,7 +382,11 @@ class Values:
         return InvalidInput(f"{kind.name} needs the field {name!r}: {show(types[name])}")
 
     def _by_name(self, value: Any, kind: TypeSchema) -> dict[str, Any]:
-        """Return the fields of an object by their names, however its class allows them to be written."""
+        """Return the fields of an object by their names. The input may use aliases, or be an array, if its class does.
+
+        A msgspec struct may have its own tag, which is a ``(key, value)`` that names the class inside the object. That
+        tag is checked, and left out of the result.
+        """
         forms = self._classes[kind.name]
         if forms.is_array and type(value) is list:
             names = [*(forms.tag or ())[:1], *(field.name for field in self._side.named(kind).fields)]
@@ -388,7 +410,7 @@ class Values:
         return found
 
     def _is_named_by(self, value: Any, kind: TypeSchema) -> bool:
-        """Return whether an object identifies its class: by msgspec's tag, or by at least one literal field."""
+        """Return whether an object says that it has this class: by msgspec's tag, or by at least one literal field."""
         if kind.type != "class" or type(value) is not dict:
             return False
         forms = self._classes.get(kind.name, JsonClass())
@@ -401,9 +423,10 @@ class Values:
         return bool(given) and all(self._attempt(*pair) for pair in given)
 
     def _choice(self, value: Any, kind: TypeSchema) -> Any:
+        """Convert a literal, or the value or the name of a member of an enum."""
         if self._side.is_flag(kind):
             return self._flag(value, kind)
-        members = self._side.finite(kind) or ()
+        members = self._side.finite(kind) or ()  # all values of the type
         value = float(value) if isinstance(value, decimal.Decimal) else value
         for member in members:
             written = plain(member)
@@ -415,6 +438,7 @@ class Values:
         raise InvalidInput(f"expected {show(kind)}, one of {choices}, got {_got(value)}")
 
     def _flag(self, value: Any, kind: TypeSchema) -> int:
+        """Convert a combination of flags, which is a number or a text such as ``"READ|WRITE"``."""
         names = self._side.named(kind).values
         total = value
         if isinstance(value, str):
@@ -436,7 +460,7 @@ class Values:
             return self._first_that_fits(value, kind)
         tagged = {tag: member for tag, member in zip(kind.tags, kind.items, strict=True) if tag}
         match value:
-            case None if "" in kind.tags:
+            case None if "" in kind.tags:  # None is the only member that has no tag.
                 return None
             case [str() as tag, inner] if tag in tagged and not self._is_own_array(value, tagged[tag]):
                 return [tag, _at("[1]", self._from_json, inner, tagged[tag])]
@@ -444,8 +468,8 @@ class Values:
         # The value has no tag, so find the members that accept it.
         fitting = {tag: wire for tag, member in tagged.items() for wire in self._attempt(value, member)}
         if kind.format == "overlapping" and type(value) in (list, dict) and len(fitting) > 1:
-            # The first member counts, unless a member with the same keys leaves the value unchanged, neither rounding
-            # a number nor reading text as Base64.
+            # The members have the same Python class, as in `list[int] | list[float]`. The first one is chosen, unless
+            # a member with the same keys leaves the value unchanged, neither rounding it nor reading it as base64.
             first = next(iter(fitting))
             alike = (tag for tag in fitting if self._keys(tagged[tag]) == self._keys(tagged[first]))
             best = next((tag for tag in alike if fitting[tag] == value), first)
@@ -469,9 +493,11 @@ class Values:
         """Return whether what looks like ``[name, value]`` is really a msgspec struct written as ``[tag, field]``."""
         forms = self._classes.get(kind.name)
         is_alike = forms is not None and forms.is_array and forms.tag is not None and forms.tag[1] == pair[0]
+        # If the second element is a valid object of the class, the pair is [name, value] after all.
         return is_alike and not (type(pair[1]) is dict and self._attempt(pair[1], kind))
 
     def _first_that_fits(self, value: Any, kind: TypeSchema) -> Any:
+        """Convert the value of a union without tags, by the strictest member that accepts the value."""
         for member in sorted(kind.items, key=lambda member: _looseness(member, value)):
             for wire in self._attempt(value, member):
                 return wire
@@ -482,7 +508,10 @@ class Values:
         return set(self._fields[kind.name][0] if kind.type == "class" else ())
 
     def _blame(self, value: Any, members: Sequence[TypeSchema]) -> None:
-        """Raise the error of the member for which a value was evidently meant, if there is one."""
+        """For a value that fits no member of a union, raise the error of the member that the user evidently meant.
+
+        That error can name the wrong field. If no single member stands out, return, and the caller raises its own.
+        """
         meant = [member for member in members if member.type != "none"]
         if len(meant) > 1:
             meant = [member for member in meant if _is_meant_for(member, value)]
@@ -496,15 +525,16 @@ class Values:
         return self._outcome(value, kind)[1]
 
     def _outcome(self, value: Any, kind: TypeSchema) -> tuple[Any, list[Any], tuple[str, ...]]:
-        """Try to convert a value. Return the value, a list with the result if any, and ``(problem, path)`` if none.
+        """Try to convert a value. Return ``(value, [converted], ())``, or else ``(value, [], (problem, path))``.
 
-        Outcomes are cached. Otherwise each level of nested unions would double the work.
+        The outcomes for lists and dicts are cached. Otherwise each level of nested unions would double the work. An
+        outcome holds the value itself, so that no other object gets its id while it is in the cache.
         """
         attempts = self._attempts if self._attempts is not None and type(value) in (list, dict) else {}
         key = id(value), id(kind)
         if key not in attempts:
             try:
-                attempts[key] = value, [self._from_json(value, kind)], ()  # the id of the value must not be reused
+                attempts[key] = value, [self._from_json(value, kind)], ()
             except InvalidInput as invalid:
                 attempts[key] = value, [], (invalid.problem, invalid.path)
         return attempts[key]
@@ -513,7 +543,7 @@ class Values:
 
     def to_json(self, value: Any, kind: TypeSchema) -> Any:
         """Convert received data to JSON data; values that do not match the type are converted as plain data."""
-        if type(value) not in _WIRE_TYPES.get(kind.type, (type(value),)):
+        if type(value) not in _WIRE_TYPES.get(kind.type, (type(value),)):  # Types without an entry take any value.
             return plain(value)
         match kind.type:
             case "uuid" if len(value) == 16:
@@ -539,7 +569,7 @@ class Values:
 
     def _class_to_json(self, value: dict[Any, Any], kind: TypeSchema) -> dict[str, Any]:
         fields = self._side.named(kind).fields
-        if self._for_programs:  # a pydantic model omits the defaults of fields that were never set
+        if self._for_programs:  # Fill in the defaults, which a pydantic model omits for fields that were never set.
             present = ((field, value.get(field.name, field.default)) for field in fields)
             return {field.name: self.to_json(item, field.type) for field, item in present if item is not ABSENT}
         types = {field.name: field.type for field in fields}
@@ -556,7 +586,7 @@ class Values:
                     member = self.to_json(inner, kind.items[kind.tags.index(tag)])
                     return member if self._has_bare_unions else [tag, member]
             return plain(value)
-        for member in kind.items:
+        for member in kind.items:  # Without tags, the members differ in their types on the wire.
             if type(value) in _WIRE_TYPES.get(member.type, ()):
                 return self.to_json(value, member)
         return plain(value)
@@ -564,18 +594,20 @@ class Values:
 
 _ANY = TypeSchema("any")
 _JSON_TYPES = {type(None): "null", bool: "a boolean", str: "a string", list: "a list", dict: "an object"}
+"""What an error says in place of a value that may be a secret."""
 _MANY_VALUES = 10_000
+"""The limit for :func:`is_large`."""
 _MAX_PADDING = 32
 """An array of text with a fixed width may be at most this many times as large as its strings."""
 _NOT_FINITE = {"nan": "NaN", "inf": "Infinity", "-inf": "-Infinity"}
 _ELEMENT = re.compile(r"NaT|-?[0-9]+(-[0-9]+){0,2}([T ][0-9:.]+)?|\(?[-+.0-9aefin]*j?\)?")
 """An element of an array that is text: a date or time without a zone, or a complex number."""
 _LOOSE = {"str": 1, "float": 2, "bytes": 3, "any": 4}
-"""Members of a union to try last, in this order, because they accept almost any text, or change the value."""
+"""The rank of the members of a union that are tried last, because they accept almost any text, or change the value."""
 _UNCHANGED = {"str": str, "int": int, "bool": bool}
 """The types whose JSON values are sent as they are."""
 _EXACT = {int: "int", float: "float", decimal.Decimal: "float", str: "str"}
-"""The member of a union that has exactly the type of a JSON value."""
+"""For each type of parsed JSON, the member of a union that takes such a value without changing it."""
 
 _WIRE_TYPES: dict[str, tuple[type, ...]] = {
     "uuid": (bytes,),
@@ -586,11 +618,11 @@ _WIRE_TYPES: dict[str, tuple[type, ...]] = {
     "dict": (dict,),
     "class": (dict,),
 }
-"""The types of transmitted values, for types that JSON represents differently."""
+"""The Python types that values have on the wire, for the described types whose values need converting to JSON."""
 
 
 def _is_meant_for(member: TypeSchema, value: Any) -> bool:
-    """Return whether a JSON value has the type of a member of a union."""
+    """Return whether a JSON value is the kind of container that a member of a union expects: a list, or an object."""
     if member.message:
         return type(value) is dict
     return type(value) in _WIRE_TYPES.get(member.type, ())
@@ -603,6 +635,7 @@ def _looseness(member: TypeSchema, value: Any) -> int:
 
 
 def _at(step: str, function: Callable[..., Any], *arguments: Any) -> Any:
+    """Call a function that converts a part of a value. If it fails, add ``step``, such as ``[3]``, to the path."""
     try:
         return function(*arguments)
     except InvalidInput as invalid:
@@ -610,8 +643,12 @@ def _at(step: str, function: Callable[..., Any], *arguments: Any) -> Any:
 
 
 def _check_hashes(keys: list[Any], check: Callable[[list[int]], None]) -> list[Any]:
-    """Return keys or elements, unless the numbers among them collide so often that this takes quadratic time."""
+    """Return the keys of a dict or the elements of a set, unless colliding hashes would make building it slow.
+
+    ``check`` is ``check_keys`` or ``check_elements``, which find different hashes that compete for the same slots.
+    """
     if len(keys) > MAX_COLLISIONS:
+        # Only very large ints can share one hash in such numbers. As text, the hashes cannot collide in the Counter.
         counts = collections.Counter(hex(hash(key)) for key in keys if type(key) is int and key.bit_length() > 64)
         if max(counts.values(), default=0) > MAX_COLLISIONS:
             raise InvalidInput(f"more than {MAX_COLLISIONS} of its keys or elements have the same hash")
@@ -627,6 +664,7 @@ def _key_text(key: Any) -> str:
 
 
 def _got(value: Any) -> str:
+    """Return a short text for a value, for the end of an error such as ``expected int, got "seven"``."""
     if isinstance(value, (dict, list)):
         return "an object" if isinstance(value, dict) else "a list"
     return (str(value) if isinstance(value, decimal.Decimal) else json.dumps(value, default=str))[:60]
@@ -637,6 +675,7 @@ def _wrong_type(value: Any, kind: TypeSchema) -> InvalidInput:
 
 
 def _of_type(wanted: type, value: Any, kind: TypeSchema) -> Any:
+    """Return the value if it has exactly the Python type ``wanted``; otherwise raise the error for ``kind``."""
     if type(value) is not wanted:
         raise _wrong_type(value, kind)
     return value
@@ -675,6 +714,7 @@ def _duration(value: Any, kind: TypeSchema) -> str:
 
 
 def _bytes(value: Any, kind: TypeSchema) -> bytes:
+    """Decode base64, which may use the URL-safe alphabet, and may lack its padding."""
     try:
         text = _of_type(str, value, kind)
         return base64.b64decode(text if "=" in text else text + "=" * (-len(text) % 4), b"-_", validate=True)
@@ -683,7 +723,10 @@ def _bytes(value: Any, kind: TypeSchema) -> bytes:
 
 
 def _array(value: Any, kind: TypeSchema, *, rounds: bool) -> Any:
-    """Convert nested lists to an ndarray, with the first type of element that the annotation allows and that fits."""
+    """Convert nested lists to an ndarray, with the first dtype that the annotation allows and that holds the elements.
+
+    If ``rounds`` is true, a dtype of floats is also taken if it has to round the numbers.
+    """
     try:
         numpy = importlib.import_module("numpy")
     except ImportError:
@@ -697,7 +740,8 @@ def _array(value: Any, kind: TypeSchema, *, rounds: bool) -> Any:
         usual = numpy.array(numbers).dtype.name
     except (ValueError, TypeError, OverflowError, RuntimeError):
         raise _wrong_type(value, kind) from None
-    # Try the type that numpy would choose, if it is allowed, and then the allowed types from the widest down.
+
+    # Try the dtype that numpy has inferred, if it is allowed, and then the allowed dtypes from the widest down.
     numeric = [name for name in kind.elements or ("int64", "uint64", "float64") if name in ELEMENTS]
     elements = sorted(numeric, key=lambda name: -numpy.dtype(name).itemsize)
     for element in (usual, *elements) if usual in (numeric if kind.elements else ELEMENTS) else elements:
@@ -726,8 +770,9 @@ def _element(value: Any) -> Any:
     """Return an element of an array as a number, or as the text of a date or of a complex number."""
     if isinstance(value, decimal.Decimal) or value in _NOT_FINITE.values():
         return _float(value, TypeSchema("float"))
+    # Long text is refused, because numpy would give every element the size of the longest.
     if isinstance(value, (int, float)) or (isinstance(value, str) and len(value) <= 64 and _ELEMENT.fullmatch(value)):
-        return value  # Long text is refused, because numpy would give every element the size of the longest.
+        return value
     raise TypeError("not an element")
 
 
@@ -742,6 +787,7 @@ def _holds(stored: Any, typed: Any) -> bool:
 
 
 def _any(value: Any, _: TypeSchema) -> Any:
+    """Convert JSON data that has no declared type: only the Decimals from :func:`read_json` change, to floats."""
     match value:
         case decimal.Decimal():
             return _float(value, _ANY)
@@ -754,10 +800,13 @@ def _any(value: Any, _: TypeSchema) -> Any:
 
 
 def _exactly(wanted: type) -> Callable[[Any, TypeSchema], Any]:
+    """Return a converter that accepts values of exactly one Python type, and leaves them as they are."""
     return lambda value, kind: _of_type(wanted, value, kind)
 
 
 def _read_with(read: Callable[[Any, TypeSchema], Any]) -> Callable[[Any, TypeSchema], Any]:
+    """Wrap a converter, so that the errors of the parser that it uses become ``InvalidInput``."""
+
     def convert(value: Any, kind: TypeSchema) -> Any:
         try:
             return read(value, kind)
@@ -781,3 +830,4 @@ _SCALARS: dict[str, Callable[[Any, TypeSchema], Any]] = {
     "decimal": _read_with(_decimal),
     "uuid": _read_with(lambda value, kind: uuid.UUID(_of_type(str, value, kind)).bytes),
 }
+"""The converter from JSON for each type that has no parts, by the ``exact_type`` of its description."""

@@ -5,9 +5,10 @@ is, for which the application has defined a serializer. A *style* is rpcnet's ow
 
 The rules of this file:
 
-* What a class hides or changes in its own JSON is hidden or changed here, at any depth. Secrets are masked.
-* A value has been checked against its annotation before it is written, so nothing is checked here.
-* The data is plain, and may still have bytes, arrays and floats that are not finite; ``text.py`` converts these.
+* If a class hides or changes a field in its own JSON, the writers do the same, at any depth. Secrets are masked.
+* The codec has checked a value against its annotation before it is written, so nothing is checked here. The exceptions
+  are defaults and fields that the constructor does not take, which may have any type.
+* The result is plain data. It may still have bytes, arrays and floats that are not finite; ``text.py`` converts these.
 """
 
 from __future__ import annotations
@@ -45,6 +46,7 @@ from .styles import Style
 
 Write = Callable[[Any], Any]
 _ABSENT = object()
+"""Stands for a field that the JSON does not have."""
 
 
 def _same(value: Any) -> Any:
@@ -52,6 +54,7 @@ def _same(value: Any) -> Any:
 
 
 def _with_z(value: dt.datetime | dt.time) -> str:
+    """Return the text of a time as pydantic writes it, with ``Z`` for UTC."""
     text = value.isoformat()
     return f"{text[:-6]}Z" if text.endswith("+00:00") else text
 
@@ -70,6 +73,7 @@ _LEAVES: dict[type, Write] = {
     dt.timedelta: duration_text,
     float: float,
 }
+"""The writers of the types that have no parts. Types without an entry are written as they are."""
 _LEAVES_BY_STYLE = {
     Style.RPCNET: _LEAVES,
     Style.FASTAPI: _LEAVES | {dt.datetime: _with_z, dt.time: _with_z, dt.timedelta: _with_years},
@@ -82,6 +86,7 @@ class Writers:
     def __init__(self, style: Style) -> None:
         self._style = style
         self._made: dict[Annotation, Write] = {}
+        """The writers that have been created so far."""
         self._conversions = Conversions(sys.maxsize)
 
     def of(self, annotation: Any, written: Any) -> Write:
@@ -90,9 +95,10 @@ class Writers:
         return self._of(annotation) if adapter is None else dumping(adapter, by_alias=self._style is Style.FASTAPI)
 
     def _of(self, annotation: Any) -> Write:
+        """Return the writer for an annotation, without regard to serializers in its metadata."""
         described = describe(annotation)
         if described not in self._made:
-            # A type that contains itself finds this.
+            # A type that contains itself finds this stand-in, which calls the finished writer later.
             self._made[described] = lambda value: self._made[described](value)  # noqa: PLW0108
             self._made[described] = self._make(described)
         return self._made[described]
@@ -122,6 +128,7 @@ class Writers:
                 return _container(described, [self._of(argument) for argument in described.arguments])
 
     def _union(self, described: Annotation) -> Write:
+        """Return the writer for a union, which chooses the member by the class of the value."""
         tags = union_tags(described.arguments) if self._style is Style.RPCNET else {}
         if shared_types(described.arguments):
             return self._overlapping(described)
@@ -140,7 +147,10 @@ class Writers:
         return write
 
     def _overlapping(self, described: Annotation) -> Write:
-        """Return the writer for a union of which only the codec can tell the members apart."""
+        """Return the writer for a union whose members have the same class, such as ``list[int] | list[str]``.
+
+        The codec finds the member: it packs the value as ``[tag, data]``.
+        """
         pack = self._conversions.without_constraints(described).pack
         is_bare = self._style is Style.FASTAPI
         writers = {tag: self._of(member) for member, tag in union_tags(described.arguments).items()}
@@ -150,13 +160,14 @@ class Writers:
                 return None
             try:
                 tag = pack(value)[0]
-            except Mismatch:  # a default
+            except Mismatch:  # The value is a default, which need not be valid.
                 return _unvalidated(described, value)
             return writers[tag](value) if is_bare else [tag, writers[tag](value)]
 
         return write
 
     def _class(self, described: Annotation) -> Write:
+        """Return the writer for a class with fields."""
         layout = layout_of(described, self._style)
         is_fastapi = self._style is Style.FASTAPI
         is_root = is_root_model(described.type)
@@ -180,6 +191,7 @@ class Writers:
             write = _with_extra(write, self.of(extra, written_extra(described)), layout)
         if not is_fastapi:
             return write
+        # In FastAPI's style, a msgspec struct has its tag, and may be an array, as may a named tuple.
         tag = {} if layout.tag is None else dict([layout.tag])
         if layout.is_array:
             return lambda value: [*tag.values(), *write(value).values()]
@@ -194,7 +206,8 @@ class Writers:
         if field.field.argument is not None:
             return write
 
-        def write_if_valid(value: Any) -> Any:  # the codecs do not check such a field, but leave it out
+        # The constructor does not take this field, so the codec has neither sent nor checked it.
+        def write_if_valid(value: Any) -> Any:
             try:
                 return write(value)
             except (TypeError, AttributeError, ValueError, StopIteration):
@@ -211,6 +224,8 @@ def _unvalidated(union: Annotation, value: Any) -> Any:
 
 
 def _with_extra(write: Write, write_extra: Write, layout: Layout) -> Write:
+    """Extend the writer of a class by the extra fields, which are the fields that the class does not declare."""
+
     def write_all(value: Any) -> Any:
         found = write(value)
         for key, inner in (value if isinstance(value, dict) else value.__pydantic_extra__ or {}).items():
@@ -234,7 +249,7 @@ def _omission(field: JsonField, layout: Layout, style: Style) -> Callable[[Any],
     """Return a function that says whether a value of a field is left out; None if no value ever is."""
     default = field.default
     if comes_from(default, "msgspec") and field.field.may_be_absent:
-        return lambda value: value is default  # UNSET
+        return lambda value: value is default  # The default is msgspec's UNSET.
     if layout.omits_defaults and not layout.is_array and style is Style.FASTAPI:
         if isinstance(default, attrs.Factory):  # type: ignore[arg-type]
             return lambda value: default.factory in (list, set, dict) and type(value) is default.factory and not value
@@ -251,7 +266,8 @@ def _object(
 ) -> Write:
     """Return the writer of an object, which becomes a dict.
 
-    Each step is ``(name, key in JSON, writer, is_omitted)`` for one field. If the writer is None, pydantic writes it.
+    Each step is ``(name, key in JSON, writer, is_omitted)`` for one field. If the writer is None, pydantic writes the
+    field. ``read`` is a function like ``getattr``.
     """
     delegated = {name for name, _, write, _ in steps if write is None} | set(layout.computed)
     dump = dumping(layout.adapter, by_alias=by_alias) if delegated else None
@@ -290,6 +306,7 @@ def _written_default(write: Write, field: JsonField) -> Any:
 
 
 def _container(described: Annotation, writers: list[Write]) -> Write:
+    """Return the writer for a container, given a writer for each argument of its annotation."""
     first = writers[0] if writers else _same
     match described.form:
         case Form.TUPLE:

@@ -9,7 +9,7 @@ The rules of this file:
 * Each method has a rule for its arguments, its result, the items of a request stream, and each error.
 * Arrays of numbers are typed arrays (RFC 8746). Each kind of array has a rule for its elements, and one for its shapes.
 * Maps may contain fields that the class does not know, because the reader ignores them.
-* CDDL names are ASCII and differ from those of its prelude. If a name is taken, a number is appended.
+* Names in CDDL must be ASCII, and must differ from CDDL's predefined names. If a name is taken, a number is appended.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ _OWN = {
     **{scalar.cddl: scalar.cddl_rule for scalar in SCALARS.values() if scalar.cddl_rule},
     "plain-key": "null / bool / integer / float / tstr / bstr",
 }
-"""Additional rules, which are written only if they are used. Integers are also accepted for floats."""
+"""The rules that rpcnet defines for scalar types. Each is written only if it is used."""
 
 
 def to_cddl(description: Mapping[str, Any]) -> str:
@@ -71,6 +71,7 @@ def to_cddl(description: Mapping[str, Any]) -> str:
 
 
 def _comment(value: object) -> str:
+    """Return a value as text for a comment, without characters that could end the line."""
     return "".join(letter if letter.isprintable() else "?" for letter in str(value))
 
 
@@ -88,10 +89,11 @@ class _Writer:
         """The rules from ``_OWN`` that are needed."""
 
     def method(self, method: MethodSchema) -> Iterator[str]:
+        """Yield the rules for the arguments, the items, the result and the errors of a method."""
         types = _MethodTypes(self, method)
         name = self.fresh(method.full_name)
-        doing = f", {'idempotent' if method.idempotent else 'not idempotent'}"
-        yield f"\n; {_comment(method.full_name)}, {_comment(method.shape)}{doing}"
+        idempotence = f", {'idempotent' if method.idempotent else 'not idempotent'}"
+        yield f"\n; {_comment(method.full_name)}, {_comment(method.shape)}{idempotence}"
         yield f"{name}.arguments = {types.arguments()}"
         if method.requests is not None:
             yield f"{name}.item = {types.of(method.requests)}"
@@ -150,7 +152,7 @@ class _Writer:
         return self._names[meaning]
 
     def word(self, kind: str) -> str:
-        """Return the word for a scalar type, and record the rules that it needs."""
+        """Return the name in CDDL of a scalar type, and record the rules that it needs."""
         word = SCALARS[kind].cddl
         if word in _OWN:
             self._own[word] = None
@@ -179,6 +181,7 @@ class _MethodTypes:
         return "\n  / ".join(f"[{', '.join(entries[:count])}]" for count in range(least, len(entries) + 1))
 
     def record(self, fields: tuple[FieldSchema, ...]) -> str:
+        """Return the map for the fields of a class or an error. ``?`` marks an optional field."""
         entries = [
             f"  {'' if field.required else '? '}{json.dumps(field.name, ensure_ascii=False)}: {self.of(field.type)},\n"
             for field in fields
@@ -186,12 +189,13 @@ class _MethodTypes:
         return f"{{\n{''.join(entries)}  * tstr => any,\n}}"
 
     def definition(self, named: NamedSchema) -> str:
+        """Return the expression for a class, an enum or a flag."""
         if named.kind == "class":
             return self.record(named.fields)
         if named.kind == "enum":
             return " / ".join(map(_value, dict.fromkeys(named.values.values())))
-        bits = (1 << mask_of(named).bit_length()) - 1
-        return "integer" if named.open or not 0 < bits < 1 << 64 else f"0..{bits}"
+        largest = (1 << mask_of(named).bit_length()) - 1  # the value with all bits up to the flag's highest one
+        return "integer" if named.open or not 0 < largest < 1 << 64 else f"0..{largest}"
 
     def of(self, found: TypeSchema) -> str:
         """Return a type as an expression."""
@@ -221,10 +225,11 @@ class _MethodTypes:
 
 
 def _elements(name: str) -> str:
-    """Return the memory of elements with a type, as an expression."""
+    """Return the expression for the elements of an array with the dtype ``name``."""
     numbers = " / ".join(f"#6.{tag}(bstr)" for tag in tags_of(name))
     if name.startswith(("uint", "int", "float")):
         return numbers
+    # RFC 8746 has no tags for other dtypes, so tag 27 adds the name. If that has a unit or a length, it may vary.
     has_unit = name in ("datetime64", "timedelta64", "str", "bytes")
     return f"#6.27([{'tstr' if has_unit else _value(name)}, {numbers}])"
 
@@ -241,19 +246,21 @@ def _meaning(method: MethodSchema, name: str) -> str:
         reached[current] = repr(definition)
         types = [field.type for field in definition.fields]
         while types:
-            found = types.pop()
-            types += found.items
-            if found.name:
-                waiting.append(found.name)
+            schema = types.pop()
+            types += schema.items
+            if schema.name:
+                waiting.append(schema.name)
     return repr((name, reached))
 
 
 def _identifier(name: str) -> str:
+    """Return a name that CDDL allows. Other characters are replaced by their code points, as in ``u00e9``."""
     plain = "".join(letter if letter in _LETTERS else f"u{ord(letter):04x}" for letter in name)
     return plain if plain and not plain[0].isdigit() else f"_{plain}"
 
 
 def _value(value: Any) -> str:
+    """Return the expression for one value of a literal or an enum, or its type if CDDL cannot express the value."""
     match value:
         case str():
             return json.dumps(value, ensure_ascii=False)

@@ -1,29 +1,33 @@
 """Checks whether a client and a server with different versions of a contract are compatible.
 
 Both sides describe the method (see ``schema.py``), and the two descriptions are compared once in each direction. In
-each direction, one side is the *writer* and the other the *reader*. A difference is either a *problem*, which prevents
-calls, or a *warning*.
+each direction, one side is the *writer* and the other the *reader*: the server reads the arguments and the items of a
+request stream, and the client reads results and errors. A difference is either a *problem*, which prevents calls, or a
+*warning*. ``wire_forms.py`` says how each type looks on the wire.
 
 The rules of this file:
 
-* Each side must be able to read everything that the other may write, by the rules of ``codec/method_codec.py`` and
-  ``codec/conversion.py``: the server reads arguments and request items; the client reads results, items and errors.
+* The reader must accept everything that the writer may send, by the rules of ``codec/method_codec.py`` and
+  ``codec/conversion.py``. It may accept more. Types are compared by their encoding: a date or an enum can be read as
+  ``str``, and an int as a float.
 * Arguments have positions on the wire, not names. A parameter may be renamed, but two parameters that both sides know
   must not be swapped.
-* A parameter that only one side knows must be optional there. A server that does not know it rejects the calls that use
-  it. A field that only the reader knows must be optional, and a field that only the writer knows is ignored.
-* The reader may accept more than the writer sends. Types are compared by their encoding: a date or an enum can be read
-  as ``str``, and an int as a float. A union whose members are sent with names does not match a single member.
-* Two protobuf messages must have the same full name. Their fields are not compared, because field numbers govern their
-  changes. A message matches ``bytes``, as which the other side may have registered its class.
-* An enum member is sent as its value, so one that both sides know must have the same value on both.
+* A parameter that only one side knows must be optional on that side. A server that does not know a parameter rejects
+  the calls that use it.
+* A field that only the reader knows must be optional. A field that only the writer knows is ignored.
+* The members of some unions are sent as ``[name, value]``. Such a union does not match one of its members alone.
+* Two protobuf messages must have the same full name. Their fields are not compared, because protobuf has its own rules
+  for changing them. A message also matches ``bytes``, because the other side may have registered its class as bytes.
+* An enum member is sent as its value, so a member that both sides know must have the same value on both.
 * Some changes are allowed, but may change what a value means: a renamed parameter or enum member, a field that the
   reader ignores, another default, another type with the same encoding. Each gives a warning.
-* An error that only one side declares is compatible, because its status arrives. One that both declare must be
-  readable.
-* Descriptions are untrusted: the work only grows with their length, and at most ``MAX_PROBLEMS`` are reported.
-* Some problems only show in calls: ints beyond the range of a float, dicts with keys other than text in an ``Any``
-  that the reader ignores, and a frame in a field that the reader has as in 0.4.0.
+* An error that only one side declares is compatible, because the client still gets its status. If both sides declare an
+  error, the client must be able to read its fields.
+* A description comes from a peer, so the work only grows with its length, and at most ``MAX_PROBLEMS`` are reported.
+
+Three problems are not found here, and only show when a call sends such a value: an int that is too large for the
+reader's float; a dict with keys other than text inside an ``Any`` that the reader ignores; and a data frame in a field
+for which the reader has the type of release 0.4.0 (see ``FieldSchema.older_type``).
 """
 
 from __future__ import annotations
@@ -50,7 +54,7 @@ _PLAIN_DATA = (
     *(name for name, scalar in SCALARS.items() if scalar.parse is None),
     *("array", "literal", "list", "set", "tuple", "dict", "union"),
 )
-"""The types whose values arrive as they were sent, whichever of these types accepts them."""
+"""The types that have no Python class of their own, so that exchanging one for another changes no value's meaning."""
 
 
 @attrs.frozen
@@ -116,7 +120,11 @@ def _is_plain_data(found: TypeSchema) -> bool:
 
 
 def _types_of(written: FieldSchema, read: FieldSchema) -> tuple[TypeSchema, TypeSchema]:
-    """Return the types to compare. If one side has the field as 0.4.0 has it, both use their types for that release."""
+    """Return the writer's and the reader's type of a field.
+
+    Release 0.4.0 describes some fields with another type, which later releases keep as ``older_type``. If one side
+    has exactly the other side's older type, the older types are compared.
+    """
     if written.older_type == read.type or read.older_type == written.type:
         return written.older_type or written.type, read.older_type or read.type
     return written.type, read.type
@@ -135,7 +143,11 @@ def _is_array_compatible(written: TypeSchema, read: TypeSchema) -> bool:
 
 
 class _Comparison:
-    """Compares what one side writes with what the other reads, and collects the differences."""
+    """Compares what one side writes with what the other reads, and collects the differences.
+
+    In its methods, ``written`` is a type of the writer, ``read`` is the reader's type at the same place, and ``path``
+    names that place for the messages, as in ``parameter 'order', field Order.items, each element``.
+    """
 
     def __init__(self, writer: Side, reader: Side, name: str) -> None:
         self.problems: list[str] = []
@@ -146,6 +158,7 @@ class _Comparison:
         self._reads_keys = reader.reads_other_keys()
         """Whether the reader accepts map keys other than text and bytes. If not, it cannot even skip such a map."""
         self._classes_with_keys = writer.classes_with_other_keys()
+        """The names of the writer's classes that may contain such maps."""
         self._ignores_extra = False
         """Whether the warning about ignored extra fields has been given."""
         self._seen: dict[tuple[str, str], None] = {}
@@ -158,7 +171,7 @@ class _Comparison:
         positions = {parameter.name: index for index, parameter in enumerate(taken)}
         for index, parameter in enumerate(sent):
             path = f"parameter {parameter.name!r}"
-            if positions.get(parameter.name, index) != index:
+            if positions.get(parameter.name, index) != index:  # The server has this name at another position.
                 there = positions[parameter.name] + 1
                 self._add_problem(f"{path} is number {index + 1} at the client and number {there} at the server")
             elif index >= len(taken):
@@ -179,14 +192,14 @@ class _Comparison:
                 )
 
     def compare(self, path: str, written: TypeSchema, read: TypeSchema) -> None:
-        """Compare the writer's type with the reader's type at one place, which ``path`` names for the messages."""
+        """Compare the writer's type with the reader's type at one place."""
         if len(self.problems) >= MAX_PROBLEMS:
             return
         if (read.type == "any" and not _is_plain_data(written)) or bool(written.tags) is not bool(read.tags):
             self._retyped(path, written, read)
         if read.type != "any":
-            for one in alternatives(written):
-                self._alternative(path, one, read)
+            for alternative in alternatives(written):
+                self._alternative(path, alternative, read)
 
     def _alternative(self, path: str, written: TypeSchema, read: TypeSchema) -> None:
         """Check that the reader accepts one member of the writer's union, or a type that is no union."""
@@ -194,6 +207,7 @@ class _Comparison:
         if values is not None:
             self._values(path, written, read, values)
             return
+        # Find the member of the reader's type that would get such a value: the first with the same kind of CBOR item.
         (kind,) = self._writer.kinds(written)
         readers = self._reader.readers(read, kind)
         if read.tags and kind == "list":
@@ -203,7 +217,7 @@ class _Comparison:
             self._add_problem(f"{path}: {self._sides(written, read)}{unknown}")
 
     def _values(self, path: str, written: TypeSchema, read: TypeSchema, values: tuple[Any, ...]) -> None:
-        """Compare a type whose values can be listed."""
+        """Check that the reader accepts each of the ``values`` of a type such as a literal or an enum."""
         if not all(self._reader.takes(read, value) for value in values):
             self._add_problem(f"{path}: {self._sides(written, read)}{self._unknown_members(written, read)}")
             return
@@ -212,7 +226,7 @@ class _Comparison:
 
     def _unknown_members(self, written: TypeSchema, read: TypeSchema) -> str:
         """Return the end of a sentence that names the members which the reader's enum lacks."""
-        if written.type != "enum" or all(one.type != "enum" for one in alternatives(read)):
+        if written.type != "enum" or all(member.type != "enum" for member in alternatives(read)):
             return ""
         members = self._writer.named(written).values.items()
         unknown = [f"{name} = {value!r}" for name, value in members if not self._reader.takes(read, value)]
@@ -236,17 +250,18 @@ class _Comparison:
         else:
             written_type = "int" if self._writer.is_flag(written) else written.exact_type
             scalar = SCALARS.get(read.exact_type)
-            fits = scalar is not None and written_type in (read.exact_type, *scalar.reads)
+            fits = scalar is not None and written_type in (read.exact_type, *scalar.reads)  # A float reads an int.
         if fits:
             self._meaning(path, written, read)
         return fits
 
     def _is_flag_compatible(self, written: TypeSchema, read: TypeSchema) -> bool:
+        """Return whether the reader's flag defines every bit that the writer's flag may have."""
         flag = self._writer.named(written)
         return not flag.open and not mask_of(flag) & ~mask_of(self._reader.named(read))
 
     def _meaning(self, path: str, written: TypeSchema, read: TypeSchema) -> None:
-        """Warn if a single value means something else to the reader, who is known to accept its encoding."""
+        """Warn if a scalar means something else to the reader. The reader is known to accept its encoding."""
         if written.type == read.type == "enum":
             self._members(path, written, read)
             return
@@ -262,7 +277,7 @@ class _Comparison:
         known = self._reader.named(read).values
         writer = self._writer.who
         reader = self._reader.who
-        names = {value: name for name, value in reversed(known.items())}
+        names = {value: name for name, value in reversed(known.items())}  # If a value has several names, the first.
         for name, value in self._writer.named(written).values.items():
             member = f"{path}: {written.name}.{name}"
             if known.get(name, value) != value:
@@ -272,6 +287,7 @@ class _Comparison:
                 self._warn(f"{member} arrives as {arrives} at the {reader}")
 
     def _lists(self, path: str, written: TypeSchema, read: TypeSchema) -> bool:
+        """Do the work of ``_same_kind`` for lists, sets and tuples."""
         if written.type == "tuple" and read.type == "tuple":
             if len(written.items) != len(read.items):
                 return False
@@ -288,6 +304,7 @@ class _Comparison:
         return True
 
     def _maps(self, path: str, written: TypeSchema, read: TypeSchema) -> bool:
+        """Do the work of ``_same_kind`` for classes and dicts. An object is sent as a map of its fields by name."""
         if written.type == "class" and read.type == "class":
             pair = written.name, read.name
             if pair not in self._seen:
@@ -300,6 +317,7 @@ class _Comparison:
                 self.compare(f"{path}, each key", written.items[0], names)
                 self.compare(f"{path}, each value", written.items[1], values)
                 return True
+            # The writer has a class, and the reader a dict.
             fields = self._writer.named(written).fields
             for field in fields:
                 self.compare(f"{path}, field {written.name}.{field.name}", field.type, values)
@@ -308,17 +326,21 @@ class _Comparison:
         return self._dict_as_class(path, written, read)
 
     def _classes(self, path: str, written: TypeSchema, read: TypeSchema) -> None:
+        """Compare the fields of two classes, including the extra fields that a class keeps without declaring them."""
         sent = self._writer.named(written)
-        own = self._reader.named(read)
-        self.fields(path, read.name, sent.fields, own.fields, keeps_others=own.extra is not None)
-        if sent.extra is not None and own.extra is not None:
-            self.compare(f"{path}, each extra field of {read.name}", sent.extra, own.extra)
+        taken = self._reader.named(read)
+        self.fields(path, read.name, sent.fields, taken.fields, keeps_others=taken.extra is not None)
+        if sent.extra is not None and taken.extra is not None:
+            self.compare(f"{path}, each extra field of {read.name}", sent.extra, taken.extra)
         elif sent.extra is not None and not self._ignores_extra:
-            self._ignores_extra = True  # an SDK has hundreds of such classes
+            self._ignores_extra = True  # One warning is enough: the SDK of a web API has hundreds of such classes.
             self._warn(f"{path}: the {self._reader.who} ignores extra fields, such as those of {read.name}")
 
     def _dict_as_class(self, path: str, written: TypeSchema, read: TypeSchema) -> bool:
-        """Compare a dict with a class: any field may be missing, and any may be present whose name is a valid key."""
+        """Compare the writer's dict with the reader's class.
+
+        The dict may lack any field, and may have any field whose name is one of its valid keys.
+        """
         fields = self._reader.named(read).fields
         if any(field.required for field in fields) or (
             not self._reads_keys and self._writer.has_other_keys(written, self._classes_with_keys)
@@ -340,15 +362,16 @@ class _Comparison:
         *,
         keeps_others: bool = False,
     ) -> None:
+        """Compare the fields of the class or error ``name``. ``keeps_others`` says that the reader has extra fields."""
         sent = {field.name: field for field in written}
         for field in read:
             step = f"{path}, field {name}.{field.name}"
             if field.name in sent:
-                other = sent.pop(field.name)
-                self.compare(step, *_types_of(other, field))
-                if other.may_be_absent:
-                    self._defaults(step, other, field)
-                if other.may_be_absent and field.required:
+                sent_field = sent.pop(field.name)
+                self.compare(step, *_types_of(sent_field, field))
+                if sent_field.may_be_absent:
+                    self._defaults(step, sent_field, field)
+                if sent_field.may_be_absent and field.required:
                     self._add_problem(
                         f"{step} may be left out by the {self._writer.who}, the {self._reader.who} requires it"
                     )

@@ -12,12 +12,14 @@ The rules of this file:
   swapping two of them is noticed. Defaults are included too.
 * For hashing, anything that has no order on the wire is sorted. Classes are numbered in order of appearance, so a class
   may contain itself. A protobuf message counts by its full name alone.
-* Released versions hash neither the names of members nor defaults. That only costs a comparison of the descriptions.
-* A caller without the service's class, such as a gateway, gets a contract from :func:`described_service`. It uses the
-  server's description unchanged, so it matches that server without further checks. Its values are not converted: every
-  annotation is ``Any``, and the caller knows from the description what the values mean.
-* The declared errors of such a contract are classes that are created from their names. Code is generated for their
-  fields, so all names must be plain identifiers. An error with any other name arrives only as its status.
+* Earlier releases hash neither the names of enum members nor defaults, so their hashes may differ for the same
+  contract. That only costs a comparison of the descriptions.
+* A caller without the service's class, such as a gateway, gets a contract from :func:`described_service`. That contract
+  uses the server's description unchanged, so it matches that server without further checks. Its values are not
+  converted: every annotation is ``Any``, and the caller knows from the description what the values mean.
+* For the declared errors of such a contract, classes are created from the description. attrs generates source code
+  with the names of their fields, and those names come from a peer, so they must be plain identifiers. An error with any
+  other name gets no class, and the caller only sees its status.
 """
 
 from __future__ import annotations
@@ -135,13 +137,13 @@ class Contract:
     definition: ServiceDefinition
     """The service as declared by its class."""
     reported: BoundedDict[str, None] = attrs.field(factory=lambda: BoundedDict(_MAX_REPORTED), init=False)
-    """The warnings about other versions that have been logged."""
+    """The warnings about other versions of the contract that have been logged, so that none is logged again."""
     json_descriptions: dict[str, dict[str, Any]] = attrs.field(factory=dict, init=False)
-    """The descriptions of its JSON by style, as far as they are known."""
+    """A cache of the descriptions of the service's JSON, by the name of the JSON style; see ``_json/describing.py``."""
     fetch_json_description: Callable[[str], Awaitable[dict[str, Any]]] | None = attrs.field(default=None, init=False)
     """Takes a style, and fetches the description of the JSON. It is set if only worker processes have the classes."""
     reflected: dict[str, dict[str, Any]] = attrs.field(factory=dict, init=False)
-    """The descriptions that peers have asked for, by the name of the service or method."""
+    """A cache of the descriptions that peers have asked for, by the name of the service or method."""
     is_replaced: bool = attrs.field(default=False, init=False)
     """Whether :func:`use_contract` has chosen another contract for new stubs."""
     _codecs: dict[tuple[int, int, Engine | None], Mapping[str, MethodCodec]] = attrs.field(factory=dict)
@@ -183,6 +185,7 @@ class Contract:
 
 
 _contracts: WeakKeyDictionary[type, Contract] = WeakKeyDictionary()
+"""The contract of each service, by the class that declares the service, which is ``ServiceDefinition.contract``."""
 
 
 def contract_of(definition: ServiceDefinition) -> Contract:
@@ -241,6 +244,7 @@ def described_service(description: Mapping[str, Any]) -> type:
 
 
 def _shape(method: MethodSchema) -> Shape:
+    """Return the shape of a described method, after checking that it has a request stream if the shape needs one."""
     shape = Shape(method.shape)
     index = method.requests_index
     has_requests = method.requests is not None and index is not None and 0 <= index <= len(method.parameters)
@@ -259,7 +263,7 @@ def _error(name: str, described: ErrorSchema) -> type[ApplicationError] | None:
     names = [field.name for field in described.fields]
     if described.status not in Status.__members__ or not all(map(_is_plain, (name, *names))):
         return None
-    # A server omits fields that its own class would set.
+    # A server omits the fields for which its own class has defaults, so those are optional here.
     optional = {field.name: attrs.field(default=None, kw_only=True) for field in described.fields if not field.required}
     body = {"__annotations__": dict.fromkeys(names, Any), "status": Status[described.status], **optional}
     try:

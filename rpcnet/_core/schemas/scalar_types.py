@@ -1,4 +1,7 @@
-"""The types without parts that a schema can name, with one row for each."""
+"""A table of the *scalar* types in the description of a method, which are the types without parts, such as ``int``.
+
+Each row has what the comparison of contracts, CDDL and OpenAPI need to know about one type.
+"""
 
 from __future__ import annotations
 
@@ -15,26 +18,30 @@ from rpcnet._core.codec.durations import read_duration
 
 @attrs.frozen(eq=False)
 class Scalar:
-    """How a type is named, sent and described."""
+    """How one scalar type is named, sent and described."""
 
     python_name: str
+    """The name of the type in messages for users."""
     kind: str
-    """The kind of its CBOR items; see ``wire_forms.py``."""
+    """The kind of CBOR item that a value is sent as; see ``wire_forms.py``."""
     cddl: str
-    """Its name in CDDL."""
+    """The name of the type in CDDL."""
     json_schema: Mapping[str, Any]
     reads: tuple[str, ...] = ()
-    """The other types whose encoding it accepts."""
+    """The other types whose encoded values this type can read."""
     parse: Callable[[Any], object] | None = None
-    """Turns an item into a value, or raises ``ValueError`` or ``ArithmeticError``; None if the item is the value."""
+    """Turns a CBOR item into a value, or raises ``ValueError`` or ``ArithmeticError``. None if no parsing is needed."""
     cddl_rule: str = ""
-    """The definition of its name in CDDL, unless that is predefined."""
+    """The definition of the name ``cddl``; empty if CDDL predefines that name."""
     is_format: bool = False
-    """Whether it is described as ``str`` with a format, because released versions do not know it."""
+    """Whether a description has the type as ``str`` with a ``format``, because earlier releases do not know it."""
 
 
 def _text(description: str, example: str) -> dict[str, Any]:
-    """Return a schema without a format: those require a time zone, and forbid signs and fractions in a duration."""
+    """Return the JSON Schema of a time or a duration as a string, without a ``format``.
+
+    The standard formats are too strict: they require a time zone, and forbid signs and fractions in a duration.
+    """
     return {"type": "string", "description": description, "examples": [example]}
 
 
@@ -108,4 +115,4 @@ SCALARS: Mapping[str, Scalar] = {
         cddl_rule="bstr .size 16",
     ),
 }
-"""By the names that schemas use."""
+"""The scalar types, by the names that descriptions use."""

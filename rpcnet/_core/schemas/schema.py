@@ -11,14 +11,13 @@ The rules of this file:
   two classes have the same name, the later one gets a number, consistently in all methods of a service.
 * The description of each method is self-contained, with its own definitions, even inside the description of a service.
 * Where an alias contains itself, the repetition is described as ``any``. The codec still checks its values.
-* A type that released versions do not know is described as ``str`` with a ``format``, which those versions ignore.
-* A protobuf message is described as ``bytes`` with its full name. Released versions ignore the name, so they can call
-  the method with a class that they have registered as ``bytes``.
-* 0.4.0 sends some fields without their data frames, protobuf messages and arrays of text. In plain data, the ``type``
-  of such a field is what that release expects, and ``full_type`` is the real type. is what that release expects, and
-  ``full_type`` is the real one.
-* The same classes write and read descriptions, including those from peers. Invalid ones are rejected with the place of
-  the error.
+* Earlier releases of rpcnet must be able to read a description, and they reject unknown types but ignore unknown keys.
+  So a newer type is described as ``str`` with a ``format``, and a protobuf message as ``bytes`` with a ``message``.
+* Release 0.4.0 cannot send data frames, protobuf messages or arrays of text in some fields of classes, and expects
+  another type there. In the plain data, such a field has that older type as ``type``, and the real one as
+  ``full_type``. A :class:`FieldSchema` in memory has the real type as ``type``, and the older one as ``older_type``.
+* The same classes are used to write and to read descriptions. A description may come from a peer, so an invalid one is
+  rejected with the place of the error.
 """
 
 from __future__ import annotations
@@ -82,7 +81,7 @@ class TypeSchema:
     """A type, described by one word and its details."""
 
     type: str
-    """The kind of type. Sets and tuples are sent as lists."""
+    """The word for the type, such as ``int``, ``list``, ``class`` or ``union``; see ``_TYPES``."""
     name: str = ""
     """For enums and classes: the name in the definitions."""
     items: tuple[TypeSchema, ...] = ()
@@ -94,23 +93,24 @@ class TypeSchema:
     tags: tuple[str, ...] = ()
     """For unions whose members CBOR cannot distinguish: the name that is sent with each member.
 
-    It is empty for None, which is sent without a name.
+    The name of the member None is empty, because None is sent without a name.
     """
     values: tuple[Any, ...] = ()
     """For literals: the allowed values, with bytes as ``{"bytes": "6162"}`` and floats as ``{"float": "1.5"}``."""
     format: str = ""
     """For ``str``: ``time`` or ``timedelta`` if the text has that format; unknown formats are ignored.
 
-    ``array`` means an array of numbers, which is not text; nodes that do not know it must not call the method.
-    For unions, ``overlapping`` means that a dict or a list may fit several members, of which the first counts.
-    For classes, a name such as ``pandas.DataFrame`` says which library's objects it encodes.
+    For ``str`` also ``array``, which is an array of numbers and not text. Nodes that do not know this format must not
+    call the method.
+    For unions: ``overlapping`` if a dict or a list may fit several members. The first member that fits is then chosen.
+    For classes: a name such as ``pandas.DataFrame``, which says which library's objects the class encodes.
     """
     elements: tuple[str, ...] = ()
     """For arrays: the accepted types of elements, such as ``float32``; empty if all are."""
     shape: tuple[int | None, ...] | None = None
     """For arrays: the size of each dimension, None for any size; None if the dimensions are not specified."""
     secret: bool = False
-    """Whether error messages must not show its values. It is not part of the hash."""
+    """Whether error messages must not show values of this type. This is not part of the hash."""
     message: str = ""
     """For ``bytes`` that are a serialized protobuf message: its full name."""
 
@@ -130,12 +130,12 @@ class TypeSchema:
 
     @property
     def is_raw_bytes(self) -> bool:
-        """Whether its values are bytes for the application too, so that a stream of them is like a file."""
+        """Whether the application also sees the values as bytes, so that a stream of them is like a file."""
         return self.type == "bytes" and not self.message
 
     @property
     def exact_type(self) -> str:
-        """The format if it is known, otherwise the type."""
+        """The real type: the ``format`` of a ``str`` that stands for a newer type, and otherwise ``type``."""
         return self.format if self.type == "str" and self.format in _FORMATS else self.type
 
 
@@ -146,15 +146,15 @@ class FieldSchema:
     name: str
     type: TypeSchema
     required: bool
-    """Whether it must be present."""
+    """Whether the reader needs a value for it."""
     default: Any = ABSENT
     """The default value, as it would be sent; absent if JSON cannot express it."""
     may_be_absent: bool = False
-    """Whether the sender may leave it out. Other optional fields are always sent."""
+    """Whether the sender may leave the field out. Other fields are always sent, even if they have defaults."""
     older_type: TypeSchema | None = None
-    """The type of the same field in 0.4.0, if it differs. Plain data has it as ``type``."""
+    """The type that release 0.4.0 has for the same field, if that differs. See the rules of this file."""
     full_type: TypeSchema | None = None
-    """Only in plain data, where it replaces ``type``."""
+    """The real type while ``type`` holds the older type. It is only set on the way to and from plain data."""
 
 
 @attrs.frozen
@@ -170,7 +170,7 @@ class NamedSchema:
     open: bool = False
     """For flags: whether any number is accepted."""
     extra: TypeSchema | None = None
-    """For classes that keep other fields: their type."""
+    """For classes that also keep undeclared fields: the type of those fields."""
 
 
 @attrs.frozen
@@ -201,13 +201,13 @@ class MethodSchema:
     requests_name: str = ""
     """The name of the parameter for the request stream."""
     requests_index: int | None = None
-    """Its position among the arguments."""
+    """The position of that parameter among the arguments."""
     errors: dict[str, ErrorSchema] = attrs.field(factory=dict)
     """The declared errors by name."""
     definitions: dict[str, NamedSchema] = attrs.field(factory=dict)
     """The classes and enums by name."""
     key: KeyRule | None = None
-    """Where calls have their key. It is not part of the hash, because it only affects where they go."""
+    """Which argument is the routing key. This is not part of the hash, because it only affects where calls go."""
 
     @property
     def full_name(self) -> str:
@@ -272,6 +272,7 @@ def read_description(description: Mapping[str, Any]) -> MethodSchema:
 
 
 def _with_full_type(field: FieldSchema) -> FieldSchema:
+    """Return a field from plain data with its real type as ``type``. This undoes the swap in ``_plain``."""
     if field.full_type is None:
         return field
     return attrs.evolve(field, type=field.full_type, older_type=field.type, full_type=None)
@@ -284,12 +285,13 @@ def _check_names(read: MethodSchema) -> None:
             if named is None or (named.kind == "class") is not (inner.type == "class"):
                 raise ValueError(f"not the description of a method: no {inner.type} is called {inner.name!r:.60}")
         for value in inner.values:
-            literal_value(value)
+            literal_value(value)  # This raises for an invalid value.
 
 
 @functools.cache
 def _description_conversion() -> Conversion:
-    return Conversions(_MAX_DEPTH).of(MethodSchema)  # threads may share a conversion only once it is complete
+    # Only the finished conversion is cached, because threads must not share one that is still being compiled.
+    return Conversions(_MAX_DEPTH).of(MethodSchema)
 
 
 def every_type(method: MethodSchema) -> Iterator[TypeSchema]:
@@ -305,9 +307,9 @@ def every_type(method: MethodSchema) -> Iterator[TypeSchema]:
     if method.requests is not None:
         waiting.append(method.requests)
     while waiting:
-        found = waiting.pop()
-        yield found
-        waiting += found.items
+        schema = waiting.pop()
+        yield schema
+        waiting += schema.items
 
 
 def literal_value(value: Any) -> Any:
@@ -327,13 +329,14 @@ def literal_value(value: Any) -> Any:
 
 
 def _literal(value: Any) -> Any:
+    """Return the entry for a value in a literal's description. :func:`literal_value` is the inverse."""
     if isinstance(value, bytes):
         return {"bytes": value.hex()}
     return {"float": repr(value)} if isinstance(value, float) else value
 
 
 def _plain(description: Any) -> Any:
-    """Convert a description to plain data, without default values."""
+    """Convert a description to plain data. Attributes that have their default values are left out."""
     if isinstance(description, FieldSchema) and (older := description.older_type) is not None:
         description = attrs.evolve(description, type=older, older_type=None, full_type=description.type)
     if (fields := _defaults(type(description))) is not None:  # type: ignore[arg-type]
@@ -345,10 +348,12 @@ def _plain(description: Any) -> Any:
 
 @functools.cache
 def _defaults(cls: type) -> list[tuple[str, Any]] | None:
+    """Return the name and the default of each attribute of an attrs class; None for other classes."""
     return [(field.name, _omitted(field.default)) for field in attrs.fields(cls)] if attrs.has(cls) else None
 
 
 def _omitted(default: Any) -> Any:
+    """Return the value for which an attribute is left out. All factories in the classes above create dicts."""
     return {} if isinstance(default, attrs.Factory) else default  # type: ignore[arg-type]
 
 
@@ -357,8 +362,9 @@ class _Shared:
     """What the methods of a service have in common."""
 
     names: dict[Annotation, str] = attrs.field(factory=dict)
+    """The unique name of each class and enum."""
     conversions: Conversions = attrs.field(factory=lambda: Conversions(_MAX_DEPTH))
-    """For defaults. Compiling them again for each field would take minutes if many classes refer to each other."""
+    """Packs defaults. Compiling its code again for each field would take minutes if classes refer to each other."""
     defined: dict[Annotation, tuple[NamedSchema, list[Annotation]]] = attrs.field(factory=dict)
     """The classes and enums that have been described, each with the classes and enums that its fields mention."""
 
@@ -373,6 +379,7 @@ class _Describer:
         self._mentioned: list[Annotation] = []
         """The classes and enums that the fields of the class that is being defined have mentioned so far."""
         self._definitions: dict[str, NamedSchema] = {}
+        """The classes and enums that this method uses, by name."""
 
     def method(self, definition: MethodDefinition) -> MethodSchema:
         parameters = tuple(map(self._parameter, definition.parameters))
@@ -398,16 +405,16 @@ class _Describer:
         )
 
     def read(self, annotation: Any, above: tuple[Annotation, ...] = ()) -> TypeSchema:
-        """Describe an annotation, which is a part of the containers and unions in ``above``."""
+        """Describe an annotation. ``above`` are the types that enclose it, which reveal an alias that repeats."""
         described = describe(annotation)
         members = map(describe, described.arguments) if described.form is Form.UNION else ()
-        if any(one in above for one in (described, *members)):
+        if any(part in above for part in (described, *members)):
             return TypeSchema("any")
         inner = functools.partial(self.read, above=(*above, described))
         match described.form:
             case Form.ANY:
                 return TypeSchema("any")
-            case Form.LEAF if described.type not in LEAF_TYPES:
+            case Form.LEAF if described.type not in LEAF_TYPES:  # a class that is sent as text, such as a path
                 return TypeSchema(wire_types(annotation)[0].__name__, secret=is_secret(described))
             case Form.PLAIN | Form.LEAF:
                 word = "none" if described.type is type(None) else described.type.__name__.lower()
@@ -425,6 +432,7 @@ class _Describer:
             case Form.UNION:
                 return _union(described, tuple(map(inner, described.arguments)))
             case form:
+                # What remains are the containers. A RUN is a tuple of any length, which is the same as a list.
                 word = "list" if form is Form.RUN else form.value
                 return TypeSchema(word, items=tuple(map(inner, described.arguments)))
 
@@ -452,6 +460,7 @@ class _Describer:
         return name
 
     def _define(self, described: Annotation) -> NamedSchema:
+        """Describe the fields of a class, or the members of an enum."""
         cls = described.type
         if described.form is Form.CLASS:
             fields = self._fields(fields_of(described), described)
@@ -468,10 +477,12 @@ class _Describer:
         return FieldSchema(parameter.name, self.read(parameter.annotation), parameter.is_required, default_value)
 
     def _field_default(self, field: Field) -> Any:
-        is_unknown = field.delegate is not None and field.default is not None  # it may be secret
+        # If pydantic converts the field, rpcnet does not know its type, and the default might be a secret.
+        is_unknown = field.delegate is not None and field.default is not None
         return ABSENT if is_unknown else self._default(field.annotation, field.default)
 
     def _fields(self, fields: Mapping[str, Field], owner: Annotation | None = None) -> tuple[FieldSchema, ...]:
+        """Describe the fields of the class ``owner``, or of an error if that is None."""
         return tuple(
             FieldSchema(
                 field.name,
@@ -516,12 +527,13 @@ def _default(conversions: Conversions, annotation: Any, default: Any) -> Any:
     if default is not None and any(map(is_secret, parts(annotation))):
         return ABSENT
     if default is None and (described := describe(annotation)).form is Form.UNION and type(None) in described.arguments:
-        return None  # without compiling the other members
+        return None  # This shortcut saves compiling the conversions of the other members.
     try:
         packed = conversions.of(annotation).pack(default)
     except (Mismatch, RecursionError):
         return ABSENT
-    return json.loads(json.dumps(packed)) if _is_json(packed) else ABSENT  # without subclasses of builtins
+    # The round trip through JSON replaces subclasses of builtins by the builtins.
+    return json.loads(json.dumps(packed)) if _is_json(packed) else ABSENT
 
 
 def _is_json(value: Any) -> bool:

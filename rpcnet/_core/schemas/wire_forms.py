@@ -30,15 +30,17 @@ KINDS = {
     **dict.fromkeys(("list", "set", "tuple"), "list"),
     **dict.fromkeys(("dict", "class"), "map"),
 }
+"""The kind of CBOR item for each type, by its ``exact_type``. Literals, enums and unions have no fixed kind."""
 VALUE_KINDS = {type(None): "none", bool: "bool", int: "int", float: "float", str: "text", bytes: "bytes"}
+"""The kind of CBOR item for a single value, by its Python type."""
 
 
 @attrs.frozen(eq=False)
 class Side:
-    """The client or the server, and the wire formats of its types."""
+    """The client or the server. It answers questions about the types in that side's description of a method."""
 
     who: str
-    """``client`` or ``server``."""
+    """``client`` or ``server``, for messages."""
     method: MethodSchema
 
     def named(self, found: TypeSchema) -> NamedSchema:
@@ -114,18 +116,21 @@ class Side:
         return False
 
     def reads_other_keys(self) -> bool:
-        """Return whether this side reads dicts with keys other than text and bytes; see ``codec/method_codec.py``."""
+        """Return whether this side reads dicts with keys other than text and bytes.
+
+        A codec only accepts such keys if some type of its method needs them; see ``codec/method_codec.py``.
+        """
         return any(
-            found.type == "any" or (found.type == "dict" and found.items[0].type not in ("str", "bytes"))
-            for found in every_type(self.method)
+            schema.type == "any" or (schema.type == "dict" and schema.items[0].type not in ("str", "bytes"))
+            for schema in every_type(self.method)
         )
 
     def has_other_keys(self, found: TypeSchema, classes: Mapping[str, None]) -> bool:
         """Return whether values of a type may contain dicts with keys other than text and bytes.
 
         Args:
-            found: the type.
-            classes: the classes for which this is known, from :meth:`classes_with_other_keys`.
+            schema: the type.
+            classes: the names of the classes that contain such dicts, from :meth:`classes_with_other_keys`.
         """
         return any(
             (one.type == "class" and one.name in classes)
@@ -135,7 +140,8 @@ class Side:
 
     def classes_with_other_keys(self) -> Mapping[str, None]:
         """Return the names of the classes whose values may contain such dicts, directly or in nested classes."""
-        holders: dict[str, list[str]] = {}
+        # First find the classes that have such a dict in their own fields.
+        holders: dict[str, list[str]] = {}  # for each class, the classes that have it in a field
         waiting: list[str] = []
         for name, named in self.method.definitions.items():
             for field in named.fields:
@@ -157,9 +163,9 @@ def flatten(found: TypeSchema) -> Iterator[TypeSchema]:
     """Yield a type and all its component types, without the fields of classes."""
     waiting = [found]
     while waiting:
-        one = waiting.pop()
-        yield one
-        waiting += one.items
+        part = waiting.pop()
+        yield part
+        waiting += part.items
 
 
 def alternatives(found: TypeSchema) -> Sequence[TypeSchema]:
