@@ -213,18 +213,19 @@ def _joined(single: pa.Table) -> pa.Table:
     """Return a single column in one chunk, with wider indices if its chunks have too many categories together."""
     problem = None
     name = single.field(0).name
-    for index in (pa.int8(), pa.int16(), pa.int32(), pa.int64()):
+    for index_type in (pa.int8(), pa.int16(), pa.int32(), pa.int64()):
         try:
-            return _cast(single, functools.partial(_widened, index)).combine_chunks()
+            return _cast(single, functools.partial(_widened, index_type)).combine_chunks()
         except (pa.ArrowInvalid, pa.ArrowNotImplementedError) as error:
             problem = error
     raise ValueError(f"the chunks of {name!r:.60} cannot be joined ({problem}); cast it to a type without dictionaries")
 
 
-def _widened(index: pa.DataType, field: pa.Field) -> pa.Field:
+def _widened(index_type: pa.DataType, field: pa.Field) -> pa.Field:
+    """Return a field whose dictionary has at least this type of indices. Other fields are unchanged."""
     kind = field.type
-    is_narrow = pa.types.is_dictionary(kind) and kind.index_type.bit_width < index.bit_width
-    return field.with_type(pa.dictionary(index, kind.value_type, kind.ordered)) if is_narrow else field
+    is_narrow = pa.types.is_dictionary(kind) and kind.index_type.bit_width < index_type.bit_width
+    return field.with_type(pa.dictionary(index_type, kind.value_type, kind.ordered)) if is_narrow else field
 
 
 def _without_view(field: pa.Field) -> pa.Field:

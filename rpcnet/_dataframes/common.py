@@ -55,7 +55,8 @@ def json_cell(cell: Any) -> Any:
         seconds, rest = divmod(abs(cell), dt.timedelta(seconds=1))
         sign = "-" if cell.days < 0 else ""
         return f"{sign}PT{seconds}.{rest.microseconds:06}S"
-    return json_cell(cell.item()) if hasattr(cell, "item") and cell.dtype.kind in "biuf" else str(cell)
+    is_numpy_number = hasattr(cell, "item") and cell.dtype.kind in "biuf"
+    return json_cell(cell.item()) if is_numpy_number else str(cell)
 
 
 def columns_of(sent: Any) -> list[list[Any]]:
@@ -81,4 +82,6 @@ def common_type(cells: list[Any]) -> type:
     largest = max((abs(cell) for cell in cells if type(cell) is int), default=0)
     if kinds == {int, float} and largest <= _EXACT_FLOATS:
         return float
-    return kinds.pop() if len(kinds) == 1 and kinds <= {bool, int, float, str} and largest < 1 << 63 else object
+    has_one_simple_type = len(kinds) == 1 and kinds <= {bool, int, float, str}
+    fits_int64 = largest < 1 << 63
+    return kinds.pop() if has_one_simple_type and fits_int64 else object

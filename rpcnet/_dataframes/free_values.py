@@ -100,22 +100,26 @@ def _arrow_bytes(array: Any, *, is_repeated: bool) -> int:
     """
     kind = array.type
     inner = arrays_in(array)
-    own = VALUE_BYTES * len(array) if is_repeated else 0
+    size = VALUE_BYTES * len(array) if is_repeated else 0
     if not inner:
-        return own + _LONGEST_ESCAPE * int(array.get_total_buffer_size()) * is_repeated
+        return size + _LONGEST_ESCAPE * int(array.get_total_buffer_size()) if is_repeated else 0
+
+    # Dictionaries and dense unions can use one inner value in many rows. Find the inner position for each row.
     positions = np.zeros(0, int)
     if pa.types.is_struct(kind):
-        own += len(array) * sum(_cell_bytes(field.name) for field in kind)
+        size += len(array) * sum(_cell_bytes(field.name) for field in kind)  # JSON has the names in each row.
     elif pa.types.is_dictionary(kind):
         positions = np.asarray(array.indices.drop_null()).astype(np.int64)
-        if not arrays_in(inner[0]):
-            return own + _label_bytes(inner[0], positions)
+        if not arrays_in(inner[0]):  # Simple categories can be measured exactly.
+            return size + _label_bytes(inner[0], positions)
     elif getattr(kind, "mode", "") == "dense" and len(array):
         # One number holds both the offset in a member's array and the member, whose code has 8 bits.
         positions = np.asarray(array.offsets).astype(np.int64) << 8 | np.asarray(array.type_codes)
-    # `times` is how often the most used inner value occurs.
-    times = int(np.unique(positions, return_counts=True)[1].max(initial=1))
-    return own + times * sum(_arrow_bytes(one, is_repeated=is_repeated or times > 1) for one in inner)
+
+    # For the upper bound, assume that all inner values occur as often as the most frequent one.
+    _, counts = np.unique(positions, return_counts=True)
+    times = int(counts.max(initial=1))
+    return size + times * sum(_arrow_bytes(part, is_repeated=is_repeated or times > 1) for part in inner)
 
 
 def spend_on(parts: list[Any]) -> None:

@@ -4,7 +4,7 @@ A received column can be a view of the message, which saves a copy. But if the p
 message stays in memory. So a column is copied if it is only a small part of its message.
 
 An argument that repeats in many calls may arrive in a memory-mapped file instead. Worker processes share that memory,
-so keeping it costs nothing, and its columns are not copied.
+so it does not count as memory that a column keeps alive.
 """
 
 from __future__ import annotations
@@ -50,14 +50,16 @@ def stacked(arrays: list[Any]) -> Any:
     if len(arrays) == 1:
         return detached(first)[None]
     owner = _owner(first)
-    if isinstance(owner, bytearray) and all(_owner(one) is owner and one.flags.c_contiguous for one in arrays):
+    # If the arrays are evenly spaced in one message, a view with that stride has them as its rows.
+    if isinstance(owner, bytearray) and all(_owner(array) is owner and array.flags.c_contiguous for array in arrays):
         memory = np.frombuffer(owner, np.uint8)
         base = _address(memory)
-        starts = [_address(one) - base for one in arrays]
+        starts = [_address(array) - base for array in arrays]
         step = starts[1] - starts[0]
         if step >= first.nbytes > 0 and starts == list(range(starts[0], starts[-1] + 1, step)):
             return detached(_rows(arrays, memory, starts[0], step))
-    files = [file_of(_owner(one), one.nbytes) for one in arrays]
+    # If they are in shared files, map the files next to each other. Only the arrays without a file are copied.
+    files = [file_of(_owner(array), array.nbytes) for array in arrays]
     if any(files):
         with suppress(OSError, ImportError):
             mapping = side_by_side(files, first.nbytes)

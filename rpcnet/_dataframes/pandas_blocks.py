@@ -53,7 +53,8 @@ def block_numbers(frame: Any, dtypes: Any) -> list[int] | None:
         return None
     # The dtype of each block that is an ndarray.
     plain = {block: dtype for block, dtype in zip(blocks, dtypes, strict=True) if isinstance(dtype, np.dtype)}
-    if len(plain) > MAX_BLOCKS or len(set(plain.values())) == len(plain):
+    has_one_per_dtype = len(set(plain.values())) == len(plain)
+    if len(plain) > MAX_BLOCKS or has_one_per_dtype:
         return None
     numbers = {block: number for number, block in enumerate(plain)}
     return [numbers.get(block, 0) for block in blocks]  # A column with a dtype of pandas always has its own block.
@@ -70,14 +71,18 @@ def frame_of(columns: list[Any], numbers: list[Any] | None, index: Any, labels: 
         raise ValueError("its blocks are malformed")
     columns = list(map(_in_supported_unit, columns))
     # Group the positions of the columns: ndarrays by block number and dtype, and every other column alone.
-    places: dict[Any, list[int]] = {}
-    for place, (number, column) in enumerate(zip(numbers, columns, strict=True)):
-        places.setdefault((number, column.dtype) if type(column) is np.ndarray else place, []).append(place)
-    blocks = [(_block([columns[place] for place in group]), np.array(group, np.intp)) for group in places.values()]
+    groups: dict[Any, list[int]] = {}
+    for position, (number, column) in enumerate(zip(numbers, columns, strict=True)):
+        key = (number, column.dtype) if type(column) is np.ndarray else position
+        groups.setdefault(key, []).append(position)
+    blocks = [
+        (_block([columns[position] for position in group]), np.array(group, np.intp)) for group in groups.values()
+    ]
     if not _IS_PANDAS_2:
         return _INTERNALS.create_dataframe_from_blocks(blocks, index, labels)
-    made = [_INTERNALS.api.make_block(values, group, ndim=2) for values, group in blocks]
-    return pd.DataFrame._from_mgr(_INTERNALS.BlockManager(made, [labels, index]), [labels, index])  # noqa: SLF001
+    block_objects = [_INTERNALS.api.make_block(values, group, ndim=2) for values, group in blocks]
+    manager = _INTERNALS.BlockManager(block_objects, [labels, index])
+    return pd.DataFrame._from_mgr(manager, [labels, index])  # noqa: SLF001
 
 
 def _in_supported_unit(column: Any) -> Any:

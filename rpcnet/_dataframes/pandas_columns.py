@@ -61,6 +61,8 @@ _PYTZ_YEARS = dt.datetime.fromisoformat("1901-12-14"), dt.datetime.fromisoformat
 """The range in which pytz knows the changes of a zone's offset."""
 _LAST_ODD_OFFSET = dt.datetime.fromisoformat("1972-01-08")
 """Since then, the offsets of all zones are whole minutes."""
+_NUMERIC_KINDS = "biufcmM"
+"""numpy's letters (``dtype.kind``) for bool, signed and unsigned int, float, complex, timedelta and datetime."""
 _MASKED = {"b": pd.arrays.BooleanArray, "f": pd.arrays.FloatingArray, **dict.fromkeys("iu", pd.arrays.IntegerArray)}
 """pandas' arrays that have a mask for missing values, by the ``dtype.kind`` of their numbers."""
 _MISSING = (None, np.nan, pd.NA, pd.NaT)
@@ -109,25 +111,25 @@ def pack_column(values: Any, depth: int = MAX_CELL_DEPTH) -> Any:
     raise TypeError(f"the dtype {shown} is not supported; convert it with astype()")
 
 
-def _arrow_stream(single: Any) -> Any:
+def _arrow_stream(table: Any) -> Any:
     """Return the bytes of the Arrow stream for a table with a single column."""
-    validate(single)
-    joined = in_one_chunk(_with_known_zones(single))
-    if joined.field(0).type != single.field(0).type:
+    validate(table)
+    joined = in_one_chunk(_with_known_zones(table))
+    if joined.field(0).type != table.field(0).type:  # Joining has widened the codes, so the dtype would change.
         raise TypeError("its chunks have too many categories together; convert it to wider indices")
     return np.frombuffer(encode_table(joined), np.uint8)
 
 
 def unpack_values(sent: Any) -> Any:
-    """Unpack a column for a frame, which decides itself whether to copy plain numbers out of their message."""
-    return _checked_vector(sent, "biufcmM") if isinstance(sent, np.ndarray) else unpack_column(sent)
+    """Like :func:`unpack_column`, but never copy plain numbers out of the message. The frame decides that later."""
+    return _checked_vector(sent, _NUMERIC_KINDS) if isinstance(sent, np.ndarray) else unpack_column(sent)
 
 
 def unpack_column(sent: Any) -> Any:
     """Return the ndarray or the array of pandas that :func:`pack_column` has packed."""
     match sent:
         case np.ndarray():
-            return _vector(sent, "biufcmM")
+            return _vector(sent, _NUMERIC_KINDS)
         case ["objects", list(cells)]:
             return np.fromiter(map(unpack_cell, cells), object, len(cells))
         case ["text", "object" | "python" | "pyarrow" as storage, missing, lengths, data, mask]:
@@ -201,14 +203,14 @@ def _pack_objects(cells: Any, depth: int) -> list[Any]:
 
     The arrays can only represent one kind of missing value, such as None or NaN.
     """
-    kinds = set(map(type, cells))
-    present = kinds - set(map(type, _MISSING))
-    if len(kinds) <= 2 and present in ({str}, {dt.date}):
+    cell_types = set(map(type, cells))
+    value_types = cell_types - set(map(type, _MISSING))
+    if len(cell_types) <= 2 and value_types in ({str}, {dt.date}):
         mask = pd.isna(cells)
         # NaN is a float, so the column may also have floats that are not missing.
-        if kinds == present or set(map(type, cells[~mask])) == present:
+        if cell_types == value_types or set(map(type, cells[~mask])) == value_types:
             missing = pack_cell(next(iter(cells[mask]), None))
-            if str in present:
+            if str in value_types:
                 return ["text", "object", missing, *_pack_text(pa.array(cells, pa.large_string(), mask=mask))]
             return ["dates", missing, np.fromiter(map(dt.date.toordinal, cells[~mask]), np.int32), mask]
     return ["objects", [pack_cell(cell, depth) for cell in cells]]
@@ -248,12 +250,13 @@ def _pack_text(text: Any) -> list[Any]:
 
 
 def _unpack_text(lengths: Any, data: Any, mask: Any) -> Any:
-    ends = np.zeros(len(_checked_vector(lengths, "u")) + 1, np.int64)
-    np.add.accumulate(lengths, dtype=np.int64, out=ends[1:])
-    if ends[-1] != data.nbytes or (mask is not None and len(_checked_vector(mask, "b")) != len(lengths)):
+    """Return the Arrow strings for the three arrays of ``_pack_text``."""
+    bounds = np.zeros(len(_checked_vector(lengths, "u")) + 1, np.int64)
+    np.add.accumulate(lengths, dtype=np.int64, out=bounds[1:])
+    if bounds[-1] != data.nbytes or (mask is not None and len(_checked_vector(mask, "b")) != len(lengths)):
         raise ValueError("the lengths of its text are wrong")
     present = None if mask is None else pa.py_buffer(np.packbits(~mask, bitorder="little"))
-    text = pa.Array.from_buffers(pa.large_string(), len(lengths), [present, pa.py_buffer(ends), pa.py_buffer(data)])
+    text = pa.Array.from_buffers(pa.large_string(), len(lengths), [present, pa.py_buffer(bounds), pa.py_buffer(data)])
     text.validate(full=True)
     return text
 
@@ -382,9 +385,10 @@ def _set_frequency(labels: Any, name: str) -> None:
         span = (int(labels.asi8[-1]) - int(labels.asi8[0])) * pd.Timedelta(1, labels.unit).value
         if abs(span) > 2 * len(labels) * abs(step):
             raise ValueError(f"its labels do not have the frequency {name}")
-    # Bypass the setter, which hashes the labels, or computes each of them again in Python.
-    (labels if hasattr(labels, "_freq") else labels.array)._freq = offset  # noqa: SLF001
-    if labels.freq is None:
+    # Bypass the public setter, which hashes the labels, or computes each of them again in Python.
+    owner = labels if hasattr(labels, "_freq") else labels.array  # This depends on the version of pandas.
+    owner._freq = offset  # noqa: SLF001
+    if labels.freq is None:  # The private attribute had no effect, so the setter is needed after all.
         labels.freq = name
 
 
@@ -465,10 +469,14 @@ def _pack_level(labels: Any) -> list[Any]:
 def _unpack_level(sent: Any) -> Any:
     """Return the labels that ``_pack_level`` has packed, after checking that they are distinct."""
     match sent:
-        case ["range", *_, values] if len(labels := unpack_axis(sent[:-1])) == len(_vector(values, "i")):
-            return labels
-        case ["labels", *_] if _are_distinct(labels := _check_level(unpack_axis(sent))):
-            return labels
+        case ["range", *_, expanded]:
+            labels = unpack_axis(sent[:-1])
+            if len(labels) == len(_vector(expanded, "i")):
+                return labels
+        case ["labels", *_]:
+            labels = _check_level(unpack_axis(sent))
+            if _are_distinct(labels):
+                return labels
     raise ValueError("its categories or levels repeat, or are malformed")
 
 
@@ -630,14 +638,14 @@ def _comparable(keys: Any) -> list[Any]:
 
     The scalars are replaced because comparing one with a tuple would turn the tuple into an array.
     """
-    members = 0
+    set_members = 0  # how many members other than text the frozensets in all keys have so far
 
     def plain(key: Any) -> Any:
-        nonlocal members
+        nonlocal set_members
         if type(key) is frozenset:
             inner = list(map(plain, key))
-            members += sum(type(member) is not str for member in inner)
-        if members > MAX_HASHED or isinstance(key, pd.CategoricalDtype):
+            set_members += sum(type(member) is not str for member in inner)
+        if set_members > MAX_HASHED or isinstance(key, pd.CategoricalDtype):
             raise ValueError(f"keys cannot be categorical dtypes, or sets with over {MAX_HASHED} values besides text")
         if type(key) is tuple:
             return tuple(map(plain, key))

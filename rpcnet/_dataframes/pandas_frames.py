@@ -88,7 +88,8 @@ def _pack_head(value: Any, cls: type) -> tuple[Any, Any]:
 
 def _unpack_head(attributes: Any, index: Any) -> tuple[Any, Any]:
     with naming("attrs"):
-        if type(attributes := unpack_cell(attributes)) is not dict:
+        attributes = unpack_cell(attributes)
+        if type(attributes) is not dict:
             raise ValueError("it is not a dict")
     with naming("the index"):
         return attributes, unpack_axis(index)
@@ -222,7 +223,9 @@ def _decode_series(sent: PandasSeries) -> Any:
 def _count_objects(value: Any) -> int:
     """Return how many cells are Python objects, which encoding has to visit one by one."""
     dtypes = [value.index.dtype, *(column_dtypes(value) if value.ndim == 2 else [value.dtype])]
-    columns = sum(isinstance(one, np.dtypes.ObjectDType) for one in dtypes) - isinstance(value.index, pd.MultiIndex)
+    columns = sum(isinstance(dtype, np.dtypes.ObjectDType) for dtype in dtypes)
+    if isinstance(value.index, pd.MultiIndex):
+        columns -= 1  # Its dtype is object, but it is sent as arrays of codes.
     return len(value) * columns
 
 

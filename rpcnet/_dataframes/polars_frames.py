@@ -77,7 +77,8 @@ def _encode(frame: Any) -> memoryview:
     """Return the Arrow stream for a frame."""
     if frame.height and not frame.width:
         raise ValueError("it has rows, but no columns")
-    return encode_table(_naming_columns(_table, frame, frame.columns, lambda at: frame.to_series(at).to_frame()))
+    table = _naming_columns(_table, frame, frame.columns, lambda position: frame.to_series(position).to_frame())
+    return encode_table(table)
 
 
 def _naming_columns(convert: Callable[[Any], Any], whole: Any, names: list[str], single: Callable[[int], Any]) -> Any:
@@ -168,17 +169,21 @@ def _least_bytes(value: Any) -> int:
 def _decode(stream: memoryview) -> Any:
     """Return the frame in an Arrow stream from a peer. Its small columns are copied out of the message."""
     table = decode_table(stream).replace_schema_metadata()
-    size = memory_bytes(stream)
-    is_shared = size == 0  # The stream is a repeated argument, in memory that worker processes share.
+    message_bytes = memory_bytes(stream)
+    is_shared = message_bytes == 0  # The stream is an argument that repeats, in memory that worker processes share.
     if is_shared:
-        # Only columns below a quarter of the average are copied: each job would pay for more.
-        size = 2 * stream.nbytes // max(table.num_columns, 2)
+        # Each call would pay for the copies again. With this made-up size, only the columns that are smaller than a
+        # quarter of the average column are copied.
+        message_bytes = 2 * stream.nbytes // max(table.num_columns, 2)
         # The first call has copied the columns, before the frame was known to repeat. Arrow would keep that memory.
         pa.default_memory_pool().release_unused()
     if len(set(table.column_names)) < table.num_columns:
         raise ValueError("two columns have the same name")
     return _naming_columns(
-        lambda part: _imported(_detached(part, size)), table, table.column_names, lambda at: table.select([at])
+        lambda part: _imported(_detached(part, message_bytes)),
+        table,
+        table.column_names,
+        lambda position: table.select([position]),
     )
 
 

@@ -33,7 +33,8 @@ def _encode(cls: Any, matrix: Any) -> SparseMatrix:
         raise TypeError(f"its subclass {type(matrix).__name__} would be lost; convert it, or use register_type")
     count = matrix.nnz  # This is the number of stored values. The arrays may have spare room after them.
     positions = matrix.coords if matrix.format == "coo" else (matrix.indices[:count], matrix.indptr)
-    _check_shape(matrix.shape, data := matrix.data[:count], positions)
+    data = matrix.data[:count]
+    _check_shape(matrix.shape, data, positions)
     return {"format": matrix.format, "shape": matrix.shape, "data": data, "positions": tuple(positions)}
 
 

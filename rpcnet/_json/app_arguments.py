@@ -70,10 +70,12 @@ def converted_arguments(spec: str, found: Any, arguments: Arguments) -> Argument
     return converted
 
 
-def _argument(spec: str, found: Any, name: str, parameter: inspect.Parameter, text: str) -> object:
+def _argument(spec: str, factory: Any, name: str, parameter: inspect.Parameter, text: str) -> object:
     """Convert the text of one argument, by its parameter's annotation or else by its default."""
     if parameter.annotation is not parameter.empty:
-        return _typed(spec, name, _annotation(spec, found, parameter), text)
+        return _typed(spec, name, _annotation(spec, factory, parameter), text)
+
+    # Without an annotation, try the type of the default.
     default = parameter.default
     if isinstance(default, bool) and text.lower() in _BOOLEANS:
         return _BOOLEANS[text.lower()]
@@ -136,9 +138,11 @@ def _values_in(data: object) -> Iterator[str]:
             yield from _values_in(item)
 
 
-def _annotation(spec: str, found: Callable[..., object], parameter: inspect.Parameter) -> Any:
-    function = inspect.unwrap(found.__init__ if isinstance(found, type) else getattr(found, "func", found))  # type: ignore[misc]
-    names = {**getattr(sys.modules.get(found.__module__), "__dict__", {}), **getattr(function, "__globals__", {})}
+def _annotation(spec: str, factory: Callable[..., object], parameter: inspect.Parameter) -> Any:
+    """Resolve the annotation of one parameter, which may be a string, without resolving those of the others."""
+    # The factory is a class, a functools.partial, or a function.
+    function = inspect.unwrap(factory.__init__ if isinstance(factory, type) else getattr(factory, "func", factory))  # type: ignore[misc]
+    names = {**getattr(sys.modules.get(factory.__module__), "__dict__", {}), **getattr(function, "__globals__", {})}
     holder = types.SimpleNamespace(__annotations__={"value": parameter.annotation})
     try:
         return typing.get_type_hints(holder, names, include_extras=True)["value"]

@@ -121,16 +121,16 @@ class _Describer:
             if is_pydantic or message_readers(annotation):
                 as_json.append(name)
         return JsonMethod(
-            {
+            parameters={
                 parameter.name: schemas[parameter.name] | self._parameter_default(parameter, method)
                 for parameter in method.parameters
             },
-            schemas.get(method.requests_name, {}),
-            self._whole(method, method.result, method.written("return"), is_input=False)[0],
-            {error.__name__: self._whole(method, error, error, is_input=False)[0] for error in method.raises},
-            aliases,
-            tuple(as_json),
-            inspect.cleandoc(method.doc),
+            requests=schemas.get(method.requests_name, {}),
+            result=self._whole(method, method.result, method.written("return"), is_input=False)[0],
+            errors={error.__name__: self._whole(method, error, error, is_input=False)[0] for error in method.raises},
+            aliases=aliases,
+            as_json=tuple(as_json),
+            doc=inspect.cleandoc(method.doc),
         )
 
     def _whole(self, method: MethodDefinition, annotation: Any, written: Any, *, is_input: bool) -> tuple[Schema, bool]:
@@ -149,8 +149,8 @@ class _Describer:
         try:
             adapter = whole_adapter(annotation, written) if self._style is Style.FASTAPI else None
             if adapter is None:
-                return self._value(annotation, written, is_input=is_input, is_free=True), False
-            return self._from_pydantic(adapter, is_input=is_input) | notes_of(outermost(written)[1]), True
+                return self._value(annotation, written, is_input=is_input, is_outside_model=True), False
+            return self._from_pydantic(adapter, is_input=is_input) | _notes(written), True
         except Exception as error:  # noqa: BLE001 - classes may describe themselves with code of their own
             logger.warning("%s: OpenAPI cannot describe a type: %r", method.full_name, error)
             self.schemas, self._keys = before  # Remove the schemas that were left unfinished.
@@ -173,8 +173,9 @@ class _Describer:
                 return {"default": default.copy()} if customising_adapter(written) is None else {}
             if may_hide(annotation, written) or (self._style is Style.FASTAPI and _has_bytes(annotation, written)):
                 return {}
-            data = json_data(Writers(self._style).of(annotation, written)(default), self._style)
-        except Exception:  # noqa: BLE001 - nothing has checked that it matches its annotation
+            write = Writers(self._style).of(annotation, written)
+            data = json_data(write(default), self._style)
+        except Exception:  # noqa: BLE001 - nothing has checked that the default matches its annotation
             return {}
         return {} if data is None else {"default": data}
 
@@ -195,19 +196,26 @@ class _Describer:
             )
         schema, named = self._generated[adapter, is_input]
         if field is not None:
-            own = named[schema["$ref"].removeprefix(REFERENCES)] if "$ref" in schema else schema
-            schema = own.get("properties", {}).get(field, {})
-        names = {name: key_of(name) + (INPUT if is_input and "enum" not in one else "") for name, one in named.items()}
-        return adopt(self.schemas, named, schema, names.__getitem__)
+            of_class = named[schema["$ref"].removeprefix(REFERENCES)] if "$ref" in schema else schema
+            schema = of_class.get("properties", {}).get(field, {})
 
-    # --- by rpcnet
+        def key_for(name: str) -> str:
+            is_enum = "enum" in named[name]  # An enum has one schema for both requests and results.
+            return key_of(name) + (INPUT if is_input and not is_enum else "")
 
-    def _value(self, annotation: Any, written: Any, *, is_input: bool, is_free: bool) -> Schema:
-        """Return the schema of a value. ``is_free`` says that the value is not a field of one of pydantic's classes."""
-        adapter = customising_adapter(written) if is_free and not is_input else None
+        return adopt(self.schemas, named, schema, key_for)
+
+    # --- schemas that rpcnet generates
+
+    def _value(self, annotation: Any, written: Any, *, is_input: bool, is_outside_model: bool) -> Schema:
+        """Return the schema of a value, which is pydantic's if the annotation has a serializer.
+
+        ``is_outside_model`` is false for the fields of pydantic's classes, whose serializers ``_field`` deals with.
+        """
+        adapter = customising_adapter(written) if is_outside_model and not is_input else None
         if adapter is not None:
-            return self._from_pydantic(adapter, is_input=False) | notes_of(outermost(written)[1])
-        try:
+            return self._from_pydantic(adapter, is_input=False) | _notes(written)
+        try:  # The written annotation has more information, so it is used if `describe` accepts it.
             describe(_without_unset(outermost(written)[0]))
         except Exception:  # noqa: BLE001 - its metadata cannot be hashed, or it has a type variable
             written = annotation
@@ -223,12 +231,13 @@ class _Describer:
                 return {}
             aliases = (*aliases, written)
         kind, metadata = outermost(written)
-        schema = self._level(_without_unset(kind), aliases, is_input=is_input)
+        schema = self._bare_type(_without_unset(kind), aliases, is_input=is_input)
         return constrained(schema, metadata) | notes_of(metadata)
 
-    def _level(self, kind: Any, aliases: tuple[Any, ...], *, is_input: bool) -> Schema:
+    def _bare_type(self, kind: Any, aliases: tuple[Any, ...], *, is_input: bool) -> Schema:
+        """Return the schema of a type whose outermost metadata has been removed. Its arguments still have theirs."""
         described = describe(kind)
-        inner = functools.partial(self._type, aliases=aliases, is_input=is_input)
+        schema_of = functools.partial(self._type, aliases=aliases, is_input=is_input)
         if is_secret(described) and not is_input:
             return {"type": "string", "format": "password"}
         match described.form:
@@ -237,7 +246,7 @@ class _Describer:
                 if custom.message is not None:  # a protobuf message
                     schema, named = custom.message.json_schemas(reference)
                     return adopt(self.schemas, named, schema, key_of)
-                return inner(root_of(described) if custom.json is None else custom.json.annotation)
+                return schema_of(root_of(described) if custom.json is None else custom.json.annotation)
             case Form.CLASS | Form.ENUM:
                 return self._named(described, is_input=is_input and described.form is Form.CLASS)
             case Form.LITERAL:
@@ -245,16 +254,16 @@ class _Describer:
             case Form.UNION:
                 members = union_members(kind)
                 tags = union_tags(described.arguments)
-                names = [tags.get(strip(one)) for one in members]
-                return union_schema(list(map(inner, members)), names, self._style, is_input=is_input)
+                names = [tags.get(strip(member)) for member in members]
+                return union_schema(list(map(schema_of, members)), names, self._style, is_input=is_input)
             case Form.TUPLE:
-                return tuple_schema(list(map(inner, described.arguments)))
+                return tuple_schema(list(map(schema_of, described.arguments)))
             case Form.DICT:
                 has_int_keys = describe(described.arguments[0]).type is int
-                return dict_schema(inner(described.arguments[1]), has_int_keys=has_int_keys)
+                return dict_schema(schema_of(described.arguments[1]), has_int_keys=has_int_keys)
             case Form.LIST | Form.RUN | Form.SET:
                 unique = {"uniqueItems": True} if described.form is Form.SET else {}
-                return {"type": "array", "items": inner(described.arguments[0]), **unique}
+                return {"type": "array", "items": schema_of(described.arguments[0]), **unique}
         formats = [_FORMATS[base.__name__] for base in getattr(kind, "__mro__", ()) if base.__name__ in _FORMATS]
         return scalar_schema(describe_type(kind), self._style) | ({"format": formats[0]} if formats else {})
 
@@ -278,20 +287,27 @@ class _Describer:
         is_root = is_root_model(described.type)
         if not is_input and (layout.is_customised or (is_root and layout.fields["root"].is_customised)):
             return self._from_pydantic(layout.adapter, is_input=False)
-        fields = {
-            (field.aliases[0] if field.aliases and is_fastapi else name) if is_input else field.key: field
-            for name, field in layout.fields.items()
-            if is_input or not field.is_excluded
-        }
+
+        # Describe the fields, under the keys that they have in the JSON.
+        if is_input:
+            fields = {
+                field.aliases[0] if field.aliases and is_fastapi else name: field
+                for name, field in layout.fields.items()
+            }
+        else:
+            fields = {field.key: field for field in layout.fields.values() if not field.is_excluded}
         properties = {key: self._field(field, layout, is_input=is_input) for key, field in fields.items()}
         if is_root:
             return properties["root"]
         required = [
             key for key, field in fields.items() if not field.field.is_optional and (is_input or not field.exclude_if)
         ]
-        for key in () if is_input else layout.computed.values():
-            properties[key] = self._from_pydantic(layout.adapter, is_input=False, field=key)
-            required.append(key)
+
+        # Add the keys that are not fields: computed fields, msgspec's tag, and extra fields.
+        if not is_input:
+            for key in layout.computed.values():
+                properties[key] = self._from_pydantic(layout.adapter, is_input=False, field=key)
+                required.append(key)
         if is_fastapi and layout.tag is not None:
             tag_key, tag_value = layout.tag
             properties = {tag_key: choice_schema([tag_value])} | properties
@@ -300,8 +316,8 @@ class _Describer:
             return tuple_schema(list(properties.values())) | {"minItems": len(required)}
         schema = object_schema(properties, required, is_input=is_input)
         if (extra := extra_of(described)) is not None:
-            others = self._value(extra, written_extra(described), is_input=is_input, is_free=True)
-            schema["additionalProperties"] = others or True
+            extra_schema = self._value(extra, written_extra(described), is_input=is_input, is_outside_model=True)
+            schema["additionalProperties"] = extra_schema or True
         return schema
 
     def _field(self, field: JsonField, layout: Layout, *, is_input: bool) -> Schema:
@@ -309,12 +325,18 @@ class _Describer:
         annotation = field.field.annotation
         if field.field.delegate is not None or (field.is_customised and not is_input):  # pydantic converts the field.
             schema = self._from_pydantic(layout.adapter, is_input=is_input, field=field.key)
-        elif field.field.declared is not None:
-            schema = self._type(annotation, (), is_input=is_input) | notes_of(outermost(field.written)[1])
+        elif field.field.declared is not None:  # The field is sent as another type than the class declares.
+            schema = self._type(annotation, (), is_input=is_input) | _notes(field.written)
         else:
-            schema = self._value(annotation, field.written, is_input=is_input, is_free=layout.adapter is None)
+            schema = self._value(annotation, field.written, is_input=is_input, is_outside_model=layout.adapter is None)
         is_hidden = field.is_excluded or field.is_customised or layout.is_customised or field.exclude_if is not None
         return schema if is_hidden else schema | self._default(field.default, annotation, field.written)
+
+
+def _notes(written: Any) -> Schema:
+    """Return the description, the examples and similar keywords from the outermost metadata of an annotation."""
+    _, metadata = outermost(written)
+    return notes_of(metadata)
 
 
 def _enum(cls: type[enum.Enum]) -> Schema:
@@ -339,12 +361,15 @@ def _has_bytes(annotation: Any, written: Any) -> bool:
     return any(part.type is bytes for part in parts(annotation)) and whole_adapter(annotation, written) is not None
 
 
-def _without_hidden_defaults(schema: Mapping[str, Any], found: Schema) -> Schema:
-    """Remove the defaults from the JSON Schema of a class if it has a serializer, which may hide any field."""
+def _without_hidden_defaults(schema: Mapping[str, Any], json_schema: Schema) -> Schema:
+    """Remove the defaults from the JSON Schema of a class if it has a serializer, which may hide any field.
+
+    ``schema`` is pydantic's core schema of the class.
+    """
     if "serialization" in schema:
-        for field in (found, *found.get("properties", {}).values()):
-            field.pop("default", None)
-    return found
+        for part in (json_schema, *json_schema.get("properties", {}).values()):
+            part.pop("default", None)
+    return json_schema
 
 
 @functools.cache
@@ -358,7 +383,8 @@ def _generator() -> type:
 
     class Generator(base):  # type: ignore[misc]
         def generate_definitions(self, inputs: Any) -> Any:
-            self._schema = CoreSchema(inputs[0][2])
+            _, _, core_schema = inputs[0]  # `_from_pydantic` asks for only one schema.
+            self._schema = CoreSchema(core_schema)
             return super().generate_definitions(inputs)
 
         def field_title_should_be_set(self, _: Any) -> bool:
@@ -375,10 +401,11 @@ def _generator() -> type:
             return _enum(schema["cls"]) if is_flag else super().enum_schema(schema)
 
         def default_schema(self, schema: Mapping[str, Any]) -> Schema:
-            found: Schema = super().default_schema(schema)
-            if found.get("default") not in (None, [], {}) and self._schema.may_hide(schema["schema"]):
-                del found["default"]  # pydantic writes a default by its class, not by its annotation
-            return found
+            json_schema: Schema = super().default_schema(schema)
+            # pydantic writes a default by its class, and ignores what the annotation would hide.
+            if json_schema.get("default") not in (None, [], {}) and self._schema.may_hide(schema["schema"]):
+                del json_schema["default"]
+            return json_schema
 
         def model_schema(self, schema: Mapping[str, Any]) -> Schema:
             return _without_hidden_defaults(schema, super().model_schema(schema))
@@ -387,14 +414,14 @@ def _generator() -> type:
             return _without_hidden_defaults(schema, super().dataclass_schema(schema))
 
         def model_field_schema(self, schema: Mapping[str, Any]) -> Schema:
-            found: Schema = self.generate_inner(schema["schema"])
-            default = found.get("default")
+            json_schema: Schema = self.generate_inner(schema["schema"])
+            default = json_schema.get("default")
             is_hidden = schema.get("serialization_exclude") or schema.get("serialization_exclude_if")
-            if is_hidden or (isinstance(default, float) and not math.isfinite(default)):
-                found.pop("default", None)
-            elif "default" in found and self._schema.is_customised(schema["schema"], {}):
-                del found["default"]
-            return found
+            if is_hidden or (isinstance(default, float) and not math.isfinite(default)):  # JSON has no such floats.
+                json_schema.pop("default", None)
+            elif "default" in json_schema and self._schema.is_customised(schema["schema"], {}):
+                del json_schema["default"]
+            return json_schema
 
         dataclass_field_schema = typed_dict_field_schema = model_field_schema
 

@@ -61,13 +61,13 @@ def read_method(description: Any, full_name: str) -> MethodSchema:
         Unreadable: it is not a description of that method.
     """
     try:
-        read = read_description(description)
-        Shape(read.shape)
+        method = read_description(description)
+        Shape(method.shape)  # This raises ValueError for an unknown shape.
     except (ValueError, TypeError) as error:
         raise Unreadable(f"what the node tells of {full_name} cannot be read: {error}") from None
-    if read.full_name != full_name:
-        raise Unreadable(f"the node was asked for {full_name}, and tells of {read.full_name}")
-    return read
+    if method.full_name != full_name:
+        raise Unreadable(f"the node was asked for {full_name}, and tells of {method.full_name}")
+    return method
 
 
 def signature(method: MethodSchema) -> str:
@@ -83,15 +83,13 @@ def signature(method: MethodSchema) -> str:
 
 def service_text(service: ServiceSchema, nodes: Sequence[str] = ()) -> str:
     """Return the text for a service, with its nodes, and the classes, enums and errors that its methods use."""
-    shown = service.methods.values()
-    on = f", on {', '.join(nodes)}" if nodes else ""
-    lines = [f"service {service.name}, version {service.version}{on}"]
-    lines += [f"  {line}" for method in shown for line in _method_lines(method)]
-    seen: dict[str, None] = {}
-    for method in shown:
-        for definition in _definitions(method):
-            seen.setdefault("\n".join(definition))
-    return "\n\n".join(["\n".join(lines), *seen])
+    methods = service.methods.values()
+    on_nodes = f", on {', '.join(nodes)}" if nodes else ""
+    lines = [f"service {service.name}, version {service.version}{on_nodes}"]
+    lines += [f"  {line}" for method in methods for line in _method_lines(method)]
+    # A class that several methods use is shown only once.
+    definitions = dict.fromkeys("\n".join(definition) for method in methods for definition in _definitions(method))
+    return "\n\n".join(["\n".join(lines), *definitions])
 
 
 def _method_lines(method: MethodSchema) -> Iterator[str]:
@@ -99,7 +97,8 @@ def _method_lines(method: MethodSchema) -> Iterator[str]:
     notes = ["idempotent"] if method.idempotent else []
     if method.key is not None:
         notes.append(f"key {method.key}")
-    notes += [f"raises {', '.join(method.errors)}"] if method.errors else []
+    if method.errors:
+        notes.append(f"raises {', '.join(method.errors)}")
     if notes:
         yield f"    {'; '.join(notes)}"
 

@@ -126,7 +126,7 @@ class GatewayCodec(VariantCodec):
         self._is_separate = any(parameter.name in as_json for parameter in definition.parameters)
         """Whether the arguments of every call are separate, even if none is omitted."""
         self._compile = functools.partial(compile_method, max_depth=max_depth, max_bytes=max_bytes, engine=engine)
-        self._heads = head_of(style, is_separate=False), head_of(style, is_separate=True)
+        self._heads = {is_separate: head_of(style, is_separate=is_separate) for is_separate in (False, True)}
         self._streams_bytes = definition.shape.streams_results and method.result.is_raw_bytes
         self._single: dict[str, MethodCodec] = {}
         """The codec for each separate argument, by the name of its parameter."""
@@ -150,15 +150,15 @@ class GatewayCodec(VariantCodec):
         return cast(bytes, body.after(head)) if isinstance(body, Parts) else head + body
 
     def key_in(self, rule: KeyRule, args: Sequence[object], kwargs: Mapping[str, object]) -> str | None:
-        """Return the key of a call, also from an argument that is still JSON."""
-        at = rule.position
-        if at >= len(args) or args[at] is Omitted.OMITTED:
+        """Return the routing key of a call, also from an argument that is still JSON."""
+        position = rule.position
+        if position >= len(args) or args[position] is Omitted.OMITTED:
             return rule.defaults[0]
-        parameter = self._method.parameters[at]
+        parameter = self._method.parameters[position]
         if parameter.name in self._as_json:
             try:
-                args = (*args[:at], self._values.pruned(args[at], parameter.type, rule.path[1:]))
-            except InvalidInput:  # the node decides whether it is valid
+                args = (*args[:position], self._values.pruned(args[position], parameter.type, rule.path[1:]))
+            except InvalidInput:  # The call goes out without a key, and the node decides whether it is valid.
                 return None
         return super().key_in(rule, args, kwargs)
 
@@ -203,7 +203,7 @@ class GatewayCodec(VariantCodec):
         text = embedded(fields)
         if declared is None or text is None or declared.status not in Status.__members__:
             return None
-        if name not in self._error_classes:  # The contract has no class for an error with a name that Python forbids.
+        if name not in self._error_classes:  # The contract only has classes for errors with plain identifiers.
             self._error_classes[name] = type(name, (ApplicationError,), {"status": Status[declared.status]})
         cls = self._error_classes[name]
         data = json_data(json.loads(text), self._style)

@@ -87,15 +87,17 @@ def layout_of(described: Annotation, style: Style) -> Layout:
     cls = described.type
     fields = fields_of(described)
     hints = written_fields(described)
-    found = {name: _field(field, hints.get(name, field.annotation), style) for name, field in fields.items()}
+    json_fields = {name: _field(field, hints.get(name, field.annotation), style) for name, field in fields.items()}
     if hasattr(cls, "__struct_fields__"):
-        return _struct(cls, found, style)
+        return _struct(cls, json_fields, style)
     if is_pydantic_class(cls):
-        return _pydantic(cls[described.arguments] if described.arguments else cls, found, style)
-    for one in dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ():
-        if one.name in found:
-            found[one.name] = _with_metadata(found[one.name], one.metadata)
-    return Layout(found, is_array=issubclass(cls, tuple))
+        return _pydantic(cls[described.arguments] if described.arguments else cls, json_fields, style)
+    for dataclass_field in dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ():
+        if dataclass_field.name in json_fields:
+            json_fields[dataclass_field.name] = _with_metadata(
+                json_fields[dataclass_field.name], dataclass_field.metadata
+            )
+    return Layout(json_fields, is_array=issubclass(cls, tuple))
 
 
 CACHE_CLEARERS.append(layout_of.cache_clear)
@@ -139,48 +141,65 @@ def _pydantic(cls: Any, fields: Mapping[str, JsonField], style: Style) -> Layout
     """Return the layout of one of pydantic's classes. Its core schema has the final settings of each field."""
     adapter = adapter_of(cls)
     schema = CoreSchema(adapter.core_schema)
-    found = schema.fields()
-    if found is None:
+    in_schema = schema.fields()
+    if in_schema is None:  # The whole class has a serializer, or its schema has no fields.
         return Layout(fields, adapter, is_customised=True)
-    own, computed, config = found
+    field_schemas, computed_schemas, config = in_schema
     by_alias = style is Style.FASTAPI
 
-    def complete(name: str, one: JsonField) -> JsonField:
-        if name not in own:
-            return attrs.evolve(one, is_excluded=True)
-        alias = own[name].get("validation_alias")
-        paths = [[alias]] if isinstance(alias, str) else alias if alias and isinstance(alias[0], list) else []
+    def complete(name: str, field: JsonField) -> JsonField:
+        if name not in field_schemas:
+            return attrs.evolve(field, is_excluded=True)
+        settings = field_schemas[name]
         return attrs.evolve(
-            one,
-            key=(by_alias and own[name].get("serialization_alias")) or name,
-            aliases=tuple(path[0] for path in paths if len(path) == 1) or one.aliases,
-            is_excluded=bool(own[name].get("serialization_exclude")),
-            exclude_if=own[name].get("serialization_exclude_if"),
-            is_customised=one.field.delegate is not None
-            or is_partly_typed(one.field.annotation)
-            or schema.is_customised(own[name]["schema"], config),
+            field,
+            key=(by_alias and settings.get("serialization_alias")) or name,
+            aliases=_simple_aliases(settings.get("validation_alias")) or field.aliases,
+            is_excluded=bool(settings.get("serialization_exclude")),
+            exclude_if=settings.get("serialization_exclude_if"),
+            is_customised=field.field.delegate is not None
+            or is_partly_typed(field.field.annotation)
+            or schema.is_customised(settings["schema"], config),
         )
 
-    names = {one["property_name"]: (by_alias and one.get("alias")) or one["property_name"] for one in computed}
-    return Layout({name: complete(name, one) for name, one in fields.items()}, adapter, computed=names)
+    computed = {}
+    for computed_schema in computed_schemas:
+        name = computed_schema["property_name"]
+        computed[name] = (by_alias and computed_schema.get("alias")) or name
+    return Layout({name: complete(name, field) for name, field in fields.items()}, adapter, computed=computed)
+
+
+def _simple_aliases(alias: Any) -> tuple[str, ...]:
+    """Return the keys in a core schema's ``validation_alias``, without the paths that lead into other objects."""
+    if isinstance(alias, str):
+        return (alias,)
+    is_list_of_paths = alias and isinstance(alias[0], list)
+    return tuple(path[0] for path in alias if len(path) == 1) if is_list_of_paths else ()
 
 
 def may_hide(annotation: Any, written: Any) -> bool:
-    """Return whether the JSON of a value may lack something that the value has."""
-    found = list(parts(annotation))
-    if any(map(is_secret, found)) or customising_adapter(written) is not None:
+    """Return whether the JSON of a value may leave out or mask some of its data, at any depth."""
+    all_parts = list(parts(annotation))
+    if any(map(is_secret, all_parts)) or customising_adapter(written) is not None:
         return True
-    if any(customising_adapter(written_extra(part)) for part in found if part.form is Form.CLASS):
+    classes = [part for part in all_parts if part.form is Form.CLASS]
+    if any(customising_adapter(written_extra(part)) for part in classes):
         return True
-    layouts = (layout_of(part, Style.RPCNET) for part in found if part.form is Form.CLASS)
-    return any(one.is_customised or any(_hides(field, one) for field in one.fields.values()) for one in layouts)
+    for part in classes:
+        layout = layout_of(part, Style.RPCNET)
+        if layout.is_customised or any(_hides(field, layout) for field in layout.fields.values()):
+            return True
+    return False
 
 
 def hidden_fields(described: Annotation) -> frozenset[str]:
     """Return the names of the fields of a class whose JSON may leave out or mask some of their data."""
     layout = layout_of(described, Style.RPCNET)
-    fields = layout.fields.items()
-    return frozenset(name for name, one in fields if _hides(one, layout) or may_hide(one.field.annotation, one.written))
+    return frozenset(
+        name
+        for name, field in layout.fields.items()
+        if _hides(field, layout) or may_hide(field.field.annotation, field.written)
+    )
 
 
 def _hides(field: JsonField, layout: Layout) -> bool:
@@ -198,8 +217,12 @@ def own_doc(cls: type) -> str:
 
 
 def json_classes(names: Mapping[Annotation, str], style: Style) -> dict[str, JsonClass]:
-    """Return, by class name, the other forms that requests may use for a class, such as aliases, if it has any."""
-    return {name: found for one, name in names.items() if (found := _class_of(one, style)) != JsonClass()}
+    """Return the other ways in which requests may write classes, such as with aliases, by the names of the classes.
+
+    Classes that can only be written in the ordinary way are left out.
+    """
+    by_name = {name: _class_of(described, style) for described, name in names.items()}
+    return {name: json_class for name, json_class in by_name.items() if json_class != JsonClass()}
 
 
 def _class_of(described: Annotation, style: Style) -> JsonClass:

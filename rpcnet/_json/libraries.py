@@ -39,7 +39,9 @@ from rpcnet._types.pydantic_kinds import has_validator
 MASK = "**********"
 """What stands for a secret, as in pydantic."""
 _GUARDED = ("fractions", "zoneinfo")
-"""The modules of classes that pydantic would create from any text, however long that takes."""
+"""The modules of classes, such as ``Fraction``, whose text rpcnet limits. pydantic would parse it, however slow."""
+_SERIALIZER_MARKS = ("PlainSerializer", "WrapSerializer", "GetPydanticSchema")
+"""The names of pydantic's classes with which the metadata of an annotation can define a serializer."""
 
 
 def pydantic() -> Any:
@@ -67,12 +69,15 @@ def is_pydantic_class(cls: Any) -> bool:
 def has_validator_methods(cls: Any) -> bool:
     """Return whether a class has methods with ``@field_validator`` or ``@model_validator``."""
     members = (member for base in cls.__mro__ for member in vars(base).values())
-    return any(
-        "Validator" in type(member.decorator_info).__name__
-        if type(member).__name__ == "PydanticDescriptorProxy"
-        else type(member).__name__ == "DecoratorInfos" and (member.field_validators or member.model_validators)
-        for member in members
-    )
+    return any(map(_is_validator, members))
+
+
+def _is_validator(member: Any) -> bool:
+    """Return whether an attribute of a class is a method with a validator's decorator, or pydantic's record of one."""
+    class_name = type(member).__name__
+    if class_name == "PydanticDescriptorProxy":
+        return "Validator" in type(member.decorator_info).__name__
+    return class_name == "DecoratorInfos" and bool(member.field_validators or member.model_validators)
 
 
 def outermost(written: Any) -> tuple[Any, tuple[Any, ...]]:
@@ -98,13 +103,16 @@ def outermost(written: Any) -> tuple[Any, tuple[Any, ...]]:
 
 
 def _pieces(written: Any, seen: list[Any]) -> Iterator[Any]:
-    """Yield the types and the metadata in an annotation, without those in the fields of classes."""
-    if any(written is one or (is_alias(written) and written == one) for one in seen):
+    """Yield the types and the metadata in an annotation, at any depth, but do not enter the fields of classes.
+
+    ``seen`` collects the annotations that have been visited, because a type alias may contain itself.
+    """
+    if any(written is earlier or (is_alias(written) and written == earlier) for earlier in seen):
         return
     seen.append(written)
     kind, metadata = outermost(written)
     yield from (typing.get_origin(kind) or kind, *metadata)
-    yield from (inner for one in metadata if is_field_info(one) for inner in one.metadata)
+    yield from (inner for mark in metadata if is_field_info(mark) for inner in mark.metadata)
     if typing.get_origin(kind) is not typing.Literal:
         for argument in typing.get_args(kind):
             yield from _pieces(argument, seen)
@@ -114,14 +122,15 @@ def written_fields(described: Annotation) -> dict[str, Any]:
     """Return the written annotations of the fields of a class, with pydantic's ``Field`` among their metadata."""
     cls = described.type
     if has_validator(cls):
-        found = {name: Annotated[info.annotation, info] for name, info in cls.__pydantic_fields__.items()}
+        hints = {name: Annotated[info.annotation, info] for name, info in cls.__pydantic_fields__.items()}
     else:
-        found = dict(written_hints(cls))
+        hints = dict(written_hints(cls))
         for field in dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ():
-            if is_field_info(field.default) and field.name in found:
-                found[field.name] = Annotated[found[field.name], field.default]
+            if is_field_info(field.default) and field.name in hints:
+                hints[field.name] = Annotated[hints[field.name], field.default]
+    # For a generic class, replace the type variables by the arguments.
     types_of = dict(zip(getattr(cls, "__parameters__", ()), described.arguments, strict=False))
-    return {name: filled(hint, types_of) for name, hint in found.items()} if types_of else found
+    return {name: filled(hint, types_of) for name, hint in hints.items()} if types_of else hints
 
 
 def written_extra(described: Annotation) -> Any:
@@ -154,7 +163,8 @@ def adapter_of(written: Any) -> Any:
         else:
             # Outside a class, pydantic warns about a Field with a default or an alias. Keep only what validates.
             marks += mark.metadata
-            marks += [] if mark.discriminator is None else [library.Field(discriminator=mark.discriminator)]
+            if mark.discriminator is not None:
+                marks.append(library.Field(discriminator=mark.discriminator))
     # TypeAdapter refuses a `config` if its type is a class with settings of its own. The NewType hides the class.
     # The None is there because Annotated needs at least one item of metadata.
     config = library.ConfigDict(arbitrary_types_allowed=True)
@@ -177,16 +187,16 @@ CACHE_CLEARERS.append(_class_adapter.cache_clear)
 
 
 def _whole_adapter(annotation: Any, written: Any) -> Any | None:
-    found = list(parts(annotation))
-    classes = [part for part in found if part.form is Form.CLASS]
+    all_parts = list(parts(annotation))
+    classes = [part for part in all_parts if part.form is Form.CLASS]
     hints = [written, *(hint for part in classes for hint in written_fields(part).values())]
     pieces = [piece for hint in hints for piece in _pieces(hint, [])]
-    is_used = any(is_pydantic_class(part.type) for part in classes) or any(
-        comes_from(one, "pydantic") for one in pieces
-    )
-    if not is_used or any(map(_is_beyond_pydantic, found)) or any(comes_from(one, "msgspec") for one in pieces):
+    has_pydantic_class = any(is_pydantic_class(part.type) for part in classes)
+    if not has_pydantic_class and not any(comes_from(piece, "pydantic") for piece in pieces):
         return None
-    if not validates_by_name():
+    if any(map(_is_beyond_pydantic, all_parts)) or any(comes_from(piece, "msgspec") for piece in pieces):
+        return None
+    if not validates_by_name():  # This version of pydantic is too old.
         return None
     try:
         return adapter_of(written)
@@ -230,8 +240,8 @@ def customising_adapter(written: Any) -> Any | None:
     # First look for anything that could define a serializer. That needs neither pydantic nor a new adapter.
     hooks = (getattr(piece, "__get_pydantic_core_schema__", None) for piece in _pieces(written, []))
     has_hook = any(is_foreign_hook(hook) for hook in hooks if hook is not None)
-    names = ("PlainSerializer", "WrapSerializer", "GetPydanticSchema")
-    if not has_hook and not any(base.__name__ in names for one in _pieces(written, []) for base in type(one).__mro__):
+    class_names = (base.__name__ for piece in _pieces(written, []) for base in type(piece).__mro__)
+    if not has_hook and not any(name in _SERIALIZER_MARKS for name in class_names):
         return None
     adapter = adapter_of(written)
     return adapter if CoreSchema(adapter.core_schema).is_customised(adapter.core_schema, {}) else None
@@ -289,7 +299,9 @@ def message_readers(annotation: Any) -> dict[str, Callable[[Any], bytes]]:
 def unknown_value(value: Any) -> Any:
     """Return what pydantic should write for an array, a buffer or an object of a registered class."""
     if (custom := custom_type_of(value)) is not None:
-        return str(value) if custom.is_secret else (custom.json.write if custom.json else custom.encode)(value)
+        if custom.is_secret:
+            return str(value)  # The text of a secret is a mask.
+        return custom.json.write(value) if custom.json else custom.encode(value)
     if is_array(value) or python_number(value) is not value:
         return nested_lists(value)
     if isinstance(value, memoryview):

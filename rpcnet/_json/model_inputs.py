@@ -72,11 +72,12 @@ def is_seen_as_input(annotation: Any, *, once: bool) -> bool:
 
 
 def checked_as_data(annotation: Any) -> list[Any]:
-    """Return the annotations, at any depth, that have a validator for the input of classes or enums."""
-    found = list(parts(annotation))
-    fields = [one.annotation for part in found if part.form is Form.CLASS for one in fields_of(part).values()]
-    inner = [one for part in found for one in part.arguments]
-    inner += [one for part in found if part.form is Form.UNION for one in union_members(part.type)]
+    """Return the parts of an annotation, at any depth, that are like ``Annotated[User, BeforeValidator(check)]``."""
+    # `parts` yields types without their metadata, so the annotations are taken from the places where they are written.
+    all_parts = list(parts(annotation))
+    fields = [field.annotation for part in all_parts if part.form is Form.CLASS for field in fields_of(part).values()]
+    inner = [argument for part in all_parts for argument in part.arguments]
+    inner += [member for part in all_parts if part.form is Form.UNION for member in union_members(part.type)]
     return list(filter(_is_checked_as_data, (annotation, *fields, *inner)))
 
 
@@ -117,8 +118,8 @@ def _has_one_validator(cls: type) -> bool:
     return has_validator(cls) and sum(map(gets_input, class_parts(cls))) < 2
 
 
-def _fields_for_objects(described: Annotation) -> set[str]:
-    """Return the fields that have classes, which stubs send as objects."""
+def _fields_with_classes(described: Annotation) -> set[str]:
+    """Return the names of the fields that contain classes, whose values are dicts in JSON but objects from a stub."""
     fields = fields_of(described).items()
     return {name for name, field in fields if any(part.form is Form.CLASS for part in parts(field.annotation))}
 
@@ -144,14 +145,15 @@ class _ModelConversions(Conversions):
         self._converters = functools.cache(self._field_converters)
         self._reader = functools.cache(_reader)
         self._seen = functools.cache(fields_seen_as_input)
-        self._inner = functools.cache(_fields_for_objects)
+        self._with_classes = functools.cache(_fields_with_classes)
 
     def _make(self, described: Annotation) -> Conversion:
         """Create the conversion for a type. The base class calls this once for each type."""
         usual = super()._make(described)
 
         def unpack(packed: Any, _: Any) -> Any:
-            if not (seen := self._seen(described)) or not _is_object(packed, described):
+            seen = self._seen(described)
+            if not seen or not _pydantic_can_create(packed, described):
                 return usual.unpack(packed, None)
             return self._validated(packed, described, seen)
 
@@ -159,34 +161,37 @@ class _ModelConversions(Conversions):
 
     def _validated(self, packed: Any, described: Annotation, seen: frozenset[str]) -> Any:
         """Create an object from packed data, giving its validators the ``seen`` fields as JSON data."""
-        inner = seen & self._inner(described)  # the seen fields that contain objects
+        nested = seen & self._with_classes(described)  # the seen fields that contain inner models
         read = self._reader(described).read
-        data = self._object(copied_data(packed) if inner else packed, described, seen)
-        tries_objects = inner and self._for_data is not self
-        read = isolated(read, data) if tries_objects else read
+        # With inner models, `packed` may be needed a second time, so this conversion gets a copy.
+        data = self._class_input(copied_data(packed) if nested else packed, described, seen)
+        tries_objects = nested and self._for_data is not self
+        if tries_objects:
+            read = isolated(read, data)
         try:
-            made = read_in_both_forms(read, data)
-            if tries_objects and (objects := self._objects(packed, described, inner)):
-                check_inner_objects(read, data, objects, made)
+            result = read_in_both_forms(read, data)
+            if tries_objects and (objects := self._fields_as_objects(packed, described, nested)):
+                check_inner_objects(read, data, objects, result)
         except Mismatch as mismatch:
-            if inner and _needs_object(mismatch.__cause__) and _has_one_validator(described.type):
-                return self._validated(packed, described, seen - inner)
+            if nested and _needs_object(mismatch.__cause__) and _has_one_validator(described.type):
+                # The only validator was written for objects. Start again, with the inner models as objects.
+                return self._validated(packed, described, seen - nested)
             raise _rejection(described, mismatch) from None
-        return made
+        return result
 
-    def _objects(self, packed: Any, described: Annotation, names: frozenset[str]) -> dict[str, Any]:
+    def _fields_as_objects(self, packed: Any, described: Annotation, names: frozenset[str]) -> dict[str, Any]:
         """Return the named fields as objects, as a stub would send them. Fields that are invalid alone are left out."""
-        given = {"root": packed} if is_root_model(described.type) else packed
-        found = {}
+        packed_fields = {"root": packed} if is_root_model(described.type) else packed
+        objects = {}
         for name, convert in self._converters(described, frozenset()).items():
             try:
-                if name in names and given.get(name) is not None:
-                    found[name] = convert(copied_data(given[name]))
+                if name in names and packed_fields.get(name) is not None:
+                    objects[name] = convert(copied_data(packed_fields[name]))
             except SkippedCheck as mismatch:
                 raise mismatch.inside(f".{name}") from None
             except Mismatch:  # The field is only valid after a validator of the outer class has completed it.
                 continue
-        return found
+        return objects
 
     def _value(self, annotation: Any, packed: Any) -> Any:
         """Unpack a value into its objects, as the ordinary codec does."""
@@ -201,73 +206,81 @@ class _ModelConversions(Conversions):
         described = describe(annotation)
         form = described.form
         arguments = described.arguments
-        kind = type(packed)
-        if kind is list and form is Form.LIST and describe(arguments[0]).form is Form.PLAIN:
-            return self._value(types.GenericAlias(list, strip(arguments[0])), packed)  # quicker for vectors
-        if form is Form.CLASS and _is_object(packed, described):
-            return self._object(packed, described, None)
+        packed_type = type(packed)
+        if packed_type is list and form is Form.LIST and describe(arguments[0]).form is Form.PLAIN:
+            # Plain items are the same in both forms, and the codec checks a long vector more quickly.
+            return self._value(types.GenericAlias(list, strip(arguments[0])), packed)
+        if form is Form.CLASS and _pydantic_can_create(packed, described):
+            return self._class_input(packed, described, None)
         if form is Form.UNION and (tags := union_tags(arguments)):
             for member, tag in tags.items():
-                if kind is list and len(packed) == 2 and packed[0] == tag:
+                if packed_type is list and len(packed) == 2 and packed[0] == tag:
                     data = self._data(member, packed[1])
-                    # Only these types can stand for several members. Any other value needs no name.
+                    # JSON data keeps the name of its member. Other values, such as finished objects, go without it.
                     return [tag, data] if type(data) in (dict, list, str, int, Text) else data
-        elif form is Form.UNION and kind in (dict, list) and (member := members_by_wire(arguments).get(kind)):
-            return self._data(member, packed)
-        elif form is Form.DICT and kind is dict:
+        elif form is Form.UNION and packed_type in (dict, list):
+            if member := members_by_wire(arguments).get(packed_type):
+                return self._data(member, packed)
+        elif form is Form.DICT and packed_type is dict:
             # Unpacking the keys alone checks their hashes.
             self._value(types.GenericAlias(dict, (strip(arguments[0]), None)), dict.fromkeys(packed))
-            items = ((key, arguments[1], one) for key, one in packed.items())
-            return dict(zip([self._data(arguments[0], key) for key in packed], self._each(items), strict=True))
-        elif form is Form.TUPLE and kind is list and len(packed) == len(arguments):
-            return self._each(zip(range(len(packed)), arguments, packed, strict=True))
-        elif form in (Form.LIST, Form.RUN, Form.SET) and kind is list:
+            keys = [self._data(arguments[0], key) for key in packed]
+            values = self._items_as_data((key, arguments[1], item) for key, item in packed.items())
+            return dict(zip(keys, values, strict=True))
+        elif form is Form.TUPLE and packed_type is list and len(packed) == len(arguments):
+            return self._items_as_data(zip(range(len(packed)), arguments, packed, strict=True))
+        elif form in (Form.LIST, Form.RUN, Form.SET) and packed_type is list:
             if form is Form.SET:
                 self._check_set(arguments[0], packed)
-            return self._each((at, arguments[0], one) for at, one in enumerate(packed))
+            return self._items_as_data((index, arguments[0], item) for index, item in enumerate(packed))
         return self._scalar(described, packed)
 
     def _check_set(self, element: Any, packed: list[Any]) -> None:
         """Refuse a set whose elements have colliding hashes. The codec checks that while it builds a throwaway set."""
         self._value(types.GenericAlias(set, strip(element)), copied(packed, {}))
 
-    def _each(self, items: Iterable[tuple[Any, Any, Any]]) -> list[Any]:
-        found = []
+    def _items_as_data(self, items: Iterable[tuple[Any, Any, Any]]) -> list[Any]:
+        """Return the JSON data for each ``(index or key, annotation, packed value)`` of a container."""
+        converted = []
         for step, annotation, packed in items:
             try:
-                found.append(self._data(annotation, packed))
+                converted.append(self._data(annotation, packed))
             except Mismatch as mismatch:
                 raise mismatch.inside(f"[{step!r:.40}]") from None
-        return found
+        return converted
 
     def _scalar(self, described: Annotation, packed: Any) -> Any:
         """Unpack a single value. If pydantic reads the same value from its JSON, return a ``Text`` with both forms."""
         value = self.without_constraints(described).unpack(packed, None)
-        data = str(value) if type(value) is uuid.UUID else packed
-        if data is not value and type(data) in (str, int) and described.form is not Form.CUSTOM:
-            with contextlib.suppress(Exception):  # pydantic does not know the type, or reads it in another way
-                read = self._adapter(described).validate_python(data)
-                if type(read) is type(value) and read == value:
+        data = str(value) if type(value) is uuid.UUID else packed  # A UUID is packed as bytes, but is text in JSON.
+        has_two_forms = data is not value and type(data) in (str, int) and described.form is not Form.CUSTOM
+        if has_two_forms:
+            with contextlib.suppress(Exception):  # pydantic does not know the type, or reads it in another way.
+                by_pydantic = self._adapter(described).validate_python(data)
+                if type(by_pydantic) is type(value) and by_pydantic == value:
                     return Text(data, value)
         return value
 
-    def _object(self, packed: Any, described: Annotation, seen: frozenset[str] | None) -> Any:
-        """Return the input for a class. The ``seen`` fields become JSON data; None stands for all fields."""
+    def _class_input(self, packed: Any, described: Annotation, seen: frozenset[str] | None) -> Any:
+        """Return the input from which pydantic creates an object of a class.
+
+        The ``seen`` fields become JSON data, and the other fields become objects. None stands for all fields.
+        """
         converters = self._converters(described, seen)
         extra = extra_of(described)  # the annotation of undeclared fields; None if the class has none
         is_root = is_root_model(described.type)
         packed = {"root": packed} if is_root else packed
-        found = {}
+        fields = {}
         check_lengths(fields_of(described), packed)
         for name, inner in packed.items():
             try:
                 if name in converters:
-                    found[name] = converters[name](inner)
+                    fields[name] = converters[name](inner)
                 elif extra is not None:
-                    found[name] = self._data(extra, inner)
+                    fields[name] = self._data(extra, inner)
             except Mismatch as mismatch:
                 raise mismatch.inside(f".{name!s:.40}") from None
-        return found["root"] if is_root else found
+        return fields["root"] if is_root else fields
 
     def _field_converters(self, described: Annotation, seen: frozenset[str] | None) -> dict[str, _Convert]:
         """Return a function for each argument of a class's constructor, which converts it for ``_class_input``."""
@@ -275,13 +288,15 @@ class _ModelConversions(Conversions):
         encoders = encoders_of(described.type) if has_validator(described.type) else {}
 
         def converter(name: str, annotation: Any) -> _Convert:
-            own = self._for_data if seen and name in seen else self
+            conversions = self._for_data if seen and name in seen else self
             if name in encoders and not fields_of(described)[name].delegate:
-                return lambda packed: encoders[name](own._value(annotation, packed))  # noqa: SLF001 - of this class
+                # pydantic decodes the input of this field, as for Base64Str, so the value must be encoded again.
+                return lambda packed: encoders[name](conversions._value(annotation, packed))  # noqa: SLF001 - this class
             is_data = (seen is None or name in seen) and not needs_objects(written.get(name))
-            return functools.partial(own._data if is_data else own._value, annotation)  # noqa: SLF001
+            return functools.partial(conversions._data if is_data else conversions._value, annotation)  # noqa: SLF001
 
-        return {name: converter(name, one.annotation) for name, one in fields_of(described).items() if one.argument}
+        fields = fields_of(described).items()
+        return {name: converter(name, field.annotation) for name, field in fields if field.argument}
 
 
 class InputConversions(_ModelConversions):
@@ -303,17 +318,18 @@ class InputConversions(_ModelConversions):
             return usual
 
         def unpack(packed: Any, _: Any) -> Any:
-            made = usual.unpack(copied_data(packed), None)
-            if packed == []:  # the same in both forms, and perhaps a default that need not be valid
-                return made
-            sent = self._as_object(strip(annotation), copied_data(packed))
+            with_objects = usual.unpack(copied_data(packed), None)
+            if packed == []:  # An empty list is the same in both forms, and may be a default, which need not be valid.
+                return with_objects
+            sent = self._as_object(strip(annotation), copied_data(packed))  # the value without these validators
             data = self._as_data(annotation, packed)
             try:
-                return checked_result(reader.read(filled(data, {})), made, sent)
+                # Use the result for JSON data, unless the validators have changed the value only as an object.
+                return checked_result(reader.read(filled(data, {})), with_objects, sent)
             except Mismatch as mismatch:
                 if not _needs_object(mismatch.__cause__):
                     raise
-                return made
+                return with_objects
 
         return Conversion(usual.exact, usual.pack, unpack)
 
@@ -346,7 +362,7 @@ class OnceConversions(InputConversions):
         return Conversion(usual.exact, usual.pack, unpack)
 
     def _validated(self, packed: Any, described: Annotation, seen: frozenset[str]) -> Any:
-        data = filled(self._object(packed, described, seen), {})
+        data = filled(self._class_input(packed, described, seen), {})
         try:
             return self._reader(described).read(data)
         except Mismatch as mismatch:
@@ -380,8 +396,8 @@ def _needs_object(error: BaseException | None) -> bool:
     return not any(hasattr(kind, str(error.name)) for kind in (dict, list, str))
 
 
-def _is_object(packed: Any, described: Annotation) -> bool:
-    """Return whether pydantic can create an object from the data. Only the default of an argument has unset fields."""
+def _pydantic_can_create(packed: Any, described: Annotation) -> bool:
+    """Return whether pydantic can create an object of a class from this packed data."""
     if is_beyond_pydantic_class(described.type) or is_row_class(described.type):
         return False
     # Data with UNSET_KEY does not come from the request's JSON. It is the default of an argument.

@@ -101,7 +101,8 @@ class NodeCodec(VariantCodec):
         rest = bytes(body[HEAD_BYTES:])
         if head is None:
             raise self._refusal("the arguments are not those of a JSON call")
-        if not head[1]:  # The arguments are not separate, so they are one ordinary list.
+        _, is_separate = head
+        if not is_separate:  # The arguments are one ordinary list.
             return self._inputs.arguments.decode(rest)  # type: ignore[no-any-return]
         return list(map(self._argument, self.definition.parameters, self._untyped.decode_arguments(rest)))
 
@@ -235,8 +236,9 @@ class NodeCodec(VariantCodec):
         if self._dump is not None:
             return self._embedded(self._dump(value), "result")
         data = self._write(value)
-        if size * _MOST_GROWTH < self._limit and not (size > _LONG_BYTES and self.returns_buffers):
-            if type(data) is str:  # such as a token
+        fits_as_json = size * _MOST_GROWTH < self._limit
+        if fits_as_json and not (size > _LONG_BYTES and self.returns_buffers):
+            if type(data) is str:  # This is a fast path for streams of text, such as the tokens of a language model.
                 return self._embedded(encode_basestring_ascii(data).encode(), "result")
             to_text = json_text if size < _SHORT_BYTES else json_text_with_vectors
             return self._embedded(to_text(data, self._style), "result")
@@ -281,16 +283,17 @@ class NodeCodec(VariantCodec):
 
     def encode_error(self, error: ApplicationError, *, may_block: bool = True) -> tuple[str, bytes] | None:
         """Return the name of a declared error, and its fields as JSON; None if the method does not declare it."""
-        found = super().encode_error(error, may_block=may_block)
-        if found is None:
+        encoded = super().encode_error(error, may_block=may_block)
+        if encoded is None:
             return None
-        if len(found[1]) > _LONG_BYTES and not may_block:
+        name, ordinary_body = encoded
+        if len(ordinary_body) > _LONG_BYTES and not may_block:
             raise Bulky
         declared = self._declared(error)
         if declared not in self._error_writers:
             self._error_writers[declared] = Writers(self._style).of(declared, declared)
-        with JsonBudget(self.definition.full_name, len(found[1]), self._limit):
-            return found[0], self._embedded(json_text(self._error_writers[declared](error), self._style), "error")
+        with JsonBudget(self.definition.full_name, len(ordinary_body), self._limit):
+            return name, self._embedded(json_text(self._error_writers[declared](error), self._style), "error")
 
     def message_of(self, error: ApplicationError) -> str:
         """Return the message of a declared error. If that is its repr, fields that may hide something are left out."""
@@ -331,5 +334,5 @@ def _parsed(sent: str | bytes, max_depth: int) -> Any:
 
 
 def _on_one_line(text: bytes) -> bytes:
-    """Escape the characters at which some readers of events end a line."""
-    return text if text.isascii() else _ENDS_LINES.sub(lambda found: b"\\u%04x" % ord(found[0].decode()), text)
+    """Escape the characters at which some readers of server-sent events would end a line."""
+    return text if text.isascii() else _ENDS_LINES.sub(lambda match: b"\\u%04x" % ord(match[0].decode()), text)

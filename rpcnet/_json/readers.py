@@ -74,34 +74,38 @@ class PydanticReader:
     """
 
     def __init__(self, annotation: Any, adapter: Any, *, is_converted: bool = False, once: bool = False) -> None:
-        validator = functools.partial(_Validator, is_converted=is_converted, once=once)
+        make_validator = functools.partial(_Validator, is_converted=is_converted, once=once)
         self._once = once
         self._described = describe(annotation)
-        self._validator = validator(adapter)
+        self._validator = make_validator(adapter)
         self._is_converted = is_converted
-        kinds = {part["type"] for part in schema_parts(adapter.core_schema)}
-        self._is_lazy = "generator" in kinds
-        self._parses_text = "json" in kinds
-        found = list(parts(annotation))
-        unions = (part for part in found if part.form is Form.UNION)
+        schema_types = {part["type"] for part in schema_parts(adapter.core_schema)}
+        self._is_lazy = "generator" in schema_types
+        """Whether the annotation has an ``Iterable``, whose items pydantic validates only when they are read."""
+        self._parses_text = "json" in schema_types
+        """Whether the annotation has a ``pydantic.Json``, for which a string in the data is parsed as JSON."""
+        all_parts = list(parts(annotation))
+        unions = (part for part in all_parts if part.form is Form.UNION)
         self._members = {union: _by_tag(union) for union in unions if union_tags(union.arguments)}
         """For each union whose members have names: these members by name."""
         self._names = {tag for members in self._members.values() for tag in members}
         """The names of the members of all those unions."""
         self._layout = functools.cache(lambda described: layout_of(described, Style.FASTAPI))
-        unchecked = [] if is_converted else found
-        classes = (part for part in unchecked if part.form is Form.CLASS and not is_root_model(part.type))
+        unchecked_parts = [] if is_converted else all_parts
+        classes = (part for part in unchecked_parts if part.form is Form.CLASS and not is_root_model(part.type))
         self._aliases = {pair for part in classes for pair in _aliases_in(self._layout(part))}
-        self._of_member = functools.cache(lambda member: validator(adapter_of(member)))
-        self._make = with_shared_limit(self._made) if self._validator.is_limited and not is_converted else self._made
+        """The ``(name, alias)`` of the fields in all classes of the annotation."""
+        self._validator_for = functools.cache(lambda member: make_validator(adapter_of(member)))
+        """Returns the validator for a part of the annotation, such as one member of a union."""
+        shares_limit = self._validator.is_limited and not is_converted
+        self._validate = with_shared_limit(self._validate_data) if shares_limit else self._validate_data
         self._seen_as_input = {part["type"] for part in CoreSchema(adapter.core_schema).seen_as_input()}
-        """The types of the parts of pydantic's schema whose raw input a validator can see."""
-        omit = pydantic().OnErrorOmit
-        self._hashed = [
-            (part.form, validator(adapter_of(types.GenericAlias(list, omit[part.arguments[0]]))))
-            for part in unchecked
-            if part.form in (Form.SET, Form.DICT) and describe(part.arguments[0]).type not in (str, bytes)
-            if (part.form, describe(part.arguments[0]).form) != (Form.DICT, Form.ANY)  # keys stay text
+        """The kinds of pydantic's schemas, such as ``"union"``, whose raw input a validator can see."""
+        omit = pydantic().OnErrorOmit  # Invalid keys are skipped here, and reported by the real validation.
+        self._key_validators = [
+            (part.form, make_validator(adapter_of(types.GenericAlias(list, omit[part.arguments[0]]))))
+            for part in unchecked_parts
+            if _keys_may_collide(part)
         ]
         """For each set or dict with keys that could collide: its form, and a validator that converts a list of keys."""
 
@@ -112,13 +116,13 @@ class PydanticReader:
             Mismatch: the data is not valid.
         """
         try:
-            if self._hashed:
+            if self._key_validators:
                 self._check_hashes(data)
             # First search quickly, without regard to types, for any dict that has both a name and its alias.
             if self._aliases and any(_given_twice(container, self._aliases) for container in containers_in(data)):
                 self._check_aliases(data, self._described)
-            made = self._make(data)
-            return with_lists(made) if self._is_lazy else made
+            result = self._validate(data)
+            return with_lists(result) if self._is_lazy else result
         except Mismatch:
             raise
         except RecursionError:
@@ -127,20 +131,20 @@ class PydanticReader:
             place, problem = explain(error)
             raise Mismatch(problem, place) from error
 
-    def _made(self, data: Any) -> Any:
-        """Validate data, and choose the members of unions here if pydantic would take too long."""
+    def _validate_data(self, data: Any) -> Any:
+        """Validate data. If pydantic would take too long to choose the members of unions, choose them here."""
         try:
             has_names = self._names and any(map(self._is_named, containers_in(data)))
-            return self._with_named_members(data) if has_names else self._validator(data)
+            return self._validate_with_names(data) if has_names else self._validator(data)
         except Mismatch as mismatch:
             # If a validator sees the raw input of a union, finished objects could make it skip its check.
             if TOO_DEEP not in mismatch.problem or self._seen_as_input & _UNIONS:
                 raise
         return self._validator(self._with_members(data, self._described, _Create.BY_LITERALS))
 
-    def _with_named_members(self, data: Any) -> Any:
-        """Validate data that has ``[name, value]`` in it, without hiding that input from validators."""
-        if not self._seen_as_input:
+    def _validate_with_names(self, data: Any) -> Any:
+        """Validate data that has ``[name, value]`` in it, without hiding the raw values from validators."""
+        if not self._seen_as_input:  # No validator could tell that the named members are already objects.
             return self._validator(self._with_members(data, self._described, _Create.NAMED))
 
         # `bare` is what FastAPI would get. `exact` is the same, but has objects wherever pydantic would choose wrongly.
@@ -150,15 +154,15 @@ class PydanticReader:
             return self._validator(exact)
 
         # Some members had to become objects, in which a validator may miss something. So validate the bare form too.
-        checked = self._validator(copied_data(bare))
-        made = self._validator(exact)
-        missed = differing_paths(checked, made) if self._seen_as_input & _UNIONS else None
-        # Values such as timestamps differ in every run.
-        if missed and not missed <= differing_paths(checked, self._validator(bare)):
+        bare_result = self._validator(copied_data(bare))
+        exact_result = self._validator(exact)
+        differing = differing_paths(bare_result, exact_result) if self._seen_as_input & _UNIONS else None
+        # Values such as timestamps differ in every run. A second run with the bare form shows which paths those are.
+        if differing and not differing <= differing_paths(bare_result, self._validator(bare)):
             raise Mismatch(
                 "validators give another result without the name of a member; give its union a discriminator"
             )
-        return made
+        return exact_result
 
     def _check_hashes(self, data: Any) -> None:
         """Raise an error if the data could become a set or dict in which too many keys have the same hash.
@@ -167,9 +171,10 @@ class PydanticReader:
         """
         for container in containers_in(data, also_in_text=self._parses_text):
             if len(container) > MAX_COLLISIONS:
-                distinct = list({repr(item): item for item in container}.values())
-                for form, validator in self._hashed:
-                    _check_collisions([hash(item) for item in validator(distinct) if type(item) not in _HOLDING], form)
+                distinct = list({repr(item): item for item in container}.values())  # This only hashes text.
+                for form, convert_keys in self._key_validators:
+                    hashes = [hash(key) for key in convert_keys(distinct) if type(key) not in _CONTAINER_FORMS]
+                    _check_collisions(hashes, form)
 
     def _check_aliases(self, data: Any, described: Annotation) -> None:
         """Refuse a field that is given twice. In a union, that applies to every member that the data could be."""
@@ -177,7 +182,7 @@ class PydanticReader:
         seen = set[tuple[int, Annotation]]()
         while waiting:
             data, described = waiting.pop()
-            if type(data) not in _HOLDING or (id(data), described) in seen:
+            if type(data) not in _CONTAINER_FORMS or (id(data), described) in seen:
                 continue
             seen.add((id(data), described))
             if described.form is Form.UNION:
@@ -191,7 +196,9 @@ class PydanticReader:
             else:
                 annotation_at = self._annotations(described, type(data))
                 steps = data.items() if type(data) is dict else enumerate(data)
-                waiting += [(inner, describe(at)) for step, inner in steps if (at := annotation_at(step)) is not None]
+                for step, inner in steps:
+                    if (annotation := annotation_at(step)) is not None:
+                        waiting.append((inner, describe(annotation)))
 
     def _is_named(self, value: Any) -> bool:
         """Return whether a value looks like ``[name, value]``, with the name of a member of any union."""
@@ -217,20 +224,24 @@ class PydanticReader:
                     raise mismatch.inside(f".{step:.40}" if type(step) is str else f"[{step}]") from None
         return data
 
-    def _annotations(self, described: Annotation, kind: type) -> Callable[[Any], Any]:
-        """Return a function that finds the annotation for a key or an index; it returns None if there is none."""
+    def _annotations(self, described: Annotation, container_type: type) -> Callable[[Any], Any]:
+        """Return a function that finds the annotation of an item in a list or dict, given its index or key.
+
+        ``described`` is the annotation of the whole container. The function returns None for an unexpected item.
+        """
         arguments = described.arguments
         if described.form is Form.CLASS:
-            fields = enumerate(self._layout(described).fields.items())
-            return {
-                key: one.field.annotation
-                for at, (name, one) in fields
-                for key in (at, name, *(() if self._is_converted else one.aliases))
-            }.get
+            by_key: dict[object, Any] = {}
+            for position, (name, field) in enumerate(self._layout(described).fields.items()):
+                aliases = () if self._is_converted else field.aliases
+                for key in (position, name, *aliases):  # A named tuple may come as a list.
+                    by_key[key] = field.field.annotation
+            return by_key.get
         if described.form is Form.TUPLE:
             return dict(enumerate(arguments)).get
-        fits = described.form is Form.DICT if kind is dict else described.form in (Form.LIST, Form.SET, Form.RUN)
-        return lambda _: arguments[-1] if fits else None
+        fitting_forms = (Form.DICT,) if container_type is dict else (Form.LIST, Form.SET, Form.RUN)
+        item_annotation = arguments[-1] if described.form in fitting_forms else None
+        return lambda _: item_annotation
 
     def _member(self, data: Any, union: Annotation, create: _Create) -> Any:
         """Return what replaces the list or dict that is given for a union: its bare value, or its object."""
@@ -239,7 +250,7 @@ class PydanticReader:
         if member is not None:
             data = data[1]
         else:
-            fitting = [option for option in union.arguments if describe(option).form in _HOLDING[type(data)]]
+            fitting = [option for option in union.arguments if describe(option).form in _CONTAINER_FORMS[type(data)]]
             if len(fitting) == 1:
                 return self._with_members(data, describe(fitting[0]), create)
             fitting = [
@@ -258,55 +269,67 @@ class PydanticReader:
         if create is _Create.NONE or (create is _Create.MISTAKEN and not self._is_mistaken(data, member, union)):
             return data
         if self._once and create is _Create.NAMED and self._is_evident(data, member, union):
-            return data  # pydantic would give the object to the validators of its class again
-        return self._of_member(member)(data)
+            return data  # pydantic would give the object to the validators of its class a second time.
+        return self._validator_for(member)(data)
 
     def _is_evident(self, data: Any, member: Any, union: Annotation) -> bool:
-        """Return whether the literals in the data fit only this member."""
-        fitting = (one for one in map(describe, union.arguments) if one.form in _HOLDING[dict])
-        return type(data) is dict and [one for one in fitting if self._fits_literals(data, one)] == [describe(member)]
+        """Return whether the data is a dict whose ``Literal`` fields rule out all members of the union but this one."""
+        if type(data) is not dict:
+            return False
+        options = (option for option in map(describe, union.arguments) if option.form in _CONTAINER_FORMS[dict])
+        return [option for option in options if self._fits_literals(data, option)] == [describe(member)]
 
     def _is_mistaken(self, data: Any, member: Any, union: Annotation) -> bool:
         """Return whether pydantic would choose another member of the union for the bare data of this member."""
         if self._is_evident(data, member, union):
             return False
         try:
-            chosen = self._of_member(union.type)(copied(data, {}))
-        except Mismatch:
+            chosen = self._validator_for(union.type)(copied(data, {}))
+        except Mismatch:  # No member accepts the data by itself.
             return False
         if type(chosen) not in runtime_types(member):
             return True
-        return (
-            describe(member).form is not Form.CLASS
-            and difference(chosen, self._of_member(member)(copied(data, {}))) is not None
-        )
+        if describe(member).form is Form.CLASS:
+            return False
+        # Members such as list[Cat] and list[Dog] have the same class, so the results themselves are compared.
+        return difference(chosen, self._validator_for(member)(copied(data, {}))) is not None
 
     def _fits_literals(self, data: Any, member: Annotation) -> bool:
         """Return whether a dict has an allowed value for each of the member's ``Literal`` fields that it contains."""
         if member.form is not Form.CLASS or is_root_model(member.type):
             return True
-        return all(
-            data[key] in map(sent_literal, literal.arguments)
-            for name, field in self._layout(member).fields.items()
-            if (literal := describe(field.field.annotation)).form is Form.LITERAL
-            for key in (name, *field.aliases)
-            if key in data
-        )
+        for name, field in self._layout(member).fields.items():
+            field_type = describe(field.field.annotation)
+            if field_type.form is Form.LITERAL:
+                for key in (name, *field.aliases):
+                    if key in data and data[key] not in map(sent_literal, field_type.arguments):
+                        return False
+        return True
 
 
 _UNIONS = {"union", "tagged-union"}
-_HOLDING: dict[type, tuple[Form, ...]] = {
+"""The kinds of pydantic's schemas that stand for unions."""
+_CONTAINER_FORMS: dict[type, tuple[Form, ...]] = {
     dict: (Form.CLASS, Form.DICT),
     list: (Form.LIST, Form.SET, Form.RUN, Form.TUPLE),
 }
-"""The forms of annotations that stand for each of JSON's containers."""
+"""For each of JSON's two containers, the forms of annotations whose values are written as that container."""
+
+
+def _keys_may_collide(part: Annotation) -> bool:
+    """Return whether a type is a set or dict whose keys may be something other than text."""
+    if part.form not in (Form.SET, Form.DICT):
+        return False
+    key = describe(part.arguments[0])
+    keys_stay_text = part.form is Form.DICT and key.form is Form.ANY  # In JSON, every key of an object is a string.
+    return key.type not in (str, bytes) and not keys_stay_text
 
 
 def _aliases_in(layout: Layout) -> list[tuple[str, str]]:
     """Return the name and an alias of each field, except for names that are the alias of another field."""
     pairs = [(name, alias) for name, field in layout.fields.items() for alias in field.aliases if alias != name]
-    taken = {alias for _, alias in pairs}
-    return [pair for pair in pairs if pair[0] not in taken]
+    all_aliases = {alias for _, alias in pairs}
+    return [(name, alias) for name, alias in pairs if name not in all_aliases]
 
 
 def _given_twice(data: Any, aliases: Iterable[tuple[str, str]]) -> list[str]:
@@ -326,15 +349,16 @@ class _Validator:
     """
 
     def __init__(self, adapter: Any, *, is_converted: bool, once: bool) -> None:
-        found = list(schema_parts(adapter.core_schema))
+        all_parts = list(schema_parts(adapter.core_schema))
         self._once = once
-        validate = with_work_limit(adapter.validator.validate_python, found)
-        self._by_alias = not (is_converted and has_ambiguous_keys(found))
+        validate = with_work_limit(adapter.validator.validate_python, all_parts)
+        # Converted data has only names. If one field's alias is another field's name, aliases would mix the two up.
+        self._by_alias = not (is_converted and has_ambiguous_keys(all_parts))
         self.is_limited = validate != adapter.validator.validate_python
         """Whether the schema has a union that could take too long, so that the work for a value is limited."""
         # Converted data already has checked types, and strict mode would refuse JSON forms, such as text for a date.
         self._validate = functools.partial(validate, strict=False) if is_converted else validate
-        self._is_lazy = any(part["type"] == "generator" for part in found)
+        self._is_lazy = any(part["type"] == "generator" for part in all_parts)
         self._keys = input_keys(CoreSchema(adapter.core_schema))
         """The names and aliases in the schema; None if no validator could see which of the two the data uses."""
         self._is_converted = is_converted
@@ -345,16 +369,18 @@ class _Validator:
                 return self._validate(data, by_alias=self._by_alias, by_name=True)
             # A validator may look for a field under its name or under its alias. `Spellings` translates the keys.
             if self._once:
-                return Spellings(self._keys, self._completely, data, is_by_name=self._is_converted).with_aliases()
-            validate = isolated(self._completely, data) if self._is_converted else self._completely
+                return Spellings(self._keys, self._validate_eagerly, data, is_by_name=self._is_converted).with_aliases()
+            # Converted data may contain objects, which one run must not modify for the next.
+            validate = isolated(self._validate_eagerly, data) if self._is_converted else self._validate_eagerly
             return Spellings(self._keys, validate, data, is_by_name=self._is_converted).validated()
         except ValueError as error:
             place, problem = explain(error)
             raise Mismatch(problem, place) from None
 
-    def _completely(self, data: Any, **options: Any) -> Any:
-        made = self._validate(data, **options)
-        return with_lists(made) if self._is_lazy else made
+    def _validate_eagerly(self, data: Any, **options: Any) -> Any:
+        """Validate data, including the items of each ``Iterable``, which pydantic would leave for later."""
+        result = self._validate(data, **options)
+        return with_lists(result) if self._is_lazy else result
 
 
 def _check_collisions(hashes: list[int], form: Form) -> None:
@@ -362,4 +388,5 @@ def _check_collisions(hashes: list[int], form: Form) -> None:
     # The hashes are counted as text, because as numbers they would collide in the Counter too.
     if max(collections.Counter(map(hex, hashes)).values(), default=0) > MAX_COLLISIONS:
         raise Mismatch(f"more than {MAX_COLLISIONS} of its keys or elements have the same hash")
-    (check_elements if form is Form.SET else check_keys)(hashes)
+    check = check_elements if form is Form.SET else check_keys  # Different hashes can still compete for the same slots.
+    check(hashes)

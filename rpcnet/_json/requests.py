@@ -53,13 +53,17 @@ class RequestReader:
         self._values = values
         self._aliases = described.aliases
         self._gap = Omitted.OMITTED if fills_gaps else ABSENT
-        self._as_json = {one.name for one in method.parameters if one.name in described.as_json}
+        """What is sent for an omitted argument whose default the gateway does not know."""
+        self._as_json = {parameter.name for parameter in method.parameters if parameter.name in described.as_json}
+        """The names of the parameters that the node reads itself."""
+        # A described default is already converted for sending, so it cannot stand in for an argument that stays JSON.
         self._parameters = [
-            attrs.evolve(one, default=ABSENT) if one.name in self._as_json else one for one in method.parameters
+            attrs.evolve(parameter, default=ABSENT) if parameter.name in self._as_json else parameter
+            for parameter in method.parameters
         ]
-        self._with_parts = {one.name for one in method.parameters if is_json_in_query(one.type)}
+        self._json_in_query = {parameter.name for parameter in method.parameters if is_json_in_query(parameter.type)}
         self._has_json_items = method.requests_name in described.as_json
-        shown = (_as_shown(one, described.parameters[one.name]) for one in method.parameters)
+        shown = (_as_shown(parameter, described.parameters[parameter.name]) for parameter in method.parameters)
         self._shown = attrs.evolve(method, parameters=tuple(shown))
         """The method as error messages show it: with only the defaults that OpenAPI shows. Others may be secret."""
         self.signature = signature(self._shown)
@@ -67,25 +71,28 @@ class RequestReader:
 
     def from_body(self, body: bytes, max_depth: int) -> list[Any]:
         """Return the arguments in a JSON object; an empty body has none."""
-        found = parse(body, max_depth) if body else {}
-        if not isinstance(found, dict):
+        data = parse(body, max_depth) if body else {}
+        if not isinstance(data, dict):
             raise InvalidInput("the body must be a JSON object with the arguments by name")
+        if self._aliases:
+            data = self._by_name(data.items())
         convert = self._values.from_json
         method = self._shown
-        given = {
+        arguments = {
             name: value if name in self._as_json else convert_argument(convert, value, name, method)
-            for name, value in (self._by_name(found.items()) if self._aliases else found).items()
+            for name, value in data.items()
         }
-        return in_order(given, self._parameters, self._gap)
+        return in_order(arguments, self._parameters, self._gap)
 
     def _by_name(self, pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
-        found: dict[str, Any] = {}
+        """Return values by the names of their parameters, given keys that may be aliases. No name may occur twice."""
+        by_name: dict[str, Any] = {}
         for key, value in pairs:
             name = self._aliases.get(key, key)
-            if name in found:
+            if name in by_name:
                 raise InvalidInput("is given twice", f".{name}")
-            found[name] = value
-        return found
+            by_name[name] = value
+        return by_name
 
     def from_query(self, query: bytes, max_depth: int) -> list[Any]:
         """Return the arguments in a query, without the stream."""
@@ -106,8 +113,8 @@ class RequestReader:
             return self._values.from_text(text, kind)
 
         def argument(name: str, text: str) -> Any:
-            if name in self._as_json:  # pydantic reads numbers from text
-                return parse(text.encode(), max_depth) if name in self._with_parts else text
+            if name in self._as_json:  # A scalar stays text, because pydantic reads numbers from text too.
+                return parse(text.encode(), max_depth) if name in self._json_in_query else text
             return convert_argument(convert, text, name, self._shown)
 
         arguments = {name: argument(name, text) for name, text in self._by_name(pairs).items()}
@@ -115,10 +122,10 @@ class RequestReader:
 
     def from_line(self, line: bytes, max_depth: int) -> Any:
         """Return one item of the stream of requests."""
-        found = parse(line, max_depth)
+        data = parse(line, max_depth)
         if self._has_json_items:
-            return found
-        return self._values.from_json(found, self._method.requests or TypeSchema("any"))
+            return data
+        return self._values.from_json(data, self._method.requests or TypeSchema("any"))
 
 
 def _as_shown(parameter: FieldSchema, schema: Mapping[str, Any]) -> FieldSchema:

@@ -42,27 +42,34 @@ def _array(kind: TypeSchema, style: Style) -> Schema:
     """Return the schema of an array as nested lists."""
     kinds = {element.rstrip("0123456789") for element in kind.elements}  # "float32" becomes "float".
     if kinds and kinds <= {"int", "uint", "float"}:
-        word = "float" if "float" in kinds else "int"
+        element_type = "float" if "float" in kinds else "int"
     else:
-        word = "bool" if kinds == {"bool"} else "any"
-    schema = element = scalar_schema(TypeSchema(word), style)
+        element_type = "bool" if kinds == {"bool"} else "any"
+    element = scalar_schema(TypeSchema(element_type), style)
     if kind.shape is None:
-        # Without a shape, the value may be an element, or a list of such values.
-        schema = {}
-        for _ in range(_DIMENSIONS + 1 if element else 0):
-            schema = {"anyOf": [{"type": "array", "items": schema}, *element.get("anyOf", [element])]}
-    for size in reversed(kind.shape or ()):
-        schema = {"type": "array", "items": schema, **({} if size is None else {"minItems": size, "maxItems": size})}
+        # Each level is an element or a list of the next level. A schema may not refer to itself, so they are spelt out.
+        schema: Schema = {}
+        if element:  # Otherwise anything is allowed anyway.
+            for _ in range(_DIMENSIONS + 1):
+                schema = {"anyOf": [{"type": "array", "items": schema}, *element.get("anyOf", [element])]}
+        return schema
+    schema = element
+    for size in reversed(kind.shape):
+        limits = {} if size is None else {"minItems": size, "maxItems": size}
+        schema = {"type": "array", "items": schema, **limits}
     return schema
 
 
 def choice_schema(values: Iterable[Any]) -> Schema:
     """Return the schema of a literal or an enum."""
-    found = [value for _, value in dict.fromkeys((type(one), one) for one in map(plain, values))]
-    types = {_TYPES[type(value)] for value in found}
+    # Remove repetitions. The type is part of the key, because True and 1 are equal in Python, but not in JSON.
+    choices = [value for _, value in dict.fromkeys((type(value), value) for value in map(plain, values))]
+    types = {_TYPES[type(value)] for value in choices}
     if len(types) == 1:
-        return {"type": types.pop(), "enum": found}  # not const, on which openapi-python-client fails in a union
-    return {"anyOf": [choice_schema(one for one in found if _TYPES[type(one)] == kind) for kind in sorted(types)]}
+        # A single choice is not written as "const", on which openapi-python-client fails in a union.
+        return {"type": types.pop(), "enum": choices}
+    by_type = ([value for value in choices if _TYPES[type(value)] == name] for name in sorted(types))
+    return {"anyOf": list(map(choice_schema, by_type))}
 
 
 def flag_schema(values: Mapping[str, Any]) -> Schema:
@@ -150,8 +157,9 @@ def _references(schema: Any) -> Iterator[str]:
     # Any string counts, and not only "$ref", because the mapping of a discriminator has references too.
     if isinstance(schema, str) and schema.startswith(REFERENCES):
         yield schema.removeprefix(REFERENCES)
-    for inner in schema.values() if isinstance(schema, dict) else schema if isinstance(schema, list) else ():
-        yield from _references(inner)
+    elif isinstance(schema, (dict, list)):
+        for inner in schema.values() if isinstance(schema, dict) else schema:
+            yield from _references(inner)
 
 
 def _renamed(schema: Any, keys: Mapping[str, str]) -> Any:

@@ -60,7 +60,9 @@ def json_text_with_vectors(data: Any, style: Style) -> bytes:
 def _has_vector(data: Any, depth: int) -> bool:
     """Guess whether data has a long list of floats or a long array, from the first element of each list."""
     if type(data) is list and data:
-        return len(data) >= _MIN_VECTOR if type(data[0]) is float else depth > 0 and _has_vector(data[0], depth - 1)
+        if type(data[0]) is float:
+            return len(data) >= _MIN_VECTOR
+        return depth > 0 and _has_vector(data[0], depth - 1)
     if type(data) is dict and depth and len(data) <= _MAX_FIELDS:
         return any(_has_vector(value, depth - 1) for value in data.values()) and set(map(type, data)) == {str}
     size = getattr(data, "size", None)

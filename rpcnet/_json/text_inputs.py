@@ -52,6 +52,8 @@ _OTHER_FORMAT = re.compile(r"time data .* does not match format|unconverted data
 _CONTAINERS = (list, tuple, set, frozenset, deque)
 """The classes that count as mere containers. Their subclasses, such as named tuples, count as objects."""
 _DICTS = (dict, OrderedDict, defaultdict)
+_Objects = dict["Text", Any]
+"""The values that a run gets as objects: the object for each of these ``Text``."""
 
 
 @attrs.frozen(eq=False)
@@ -83,7 +85,9 @@ def filled(data: Any, objects: Mapping[Text, Any]) -> Any:
     if type(data) is dict:
         return {filled(key, objects): filled(inner, objects) for key, inner in data.items()}
     if type(data) is list:
-        return data.copy() if {dict, list, Text}.isdisjoint(map(type, data)) else [filled(one, objects) for one in data]
+        if {dict, list, Text}.isdisjoint(map(type, data)):  # This is quicker for a long list of numbers.
+            return data.copy()
+        return [filled(item, objects) for item in data]
     return objects.get(data, data.data) if type(data) is Text else data
 
 
@@ -97,39 +101,53 @@ def read_in_both_forms(read: Callable[[Any], Any], data: Any) -> Any:
     Raises:
         Mismatch: the data is not valid.
     """
-    kinds: dict[type, dict[Text, Any]] = {}
+    objects_by_type = _objects_by_type(data)
+    all_objects = {text: text.value for objects in objects_by_type.values() for text in objects}
+    needed: _Objects = {}  # The values that validators are known to need as objects. All later runs get them so.
+    if objects_by_type:
+        read = isolated(read, filled(data, all_objects))
+
+    def run(objects: _Objects) -> Any:
+        return outcome(read, filled(data, needed | objects))
+
+    # Try the text. If a validator cannot read it, find the types to blame: leave only one type as text at a time.
+    result = run({})
+    if objects_by_type and _cannot_read(result):
+        for value_type, objects in list(objects_by_type.items()):
+            other_objects = {text: text.value for text in all_objects.keys() - objects.keys()}
+            if _cannot_read(run(other_objects)):
+                needed |= objects_by_type.pop(value_type)
+        result = run({})
+    if isinstance(result, Exception):
+        raise result
+
+    # If all objects together change nothing, the types need not be tried one by one.
+    if len(objects_by_type) > 1 and not differing_paths(result, run(all_objects)):
+        return result
+
+    # Try the values of each remaining type as objects.
+    for objects in objects_by_type.values():
+        with_objects = run(objects)
+        if _has_check_for_objects(result, with_objects, objects, run):
+            if isinstance(with_objects, Exception):
+                raise with_objects
+            result = with_objects
+            needed = needed | objects
+    return result
+
+
+def _objects_by_type(data: Any) -> dict[type, _Objects]:
+    """Find the placeholders in the data, apart from keys, and group them by the classes of their objects."""
+    by_type: dict[type, _Objects] = {}
     for container in containers_in([data]):
         for item in container.values() if type(container) is dict else container:
             if type(item) is Text:
-                kinds.setdefault(type(item.value), {})[item] = item.value
-    every = {text: text.value for objects in kinds.values() for text in objects}
-    kept = dict[Text, Any]()
-    if kinds:
-        read = isolated(read, filled(data, every))
-
-    def run(objects: dict[Text, Any]) -> Any:
-        return outcome(read, filled(data, kept | objects))
-
-    made = run({})
-    if kinds and _cannot_read(made):  # Find the types whose text cannot be read, even if all others are objects.
-        for kind, objects in list(kinds.items()):
-            if _cannot_read(run({text: text.value for text in every.keys() - objects.keys()})):
-                kept |= kinds.pop(kind)
-        made = run({})
-    # A shortcut: if all objects together change nothing, the types need not be tried one by one.
-    if len(kinds) > 1 and not isinstance(made, Exception) and not differing_paths(made, run(every)):
-        return made
-    for objects in kinds.values():
-        if not isinstance(made, Exception) and _counts(made, other := run(objects), objects, run):
-            made = other
-            kept = kept | objects
-    if isinstance(made, Exception):
-        raise made
-    return made
+                by_type.setdefault(type(item.value), {})[item] = item.value
+    return by_type
 
 
-def check_inner_objects(read: Callable[[Any], Any], data: Any, objects: dict[str, Any], made: Any) -> None:
-    """Raise ``SkippedCheck`` if validators only check inner models when they get them as objects.
+def check_inner_objects(read: Callable[[Any], Any], data: Any, objects: dict[str, Any], with_dicts: Any) -> None:
+    """Raise ``SkippedCheck`` if validators have a check for inner models that they skip when those are dicts.
 
     Args:
         read: validates the input of the outer model.
@@ -137,25 +155,32 @@ def check_inner_objects(read: Callable[[Any], Any], data: Any, objects: dict[str
         objects: the fields that contain inner models, by name, as the objects that a stub would send.
         with_dicts: the result of validating ``data``.
     """
+    is_root = is_root_model(type(with_dicts))
 
     def run(fields: dict[str, Any]) -> Any:
         """Return the outcome for the data with some of its fields replaced."""
         return outcome(read_in_both_forms, read, fields.get("root", data) if is_root else data | fields)
 
-    is_root = is_root_model(type(made))
-    other = run(copied(objects, {}))
-    if isinstance(other, Exception):
-        if isinstance(other, Mismatch) and _refuses(other, run, _unknown(objects)):
-            raise SkippedCheck(other.problem, other.path)
+    # Do validators refuse the objects, although they have accepted the dicts?
+    with_objects = run(copied(objects, {}))
+    if isinstance(with_objects, Exception):
+        if isinstance(with_objects, Mismatch) and _refuses_values(with_objects, run, _unknown(objects)):
+            raise SkippedCheck(with_objects.problem, with_objects.path)
         return
 
     # Do they change a value in the objects that they have left alone in the dicts?
     sent = objects["root"] if is_root else objects
-    changed = [each for each in differences(made, other, sent) if each.was_sent and each.changes() == (False, True)]
-    if not changed or not differing_paths(other, run(_unknown(objects))):
+    changed = [
+        place
+        for place in differences(with_dicts, with_objects, sent)
+        if place.was_sent and place.changes() == (False, True)  # changed only in the second of the two runs
+    ]
+    # If stand-ins give the same result as the objects, the change does not depend on what the objects contain.
+    if not changed or not differing_paths(with_objects, run(_unknown(objects))):
         return
-    # The validators of the inner model may only have run a second time, as after `model_dump()`.
-    if any(each.was_sent for each in differences(other, run(_as_dicts(objects)), sent)):
+    # The change may only come from running the inner model's validators a second time, as after `model_dump()`. Dicts
+    # that are made from the validated objects show the same change in that case, and no check has been skipped.
+    if any(place.was_sent for place in differences(with_objects, run(_as_dicts(objects)), sent)):
         raise SkippedCheck(
             f'validators change {changed[0].field!r:.40} in an object, but not in a dict; use the mode "after"'
         )
@@ -164,10 +189,10 @@ def check_inner_objects(read: Callable[[Any], Any], data: Any, objects: dict[str
 def _unknown(value: Any) -> Any:
     """Replace each object in a value by an ``_Unknown``. Containers keep their classes, which validators may check."""
     if type(value) in _DICTS:
-        made = copy.copy(value)
+        replaced = copy.copy(value)
         for key, inner in value.items():
-            made[key] = _unknown(inner)
-        return made
+            replaced[key] = _unknown(inner)
+        return replaced
     if type(value) in _CONTAINERS:
         return type(value)(map(_unknown, value))
     return value if value is None or type(value) in (str, int, float, bool) else _Unknown(value)
@@ -189,8 +214,10 @@ def _as_dicts(value: Any) -> Any:
     return list(map(_as_dicts, value)) if type(value) in _CONTAINERS else copied(value, {})
 
 
-def _counts(made: Any, other: Any, objects: dict[Text, Any], run: Callable[[dict[Text, Any]], Any]) -> bool:
-    """Return whether validators refuse or change one of these objects, although they have accepted its text.
+def _has_check_for_objects(
+    with_text: Any, with_objects: Any, objects: _Objects, run: Callable[[_Objects], Any]
+) -> bool:
+    """Return whether validators refuse or change one of some objects, although they have accepted its text.
 
     Args:
         with_text: the result of the run that got these values as text.
@@ -201,37 +228,54 @@ def _counts(made: Any, other: Any, objects: dict[Text, Any], run: Callable[[dict
     Raises:
         Mismatch: the two results also differ in other values, so that neither result can be chosen.
     """
-    if isinstance(other, Exception):
-        return _refuses(other, run, dict.fromkeys(objects, object()))
-    found = {each.path: str(each.first) for each in differences(made, other)}
-    changed = set(found.values()).intersection(map(str, objects.values() if found else ()))
+    if isinstance(with_objects, Exception):
+        return _refuses_values(with_objects, run, dict.fromkeys(objects, object()))
+
+    # Find the values that came through unchanged as text, but not as objects. They are compared by their `str`.
+    differing = {place.path: str(place.first) for place in differences(with_text, with_objects)}
+    if not differing:
+        return False
+    changed = set(differing.values()).intersection(map(str, objects.values()))
     if not changed:
         return False
-    made_up = {text: object() for text, value in objects.items() if str(value) in changed}
-    error = _cause(run(made_up))
-    passed = {id(one["input"]) for one in error_details(error)}
-    if not isinstance(error, LOOKUP_ERRORS) and not passed.issuperset(map(id, made_up.values())):
+
+    # The control run. A real check fails on a meaningless object, or passes it on for pydantic to refuse. A validator
+    # that does neither replaces everything except text.
+    meaningless = {text: object() for text, value in objects.items() if str(value) in changed}
+    error = _cause(run(meaningless))
+    refused_ids = {id(detail["input"]) for detail in error_details(error)}
+    if not isinstance(error, LOOKUP_ERRORS) and not refused_ids.issuperset(map(id, meaningless.values())):
         return False
-    if {path for path, one in found.items() if one not in changed} - differing_paths(made, run({})):
+
+    # Other values may only differ if they differ in every run, as timestamps do.
+    other_paths = {path for path, shown in differing.items() if shown not in changed}
+    if other_paths - differing_paths(with_text, run({})):
         raise Mismatch('validators give one result for text and another for objects; use the mode "after"')
     return True
 
 
-def _refuses(error: Exception, run: Callable[[dict[Any, Any]], Any], made_up: dict[Any, Any]) -> bool:
-    """Return whether the error of a run with objects is about their values: made-up objects give other errors."""
-    if isinstance(_cause(error), LOOKUP_ERRORS) or isinstance(run({}), Exception):  # a token may only be valid once
+def _refuses_values(error: Exception, run: Callable[[dict[Any, Any]], Any], meaningless: dict[Any, Any]) -> bool:
+    """Return whether the error of a run with objects is about their values, and not only about their being objects.
+
+    The error is about the values if a control run, which gets the ``meaningless`` objects, does not give it too.
+    """
+    if isinstance(_cause(error), LOOKUP_ERRORS):  # The validator has treated an object like JSON data.
         return False
-    return not error_types(_cause(error)) <= error_types(_cause(run(made_up)))
+    if isinstance(run({}), Exception):  # Any repeated run fails, for example because a token is only valid once.
+        return False
+    return not error_types(_cause(error)) <= error_types(_cause(run(meaningless)))
 
 
-def _cannot_read(made: Any) -> bool:
+def _cannot_read(result: Any) -> bool:
     """Return whether the outcome of a run is an error that shows that a validator did not expect this text."""
-    errors = [_cause(one.get("ctx", {}).get("error")) for one in error_details(_cause(made))]
-    return isinstance(_cause(made), (TypeError, AttributeError)) or any(_OTHER_FORMAT.match(str(one)) for one in errors)
+    # pydantic collects the ValueErrors of validators in one error, and lets other exceptions through.
+    raised = [_cause(detail.get("ctx", {}).get("error")) for detail in error_details(_cause(result))]
+    expected_object = isinstance(_cause(result), (TypeError, AttributeError))
+    return expected_object or any(_OTHER_FORMAT.match(str(error)) for error in raised)
 
 
-def _cause(made: Any) -> Any:
-    """Return the error that a ``Mismatch`` or a ``ValueError`` has replaced."""
-    while type(made) in (Mismatch, ValueError) and made.__context__ is not None:
-        made = made.__context__
-    return made
+def _cause(result: Any) -> Any:
+    """Return the original error that a ``Mismatch`` or a ``ValueError`` has replaced. Other outcomes are unchanged."""
+    while type(result) in (Mismatch, ValueError) and result.__context__ is not None:
+        result = result.__context__
+    return result

@@ -48,10 +48,11 @@ _MAX_STEPS = 10
 def check_validators(definition: ServiceDefinition, *, once: bool) -> None:
     """Warn of repeated validation; with ``once``, raise ``ConfigError`` for a validator that would miss its field."""
     methods = definition.methods.values()
-    annotations = [one.annotation for method in methods for one in method.parameters]
+    annotations = [parameter.annotation for method in methods for parameter in method.parameters]
     annotations += [method.requests for method in methods if method.requests is not None]
-    classes = dict.fromkeys(part for each in annotations for part in parts(each) if part.form is Form.CLASS)
-    outside = [one for each in annotations for one in checked_as_data(each)]
+    classes = dict.fromkeys(part for annotation in annotations for part in parts(annotation) if part.form is Form.CLASS)
+    # Validators may also be outside of classes, as in Annotated[User, BeforeValidator(check)].
+    outside = [checked for annotation in annotations for checked in checked_as_data(annotation)]
     if once:
         for annotation in (*(part.type for part in classes if fields_seen_as_input(part)), *outside):
             _check_keys(definition.name, annotation)
@@ -96,7 +97,9 @@ def _check_keys(service: str, annotation: Any) -> None:
     for part in filter(gets_input, schema.reachable(root)):
         function = _function_of(part)
         strings = _strings_of(function)
-        for name, aliases in _aliases_below(schema, part).items() if strings else ():
+        if not strings:
+            continue
+        for name, aliases in _aliases_below(schema, part).items():
             if name in strings and strings.isdisjoint(aliases):
                 raise ConfigError(
                     f"{service}: {getattr(function, '__qualname__', 'a validator')} in {show(strip(annotation))} "
@@ -135,15 +138,15 @@ def _aliases_below(schema: CoreSchema, validator: Schema) -> dict[str, list[Any]
 def _strings_of(function: Any) -> set[str]:
     """Return the strings in a function, in the constants that it refers to, and in the helpers that it calls."""
     owner = getattr(function, "__self__", None)
-    found = set[str]()
+    strings = set[str]()
     seen = dict[int, Any]()
     level = [function]
     for _ in range(_MAX_STEPS):
-        found.update(each for each in level if type(each) is str)
-        fresh = {id(each): each for each in level if id(each) not in seen}
-        seen |= fresh  # which also keeps their ids taken
-        level = [inner for each in fresh.values() for inner in _references(each, owner)]
-    return found
+        strings.update(value for value in level if type(value) is str)
+        fresh = {id(value): value for value in level if id(value) not in seen}
+        seen |= fresh  # This also keeps the objects alive, so that their ids are not reused.
+        level = [inner for value in fresh.values() for inner in _references(value, owner)]
+    return strings
 
 
 def _references(value: Any, owner: Any) -> Iterator[Any]:

@@ -79,22 +79,23 @@ def read_json(text: str, max_depth: int | None = None) -> Any:
     """
     too_deep = "JSON that nests too deeply" + ("" if max_depth is None else f"; the limit is {max_depth} levels")
     try:
-        found = _DECODER.decode(text)
+        data = _DECODER.decode(text)
     except RecursionError:
         raise TooDeep(too_deep) from None
     except ValueError as error:
         raise InvalidInput(f"not valid JSON: {error}") from None
     except ArithmeticError:
         raise InvalidInput("not valid JSON: the exponent of a number is too large") from None
-    if max_depth is not None and is_deeper(text, found, max_depth):
+    if max_depth is not None and is_deeper(text, data, max_depth):
         raise TooDeep(too_deep)
-    return found
+    return data
 
 
 def is_deeper(text: str, value: Any, max_depth: int) -> bool:
     """Return whether ``value``, which was parsed from ``text``, nests deeper than ``max_depth`` lists and objects."""
     if text.count("[") + text.count("{") <= max_depth:  # Most texts have too few brackets to need the search.
         return False
+    level = [value]  # all values at the current depth
     level = [value]
     for _ in range(max_depth):
         containers = (item.values() if type(item) is dict else item for item in level if type(item) in (list, dict))
@@ -102,14 +103,15 @@ def is_deeper(text: str, value: Any, max_depth: int) -> bool:
     return any(type(item) in (list, dict) for item in level)
 
 
-def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    found = dict(pairs)
-    if len(found) < len(pairs):
+def _without_repeated_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Return the dict for a JSON object. The module ``json`` would silently keep the last value of a repeated key."""
+    by_key = dict(pairs)
+    if len(by_key) < len(pairs):
         raise ValueError("an object has a key twice")
-    return found
+    return by_key
 
 
-_DECODER = json.JSONDecoder(parse_float=decimal.Decimal, object_pairs_hook=_object)
+_DECODER = json.JSONDecoder(parse_float=decimal.Decimal, object_pairs_hook=_without_repeated_keys)
 
 
 def plain(value: Any, *, keeps_floats: bool = True) -> Any:
@@ -125,9 +127,9 @@ def plain(value: Any, *, keeps_floats: bool = True) -> Any:
         case None | int() | float() | str():
             return value
         case list() | tuple():
-            return [plain(each, keeps_floats=keeps_floats) for each in value]
+            return [plain(item, keeps_floats=keeps_floats) for item in value]
         case dict():
-            return {_key_text(plain(key)): plain(each, keeps_floats=keeps_floats) for key, each in value.items()}
+            return {_key_text(plain(key)): plain(item, keeps_floats=keeps_floats) for key, item in value.items()}
         case _:
             if (number := python_number(value)) is not value:
                 return plain(number, keeps_floats=keeps_floats)
@@ -190,21 +192,21 @@ class Values:
         self._side = Side("server", method)
         """Looks up the classes and enums in the method's description."""
         self._for_programs = for_programs
-        self._fields = {
-            name: (
-                {field.name: field.type for field in named.fields},
-                {field.name for field in named.fields if field.required},
-            )
-            for name, named in method.definitions.items()
+        self._field_types = {
+            name: {field.name: field.type for field in named.fields} for name, named in method.definitions.items()
         }
-        """The types of the fields of each class, and the names of the required ones."""
+        """The type of each field, by the names of the class and the field."""
+        self._required = {
+            name: {field.name for field in named.fields if field.required} for name, named in method.definitions.items()
+        }
+        """The names of the required fields, by the name of the class."""
         self._attempts: dict[tuple[int, int], tuple[Any, list[Any], tuple[str, ...]]] | None = None
-        """The cache of ``_outcome``, by the ids of value and type. Only a copy that converts one union has it."""
-        self._has_secrets = any(found.secret for found in every_type(method))
+        """The cache of ``_outcome``, by the ids of value and type. None, except in a copy that converts one union."""
+        self._has_secrets = any(kind.secret for kind in every_type(method))
         self._with_secret: dict[int, tuple[TypeSchema, bool]] = {}
         """The cache of ``_contains_secret``, by the id of the type."""
-        if any(found.exact_type == "array" for found in every_type(method)):
-            with contextlib.suppress(ImportError):  # an array that arrives is an error then
+        if any(kind.exact_type == "array" for kind in every_type(method)):
+            with contextlib.suppress(ImportError):  # Without numpy, an error is only raised when an array arrives.
                 importlib.import_module("numpy")
 
     # --- to the network
@@ -218,13 +220,13 @@ class Values:
         if kind.exact_type == "str" and not text.lstrip().startswith('"'):
             return text  # even if it looks like JSON of another type
         try:
-            found = read_json(text)
+            data = read_json(text)
         except TooDeep:
             raise
         except InvalidInput:  # The text is not JSON, so it can only be meant as a string.
             return self.from_json(text, kind)
         try:
-            return self.from_json(found, kind)
+            return self.from_json(data, kind)
         except TooDeep:
             raise
         except InvalidInput as invalid:
@@ -259,12 +261,14 @@ class Values:
                 return self.from_json(value, kind)
             except InvalidInput:
                 return self.from_text(str(value), kind)
-        kind = next((member for member in kind.items if member.type == "class"), kind)
-        if kind.type != "class" or path[0] not in self._fields[kind.name][0]:
-            raise InvalidInput(f"{show(kind)} has no field {path[0]!r}")
-        found = self._by_name(value, kind) if kind.name in self._classes else _of_type(dict, value, kind)
-        inner = self._fields[kind.name][0][path[0]]
-        return {path[0]: self.pruned(found[path[0]], inner, path[1:])} if path[0] in found else {}
+        kind = next((member for member in kind.items if member.type == "class"), kind)  # The class may be optional.
+        name = path[0]
+        if kind.type != "class" or name not in self._field_types[kind.name]:
+            raise InvalidInput(f"{show(kind)} has no field {name!r}")
+        fields = self._by_name(value, kind) if kind.name in self._classes else _of_type(dict, value, kind)
+        if name not in fields:
+            return {}
+        return {name: self.pruned(fields[name], self._field_types[kind.name][name], path[1:])}
 
     def _from_json(self, value: Any, kind: TypeSchema) -> Any:  # noqa: PLR0912 - a table
         """Convert JSON data of any type. If an error could quote a secret, replace it by one that quotes nothing."""
@@ -318,7 +322,7 @@ class Values:
                 waiting += part.items
                 if part.type == "class" and part.name not in seen:
                     seen.add(part.name)
-                    waiting += self._fields[part.name][0].values()
+                    waiting += self._field_types[part.name].values()
                     waiting += filter(None, [self._side.named(part).extra])
             # The loop has only left something in `waiting` if it found a secret.
             # The entry also holds the type, so that no other object gets its id.
@@ -338,12 +342,12 @@ class Values:
             _at(f"[{number}]", self._from_json, *pair) for number, pair in enumerate(zip(items, types, strict=True))
         ]
 
-    def _dict_from_json(self, found: dict[str, Any], key_type: TypeSchema, value_type: TypeSchema) -> dict[Any, Any]:
-        keys = [self._key(text, key_type) for text in found]
+    def _dict_from_json(self, items: dict[str, Any], key_type: TypeSchema, value_type: TypeSchema) -> dict[Any, Any]:
+        keys = [self._key(text, key_type) for text in items]
         _check_hashes(keys, check_keys)
         converted: dict[Any, Any] = {}
-        for key, (text, item) in zip(keys, found.items(), strict=True):
-            if key in converted:
+        for key, (text, item) in zip(keys, items.items(), strict=True):
+            if key in converted:  # Different texts, such as "1" and "1.0", can stand for one key.
                 raise InvalidInput("is the same key as an earlier one", f"[{text!r:.40}]")
             converted[key] = _at(f"[{text!r:.40}]", self._from_json, item, value_type)
         return converted
@@ -356,29 +360,31 @@ class Values:
             return _at(f"[{text!r:.40}]", self.from_text, text, kind)
 
     def _class_from_json(self, value: Any, kind: TypeSchema) -> dict[str, Any]:
-        found = self._by_name(value, kind) if kind.name in self._classes else _of_type(dict, value, kind)
-        types, required = self._fields[kind.name]
-        extra = self._side.method.definitions[kind.name].extra
+        fields = self._by_name(value, kind) if kind.name in self._classes else _of_type(dict, value, kind)
+        types = self._field_types[kind.name]
+        extra = self._side.method.definitions[kind.name].extra  # the type of undeclared fields, if the class has any
         # Unknown fields are only accepted by a class with extra fields, and never under rpcnet's own key.
-        if not required <= found.keys() or not (found.keys() <= types.keys() or (extra and UNSET_KEY not in found)):
-            raise self._wrong_fields(found, kind)
+        are_allowed = fields.keys() <= types.keys() or (extra and UNSET_KEY not in fields)
+        if not are_allowed or not self._required[kind.name] <= fields.keys():
+            raise self._wrong_fields(fields, kind)
         converted = {}
         name = ""
         try:
-            for name, item in found.items():
-                inner = types[name] if extra is None else types.get(name, extra)
-                is_unchanged = type(item) is _UNCHANGED.get(inner.type) and not inner.format
-                converted[name] = item if is_unchanged else self._from_json(item, inner)
+            for name, item in fields.items():
+                field_type = types[name] if extra is None else types.get(name, extra)
+                is_unchanged = type(item) is _UNCHANGED.get(field_type.type) and not field_type.format
+                converted[name] = item if is_unchanged else self._from_json(item, field_type)
         except InvalidInput as invalid:
             raise invalid.inside(f".{name}") from None
         return converted
 
-    def _wrong_fields(self, found: dict[str, Any], kind: TypeSchema) -> InvalidInput:
-        types, required = self._fields[kind.name]
-        is_open = self._side.named(kind).extra is not None
-        if unknown := [name for name in found if name not in types and (not is_open or name == UNSET_KEY)]:
+    def _wrong_fields(self, fields: dict[str, Any], kind: TypeSchema) -> InvalidInput:
+        """Return the error for an object that has an unknown field, or that lacks a required field."""
+        types = self._field_types[kind.name]
+        allows_extra = self._side.named(kind).extra is not None
+        if unknown := [name for name in fields if name not in types and (not allows_extra or name == UNSET_KEY)]:
             return InvalidInput(f"{kind.name} has no field {unknown[0]!r}; it has {', '.join(types) or 'none'}")
-        name = next(name for name in types if name in required and name not in found)
+        name = next(name for name in types if name in self._required[kind.name] and name not in fields)
         return InvalidInput(f"{kind.name} needs the field {name!r}: {show(types[name])}")
 
     def _by_name(self, value: Any, kind: TypeSchema) -> dict[str, Any]:
@@ -388,26 +394,29 @@ class Values:
         tag is checked, and left out of the result.
         """
         forms = self._classes[kind.name]
+        tag_key, tag_value = forms.tag or (None, None)
         if forms.is_array and type(value) is list:
-            names = [*(forms.tag or ())[:1], *(field.name for field in self._side.named(kind).fields)]
+            names = [field.name for field in self._side.named(kind).fields]
+            if tag_key is not None:
+                names.insert(0, tag_key)
             if len(value) > len(names):
                 raise InvalidInput(f"expected {len(names)} elements, got {len(value)}")
-            given = dict(zip(names, value, strict=False))
+            by_key = dict(zip(names, value, strict=False))
             aliases = {}
         else:
-            given = _of_type(dict, value, kind)
+            by_key = _of_type(dict, value, kind)
             aliases = forms.aliases
-        found: dict[str, Any] = {}
-        for key, item in given.items():
+        fields: dict[str, Any] = {}
+        for key, item in by_key.items():
             name = aliases.get(key) or key
-            if forms.tag is not None and key == forms.tag[0]:
-                if type(item) is not type(forms.tag[1]) or item != forms.tag[1]:
-                    raise InvalidInput(f"expected {json.dumps(forms.tag[1])}, got {_got(item)}", f".{key}")
-            elif name in found:
+            if tag_key is not None and key == tag_key:
+                if type(item) is not type(tag_value) or item != tag_value:
+                    raise InvalidInput(f"expected {json.dumps(tag_value)}, got {_got(item)}", f".{key}")
+            elif name in fields:
                 raise InvalidInput("is given twice, by its name and by an alias", f".{name}")
             elif key not in forms.ignored:
-                found[name] = item
-        return found
+                fields[name] = item
+        return fields
 
     def _is_named_by(self, value: Any, kind: TypeSchema) -> bool:
         """Return whether an object says that it has this class: by msgspec's tag, or by at least one literal field."""
@@ -415,12 +424,12 @@ class Values:
             return False
         forms = self._classes.get(kind.name, JsonClass())
         if forms.tag is not None:
-            return bool(value.get(forms.tag[0]) == forms.tag[1])
+            tag_key, tag_value = forms.tag
+            return bool(value.get(tag_key) == tag_value)
         literals = {field.name: field.type for field in self._side.named(kind).fields if field.type.type == "literal"}
-        given = [
-            (item, literals[name]) for key, item in value.items() if (name := forms.aliases.get(key, key)) in literals
-        ]
-        return bool(given) and all(self._attempt(*pair) for pair in given)
+        fields = ((forms.aliases.get(key, key), item) for key, item in value.items())
+        literal_items = [(item, literals[name]) for name, item in fields if name in literals]
+        return bool(literal_items) and all(self._attempt(item, literal) for item, literal in literal_items)
 
     def _choice(self, value: Any, kind: TypeSchema) -> Any:
         """Convert a literal, or the value or the name of a member of an enum."""
@@ -458,33 +467,37 @@ class Values:
             return remembering._union_from_json(value, kind)  # noqa: SLF001
         if not kind.tags:
             return self._first_that_fits(value, kind)
-        tagged = {tag: member for tag, member in zip(kind.tags, kind.items, strict=True) if tag}
+        members = {tag: member for tag, member in zip(kind.tags, kind.items, strict=True) if tag}
         match value:
             case None if "" in kind.tags:  # None is the only member that has no tag.
                 return None
-            case [str() as tag, inner] if tag in tagged and not self._is_own_array(value, tagged[tag]):
-                return [tag, _at("[1]", self._from_json, inner, tagged[tag])]
+            case [str() as tag, inner] if tag in members and not self._is_own_array(value, members[tag]):
+                return [tag, _at("[1]", self._from_json, inner, members[tag])]
 
-        # The value has no tag, so find the members that accept it.
-        fitting = {tag: wire for tag, member in tagged.items() for wire in self._attempt(value, member)}
+        # The value has no tag, so find the members that accept it. `fitting` has the converted value for each tag.
+        fitting = {tag: converted for tag, member in members.items() for converted in self._attempt(value, member)}
+
+        # If several members accept it, try to choose one.
         if kind.format == "overlapping" and type(value) in (list, dict) and len(fitting) > 1:
             # The members have the same Python class, as in `list[int] | list[float]`. The first one is chosen, unless
             # a member with the same keys leaves the value unchanged, neither rounding it nor reading it as base64.
             first = next(iter(fitting))
-            alike = (tag for tag in fitting if self._keys(tagged[tag]) == self._keys(tagged[first]))
+            alike = (tag for tag in fitting if self._keys(members[tag]) == self._keys(members[first]))
             best = next((tag for tag in alike if fitting[tag] == value), first)
             return [best, fitting[best]]
         if len(fitting) > 1 and (self._for_programs or _is_whole(value)):  # Prefer the member of the exact JSON type.
-            exact = _EXACT.get(type(value))
-            fitting = {tag: wire for tag, wire in fitting.items() if tagged[tag].exact_type == exact} or fitting
-        named = [] if fitting else [tag for tag, member in tagged.items() if self._is_named_by(value, member)]
+            exact_type = _EXACT.get(type(value))
+            exact = {tag: converted for tag, converted in fitting.items() if members[tag].exact_type == exact_type}
+            fitting = exact or fitting
+
         if not fitting:
-            self._blame(value, [tagged[tag] for tag in named] or kind.items)
+            named = [member for member in members.values() if self._is_named_by(value, member)]
+            self._blame(value, named or kind.items)
         if len(fitting) != 1:
-            which = "fits" if fitting else "does not fit"
+            verb = "fits" if fitting else "does not fit"
             raise InvalidInput(
-                f"{_got(value)} {which} {' and '.join(fitting) or show(kind)}: write [name, value], "
-                f"the name being one of {', '.join(tagged)}"
+                f"{_got(value)} {verb} {' and '.join(fitting) or show(kind)}: write [name, value], "
+                f"the name being one of {', '.join(members)}"
             )
         ((tag, converted),) = fitting.items()
         return [tag, converted]
@@ -499,13 +512,14 @@ class Values:
     def _first_that_fits(self, value: Any, kind: TypeSchema) -> Any:
         """Convert the value of a union without tags, by the strictest member that accepts the value."""
         for member in sorted(kind.items, key=lambda member: _looseness(member, value)):
-            for wire in self._attempt(value, member):
-                return wire
+            if converted := self._attempt(value, member):
+                return converted[0]
         self._blame(value, kind.items)
         raise _wrong_type(value, kind)
 
     def _keys(self, kind: TypeSchema) -> set[str]:
-        return set(self._fields[kind.name][0] if kind.type == "class" else ())
+        """Return the names of the fields of a class; empty for other types."""
+        return set(self._field_types[kind.name] if kind.type == "class" else ())
 
     def _blame(self, value: Any, members: Sequence[TypeSchema]) -> None:
         """For a value that fits no member of a union, raise the error of the member that the user evidently meant.
@@ -516,8 +530,9 @@ class Values:
         if len(meant) > 1:
             meant = [member for member in meant if _is_meant_for(member, value)]
         if len(meant) == 1:
-            problem, path = self._outcome(value, meant[0])[2]
-            if path or problem != _wrong_type(value, meant[0]).problem:  # otherwise the whole union says more
+            _, _, (problem, path) = self._outcome(value, meant[0])
+            # If the error only says that the type is wrong, the caller's error is better, as it lists all members.
+            if path or problem != _wrong_type(value, meant[0]).problem:
                 raise InvalidInput(problem, path)
 
     def _attempt(self, value: Any, kind: TypeSchema) -> list[Any]:
@@ -648,7 +663,7 @@ def _check_hashes(keys: list[Any], check: Callable[[list[int]], None]) -> list[A
     ``check`` is ``check_keys`` or ``check_elements``, which find different hashes that compete for the same slots.
     """
     if len(keys) > MAX_COLLISIONS:
-        # Only very large ints can share one hash in such numbers. As text, the hashes cannot collide in the Counter.
+        # So many ints can only share one hash if they are very large. As text, hashes cannot collide in the Counter.
         counts = collections.Counter(hex(hash(key)) for key in keys if type(key) is int and key.bit_length() > 64)
         if max(counts.values(), default=0) > MAX_COLLISIONS:
             raise InvalidInput(f"more than {MAX_COLLISIONS} of its keys or elements have the same hash")
@@ -717,7 +732,8 @@ def _bytes(value: Any, kind: TypeSchema) -> bytes:
     """Decode base64, which may use the URL-safe alphabet, and may lack its padding."""
     try:
         text = _of_type(str, value, kind)
-        return base64.b64decode(text if "=" in text else text + "=" * (-len(text) % 4), b"-_", validate=True)
+        padded = text if "=" in text else text + "=" * (-len(text) % 4)
+        return base64.b64decode(padded, b"-_", validate=True)
     except ValueError:
         raise InvalidInput(f"expected bytes in base64, got {_got(value)}") from None
 
@@ -732,38 +748,45 @@ def _array(value: Any, kind: TypeSchema, *, rounds: bool) -> Any:
     except ImportError:
         raise InvalidInput("an array needs numpy: pip install numpy") from None
     try:
-        typed = numpy.array(value, object)
-        text = next((name for name in ("object", "str", "bytes") if name in kind.elements), None)
-        if text is not None and {str}.issuperset(map(type, typed.flat)):
-            return typed if text == "object" else _padded(numpy, typed, text)
-        numbers = [_element(item) for item in typed.flat]
-        usual = numpy.array(numbers).dtype.name
+        as_objects = numpy.array(value, object)  # This finds the shape, and leaves the elements as they are.
+        text_dtype = next((name for name in ("object", "str", "bytes") if name in kind.elements), None)
+        if text_dtype is not None and {str}.issuperset(map(type, as_objects.flat)):
+            return as_objects if text_dtype == "object" else _padded(numpy, as_objects, text_dtype)
+        numbers = [_element(item) for item in as_objects.flat]
+        inferred = numpy.array(numbers).dtype.name
     except (ValueError, TypeError, OverflowError, RuntimeError):
         raise _wrong_type(value, kind) from None
 
     # Try the dtype that numpy has inferred, if it is allowed, and then the allowed dtypes from the widest down.
     numeric = [name for name in kind.elements or ("int64", "uint64", "float64") if name in ELEMENTS]
-    elements = sorted(numeric, key=lambda name: -numpy.dtype(name).itemsize)
-    for element in (usual, *elements) if usual in (numeric if kind.elements else ELEMENTS) else elements:
-        errors = numpy.errstate(all="raise", under="ignore")
-        with contextlib.suppress(ValueError, TypeError, ArithmeticError, Warning), errors:
-            found = numpy.array(numbers, element)
-            is_rounded = rounds and found.dtype.kind == "f" and not any(isinstance(number, str) for number in numbers)
-            if is_rounded or found.dtype.kind in "mM" or found.tolist() == numbers or all(map(_holds, found, numbers)):
-                return found.reshape(typed.shape)
+    dtypes = sorted(numeric, key=lambda name: -numpy.dtype(name).itemsize)
+    if inferred in (numeric if kind.elements else ELEMENTS):
+        dtypes.insert(0, inferred)
+    for dtype in dtypes:
+        raising_on_overflow = numpy.errstate(all="raise", under="ignore")
+        with contextlib.suppress(ValueError, TypeError, ArithmeticError, Warning), raising_on_overflow:
+            array = numpy.array(numbers, dtype)
+            may_round = rounds and array.dtype.kind == "f" and not any(isinstance(number, str) for number in numbers)
+            is_time = array.dtype.kind in "mM"  # Dates and durations cannot be compared with their text.
+            if may_round or is_time or array.tolist() == numbers or all(map(_holds, array, numbers)):
+                return array.reshape(as_objects.shape)
     raise InvalidInput(f"expected {show(kind)}, got elements that it cannot hold")
 
 
-def _padded(numpy: Any, texts: Any, element: str) -> Any:
-    """Return an array in which each string takes as much memory as the longest one."""
-    strings = [string if element == "str" else _bytes(string, TypeSchema("bytes")) for string in texts.flat]
+def _padded(numpy: Any, texts: Any, dtype: str) -> Any:
+    """Convert an array of Python strings to the dtype ``"str"`` or ``"bytes"``.
+
+    In these dtypes, each string takes as much memory as the longest one. So one long string among many short ones could
+    make a small request fill the memory, and such an array is refused.
+    """
+    strings = [string if dtype == "str" else _bytes(string, TypeSchema("bytes")) for string in texts.flat]
     lengths = [len(string) + 1 for string in strings]
     if max(lengths, default=0) * len(lengths) > _MAX_PADDING * sum(lengths):
         raise InvalidInput(f"its longest string may be {_MAX_PADDING} times as long as the average")
-    found = numpy.array(strings, element)
-    if found.tolist() != strings:
+    array = numpy.array(strings, dtype)
+    if array.tolist() != strings:  # numpy takes zeros at the end for padding.
         raise InvalidInput("an array cannot hold a string that ends with a zero")
-    return found.reshape(texts.shape)
+    return array.reshape(texts.shape)
 
 
 def _element(value: Any) -> Any:
@@ -776,14 +799,15 @@ def _element(value: Any) -> Any:
     raise TypeError("not an element")
 
 
-def _holds(stored: Any, typed: Any) -> bool:
-    """Return whether a stored element is the number that the user wrote. A float32 holds 0.1, as it prints as 0.1."""
-    if isinstance(typed, str):
-        return bool(stored.dtype.kind == "c" and complex(str(stored)) == complex(typed))
-    if stored.item() == typed or (math.isnan(typed) and stored != stored):  # noqa: PLR0124 - NaN
+def _holds(stored: Any, written: Any) -> bool:
+    """Return whether an element of an array is still the number that the user wrote."""
+    if isinstance(written, str):  # Only a complex number may be written as text.
+        return bool(stored.dtype.kind == "c" and complex(str(stored)) == complex(written))
+    if stored.item() == written or (math.isnan(written) and stored != stored):  # noqa: PLR0124 - NaN
         return True
-    is_whole = isinstance(typed, int) or (typed.is_integer() and abs(typed) < 1 << 53)
-    return not is_whole and stored.dtype.kind in "fc" and complex(str(stored)) == typed
+    # A whole number must be exact. A fraction only has to print the same: no float32 equals 0.1, but one prints as 0.1.
+    is_whole = isinstance(written, int) or (written.is_integer() and abs(written) < 1 << 53)
+    return not is_whole and stored.dtype.kind in "fc" and complex(str(stored)) == written
 
 
 def _any(value: Any, _: TypeSchema) -> Any:

@@ -63,7 +63,10 @@ def _with_years(value: dt.timedelta) -> str:
     """Return the text of a duration as pydantic writes it, with 365 days as a year."""
     years, days = divmod(abs(value).days, 365)
     text = duration_text(value)
-    return re.sub(r"[0-9]+D", f"{years}Y{f'{days}D' if days else ''}", text) if years else text
+    if not years:
+        return text
+    years_and_days = f"{years}Y{days}D" if days else f"{years}Y"
+    return re.sub(r"[0-9]+D", years_and_days, text)
 
 
 _ISO = operator.methodcaller("isoformat")
@@ -136,12 +139,13 @@ class Writers:
         by_class = {cls: (tags.get(member), self._of(member)) for cls, member in members.items()}
 
         def write(value: Any) -> Any:
-            found = by_class.get(type(value))
-            found = found or next((by_class[base] for base in type(value).__mro__ if base in by_class), None)
-            if found is None:
-                number = python_number(value)
+            member = by_class.get(type(value))
+            if member is None:  # The value may have a subclass of a member's class.
+                member = next((by_class[base] for base in type(value).__mro__ if base in by_class), None)
+            if member is None:
+                number = python_number(value)  # This converts a scalar of numpy, and leaves other values alone.
                 return _unvalidated(described, value) if number is value else write(number)
-            tag, write_member = found
+            tag, write_member = member
             return write_member(value) if tag is None else [tag, write_member(value)]
 
         return write
@@ -179,7 +183,8 @@ class Writers:
             for name, field in shown
         ]
         if is_root:
-            write_root = steps[0][2] or _same
+            _, _, write_field, _ = steps[0]
+            write_root = write_field or _same
             return lambda value: write_root(value.root)
         write = _object(
             steps,
@@ -227,11 +232,12 @@ def _with_extra(write: Write, write_extra: Write, layout: Layout) -> Write:
     """Extend the writer of a class by the extra fields, which are the fields that the class does not declare."""
 
     def write_all(value: Any) -> Any:
-        found = write(value)
-        for key, inner in (value if isinstance(value, dict) else value.__pydantic_extra__ or {}).items():
-            if key not in layout.fields and key not in found:
-                found[key] = write_extra(inner)
-        return found
+        fields = write(value)
+        extra = value if isinstance(value, dict) else value.__pydantic_extra__ or {}
+        for key, inner in extra.items():
+            if key not in layout.fields and key not in fields:
+                fields[key] = write_extra(inner)
+        return fields
 
     return write_all
 
@@ -274,22 +280,20 @@ def _object(
     defaults = {name: field.default for name, field in layout.fields.items()}
 
     def write_object(value: Any) -> dict[str, Any]:
-        own = {} if dump is None else dump(value, include=delegated)
-        found = {}
+        by_pydantic = {} if dump is None else dump(value, include=delegated)
+        fields = {}
         for name, key, write, is_omitted in steps:
             if write is None:
-                inner = own.pop(key, _ABSENT)
-            elif (inner := read(value, name, _ABSENT)) is _ABSENT or (is_omitted is not None and is_omitted(inner)):
-                continue
-            elif write is _same or inner is None:
-                pass
-            elif inner is defaults[name]:
-                inner = _written_default(write, layout.fields[name])
+                inner = by_pydantic.pop(key, _ABSENT)
             else:
-                inner = write(inner)
+                inner = read(value, name, _ABSENT)
+                if inner is _ABSENT or (is_omitted is not None and is_omitted(inner)):
+                    continue
+                if write is not _same and inner is not None:
+                    inner = _written_default(write, layout.fields[name]) if inner is defaults[name] else write(inner)
             if inner is not _ABSENT:
-                found[key] = inner
-        return found | own if own else found
+                fields[key] = inner
+        return fields | by_pydantic if by_pydantic else fields  # What is left of `by_pydantic` are computed fields.
 
     return write_object
 

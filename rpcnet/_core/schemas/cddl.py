@@ -121,25 +121,21 @@ class _Writer:
             self._named[place] = f"{rule} = {_MethodTypes(self, method).definition(method.definitions[name])}"
         return self._names[meaning]
 
-    def array(self, found: TypeSchema) -> str:
+    def array(self, schema: TypeSchema) -> str:
         """Return the name of the rule for an array, and write the rule if it is new."""
-        meaning = repr((found.elements, found.shape))
+        meaning = repr((schema.elements, schema.shape))
         if meaning not in self._names:
-            single = found.elements[0] if len(found.elements) == 1 else ""
-            self._names[meaning] = rule = self.fresh(f"{single}_array" if single else "array")
-            elements = " / ".join(dict.fromkeys(map(_elements, found.elements or ALL_ELEMENTS)))
-            if found.shape is not None and len(found.shape) == 1:
+            only_dtype = schema.elements[0] if len(schema.elements) == 1 else ""
+            self._names[meaning] = rule = self.fresh(f"{only_dtype}_array" if only_dtype else "array")
+            elements = " / ".join(dict.fromkeys(map(_elements, schema.elements or ALL_ELEMENTS)))
+            if schema.shape is not None and len(schema.shape) == 1:  # A vector is sent as its elements alone.
                 self._named.append(f"{rule} = {elements}")
             else:
-                sizes = (
-                    ["* uint"]
-                    if found.shape is None
-                    else ["uint" if size is None else str(size) for size in found.shape]
-                )
-                # 40 and 1040 are the tags for the dimensions of an array, in row-major and in column-major order.
-                pair = f"[[{', '.join(sizes)}], {rule}.elements]"
-                single = f"{rule}.elements / " if found.shape is None else ""
-                self._named.append(f"{rule} = {single}#6.40({pair}) / #6.1040({pair})")
+                # Any other array is a pair of its sizes and its elements, with the CBOR tag 40 for row-major order or
+                # 1040 for column-major order. Without a declared shape, the array may also be a vector.
+                pair = f"[[{_sizes(schema.shape)}], {rule}.elements]"
+                or_vector = f"{rule}.elements / " if schema.shape is None else ""
+                self._named.append(f"{rule} = {or_vector}#6.40({pair}) / #6.1040({pair})")
                 self._named.append(f"{rule}.elements = {elements}")
         return self._names[meaning]
 
@@ -197,14 +193,14 @@ class _MethodTypes:
         largest = (1 << mask_of(named).bit_length()) - 1  # the value with all bits up to the flag's highest one
         return "integer" if named.open or not 0 < largest < 1 << 64 else f"0..{largest}"
 
-    def of(self, found: TypeSchema) -> str:
+    def of(self, schema: TypeSchema) -> str:
         """Return a type as an expression."""
-        items = list(map(self.of, found.items))
-        match found.type:
+        items = list(map(self.of, schema.items))
+        match schema.type:
             case "class" | "enum":
-                return self._writer.named(self._method, found.name)
+                return self._writer.named(self._method, schema.name)
             case "literal":
-                return " / ".join(_value(literal_value(value)) for value in found.values)
+                return " / ".join(_value(literal_value(value)) for value in schema.values)
             case "list" | "set":
                 return f"[* {items[0]}]"
             case "tuple":
@@ -212,16 +208,23 @@ class _MethodTypes:
             case "dict":
                 key = f"({items[0]})" if "/" in items[0] else items[0]
                 return f"{{* {key} => {items[1]}}}"
-            case "union" if found.tags:
-                pairs = zip(found.tags, items, strict=True)
+            case "union" if schema.tags:
+                pairs = zip(schema.tags, items, strict=True)
                 return " / ".join(f"[{_value(tag)}, {item}]" if tag else item for tag, item in pairs)
             case "union":
                 return " / ".join(items)
-            case "bytes" if found.message:
-                return self._writer.message(found.message)
-            case _ if found.exact_type == "array":
-                return self._writer.array(found)
-        return self._writer.word(found.exact_type)
+            case "bytes" if schema.message:
+                return self._writer.message(schema.message)
+            case _ if schema.exact_type == "array":
+                return self._writer.array(schema)
+        return self._writer.word(schema.exact_type)
+
+
+def _sizes(shape: tuple[int | None, ...] | None) -> str:
+    """Return the entries of the CDDL array that holds the sizes of an array's dimensions."""
+    if shape is None:
+        return "* uint"
+    return ", ".join("uint" if size is None else str(size) for size in shape)
 
 
 def _elements(name: str) -> str:

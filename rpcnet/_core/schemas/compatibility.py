@@ -54,7 +54,7 @@ _PLAIN_DATA = (
     *(name for name, scalar in SCALARS.items() if scalar.parse is None),
     *("array", "literal", "list", "set", "tuple", "dict", "union"),
 )
-"""The types that have no Python class of their own, so that exchanging one for another changes no value's meaning."""
+"""The types whose values the reader does not parse. A value means the same, whichever of these types accepts it."""
 
 
 @attrs.frozen
@@ -100,23 +100,24 @@ def changes(client: Mapping[str, Any], server: Mapping[str, Any]) -> Changes:
 
 
 def _compare(client: Side, server: Side) -> Changes:
-    towards = _Comparison(client, server, client.method.full_name)
-    towards.parameters()
+    to_server = _Comparison(client, server, client.method.full_name)
+    to_server.parameters()
     sent = client.method.requests
     taken = server.method.requests
     if sent is not None and taken is not None:
-        towards.compare(f"the items of {client.method.requests_name!r}", sent, taken)
-    back = _Comparison(server, client, client.method.full_name)
-    back.compare("the result", server.method.result, client.method.result)
+        to_server.compare(f"the items of {client.method.requests_name!r}", sent, taken)
+    to_client = _Comparison(server, client, client.method.full_name)
+    to_client.compare("the result", server.method.result, client.method.result)
     for name, error in client.method.errors.items():
         if name in server.method.errors:
-            back.fields(f"error {name}", name, server.method.errors[name].fields, error.fields)
-    problems = towards.problems + back.problems
-    return Changes(problems, [] if problems else towards.warnings + back.warnings)
+            to_client.fields(f"error {name}", name, server.method.errors[name].fields, error.fields)
+    problems = to_server.problems + to_client.problems
+    return Changes(problems, [] if problems else to_server.warnings + to_client.warnings)
 
 
-def _is_plain_data(found: TypeSchema) -> bool:
-    return all(not one.tags and not one.message and one.exact_type in _PLAIN_DATA for one in flatten(found))
+def _is_plain_data(schema: TypeSchema) -> bool:
+    """Return whether a type and all its parts are sent as they are, without any conversion."""
+    return all(not part.tags and not part.message and part.exact_type in _PLAIN_DATA for part in flatten(schema))
 
 
 def _types_of(written: FieldSchema, read: FieldSchema) -> tuple[TypeSchema, TypeSchema]:
@@ -130,16 +131,19 @@ def _types_of(written: FieldSchema, read: FieldSchema) -> tuple[TypeSchema, Type
     return written.type, read.type
 
 
-def _is_single(found: TypeSchema) -> bool:
-    return found.type == "tuple" and len(found.items) <= 1
+def _has_at_most_one_item(schema: TypeSchema) -> bool:
+    return schema.type == "tuple" and len(schema.items) <= 1
 
 
 def _is_array_compatible(written: TypeSchema, read: TypeSchema) -> bool:
-    has_elements = not read.elements or (written.elements and frozenset(read.elements).issuperset(written.elements))
+    """Return whether the reader accepts each dtype and each shape that the writer's array may have."""
+    # Empty `elements` stand for any dtype, a shape of None for any shape, and a size of None for any size.
+    accepts_dtypes = not read.elements or (bool(written.elements) and set(written.elements) <= set(read.elements))
     if read.shape is None or written.shape is None:
-        return bool(has_elements) and read.shape is None
+        return accepts_dtypes and read.shape is None
     sizes = zip(written.shape, read.shape, strict=False)
-    return bool(has_elements) and len(written.shape) == len(read.shape) and all(to in (None, at) for at, to in sizes)
+    accepts_sizes = all(read_size in (None, written_size) for written_size, read_size in sizes)
+    return accepts_dtypes and len(written.shape) == len(read.shape) and accepts_sizes
 
 
 class _Comparison:
@@ -195,8 +199,11 @@ class _Comparison:
         """Compare the writer's type with the reader's type at one place."""
         if len(self.problems) >= MAX_PROBLEMS:
             return
-        if (read.type == "any" and not _is_plain_data(written)) or bool(written.tags) is not bool(read.tags):
-            self._retyped(path, written, read)
+        # Even if the reader accepts the data, it gets other values in these two cases: text for a date, for example.
+        stays_unconverted = read.type == "any" and not _is_plain_data(written)
+        only_one_has_names = bool(written.tags) is not bool(read.tags)
+        if stays_unconverted or only_one_has_names:
+            self._warn_of_types(path, written, read)
         if read.type != "any":
             for alternative in alternatives(written):
                 self._alternative(path, alternative, read)
@@ -209,10 +216,10 @@ class _Comparison:
             return
         # Find the member of the reader's type that would get such a value: the first with the same kind of CBOR item.
         (kind,) = self._writer.kinds(written)
-        readers = self._reader.readers(read, kind)
-        if read.tags and kind == "list":
-            readers = [one for one in readers if tag_of(one) == tag_of(written)]
-        if not readers or not self._one(path, written, readers[0]):
+        members = self._reader.readers(read, kind)
+        if read.tags and kind == "list":  # Each member is a list [name, value], so the name selects one.
+            members = [member for member in members if tag_of(member) == tag_of(written)]
+        if not members or not self._same_kind(path, written, members[0]):
             unknown = self._unknown_members(written, read) if self._writer.is_flag(written) else ""
             self._add_problem(f"{path}: {self._sides(written, read)}{unknown}")
 
@@ -232,8 +239,13 @@ class _Comparison:
         unknown = [f"{name} = {value!r}" for name, value in members if not self._reader.takes(read, value)]
         return f", which does not have {', '.join(unknown)[:_MAX_SHOWN]}" if unknown else ""
 
-    def _one(self, path: str, written: TypeSchema, read: TypeSchema) -> bool:
-        """Compare two types of the same kind, neither of them a union; return False if the types themselves differ."""
+    def _same_kind(self, path: str, written: TypeSchema, read: TypeSchema) -> bool:
+        """Compare two types that are sent as the same kind of CBOR item. Neither is a union.
+
+        Returns:
+            False if the two types do not match, which the caller reports. Differences between their parts, such as the
+            fields of two classes, are reported here, and do not make the result False.
+        """
         kind = KINDS.get(read.exact_type)
         if kind == "list":
             return self._lists(path, written, read)
@@ -258,7 +270,8 @@ class _Comparison:
     def _is_flag_compatible(self, written: TypeSchema, read: TypeSchema) -> bool:
         """Return whether the reader's flag defines every bit that the writer's flag may have."""
         flag = self._writer.named(written)
-        return not flag.open and not mask_of(flag) & ~mask_of(self._reader.named(read))
+        unknown_bits = mask_of(flag) & ~mask_of(self._reader.named(read))
+        return not flag.open and not unknown_bits
 
     def _meaning(self, path: str, written: TypeSchema, read: TypeSchema) -> None:
         """Warn if a scalar means something else to the reader. The reader is known to accept its encoding."""
@@ -267,7 +280,7 @@ class _Comparison:
             return
         is_same_type = written.exact_type == read.exact_type and written.message == read.message
         if not is_same_type and not (_is_plain_data(written) and _is_plain_data(read)):
-            self._retyped(path, written, read)
+            self._warn_of_types(path, written, read)
 
     def _members(self, path: str, written: TypeSchema, read: TypeSchema) -> None:
         """Compare the members of two enums by their names."""
@@ -291,16 +304,18 @@ class _Comparison:
         if written.type == "tuple" and read.type == "tuple":
             if len(written.items) != len(read.items):
                 return False
-            tag = tag_of(read)
-            for number, (one, other) in enumerate(zip(written.items, read.items, strict=True), 1):
+            tag = tag_of(read)  # The tuple may stand for the [name, value] of a member of a union.
+            for number, (written_item, read_item) in enumerate(zip(written.items, read.items, strict=True), 1):
                 step = f"as {tag}" if tag is not None and number == 2 else f"element {number}"
-                self.compare(f"{path}, {step}", one, other)
+                self.compare(f"{path}, {step}", written_item, read_item)
             return True
-        if read.type == "tuple" or (read.type == "set" and written.type != "set" and not _is_single(written)):
+        # A list or a set may have the wrong length for a tuple. A list or a tuple may repeat an element of a set.
+        may_repeat = written.type != "set" and not _has_at_most_one_item(written)
+        if read.type == "tuple" or (read.type == "set" and may_repeat):
             return False
-        for number, one in enumerate(written.items, 1):
+        for number, written_item in enumerate(written.items, 1):
             step = f"element {number}" if written.type == "tuple" else "each element"
-            self.compare(f"{path}, {step}", one, read.items[0])
+            self.compare(f"{path}, {step}", written_item, read.items[0])
         return True
 
     def _maps(self, path: str, written: TypeSchema, read: TypeSchema) -> bool:
@@ -312,17 +327,17 @@ class _Comparison:
                 self._classes(path, written, read)
             return True
         if read.type == "dict":
-            names, values = read.items
+            key_type, value_type = read.items
             if written.type == "dict":
-                self.compare(f"{path}, each key", written.items[0], names)
-                self.compare(f"{path}, each value", written.items[1], values)
+                self.compare(f"{path}, each key", written.items[0], key_type)
+                self.compare(f"{path}, each value", written.items[1], value_type)
                 return True
             # The writer has a class, and the reader a dict.
             fields = self._writer.named(written).fields
             for field in fields:
-                self.compare(f"{path}, field {written.name}.{field.name}", field.type, values)
-            self._retyped(path, written, read)
-            return all(self._reader.takes(names, field.name) for field in fields)
+                self.compare(f"{path}, field {written.name}.{field.name}", field.type, value_type)
+            self._warn_of_types(path, written, read)
+            return all(self._reader.takes(key_type, field.name) for field in fields)
         return self._dict_as_class(path, written, read)
 
     def _classes(self, path: str, written: TypeSchema, read: TypeSchema) -> None:
@@ -342,9 +357,7 @@ class _Comparison:
         The dict may lack any field, and may have any field whose name is one of its valid keys.
         """
         fields = self._reader.named(read).fields
-        if any(field.required for field in fields) or (
-            not self._reads_keys and self._writer.has_other_keys(written, self._classes_with_keys)
-        ):
+        if any(field.required for field in fields) or self._has_unreadable_keys(written):
             return False
         loss = "" if self._reader.named(read).extra else ", and ignores keys that are not its fields"
         self._warn(f"{path}: {self._sides(written, read)}{loss}")
@@ -352,6 +365,10 @@ class _Comparison:
             if self._writer.takes(written.items[0], field.name):
                 self.compare(f"{path}, field {read.name}.{field.name}", written.items[1], field.type)
         return True
+
+    def _has_unreadable_keys(self, written: TypeSchema) -> bool:
+        """Return whether a value may contain a map whose keys the reader refuses, even in data that it ignores."""
+        return not self._reads_keys and self._writer.has_other_keys(written, self._classes_with_keys)
 
     def fields(
         self,
@@ -379,9 +396,10 @@ class _Comparison:
                 self._add_problem(
                     f"{step} is required by the {self._reader.who}, the {self._writer.who} does not know it"
                 )
-        for left, unknown in sent.items():
-            step = f"{path}, field {name}.{left} is not known to the {self._reader.who}"
-            if not self._reads_keys and self._writer.has_other_keys(unknown.type, self._classes_with_keys):
+        # What is left in `sent` are the fields that only the writer has.
+        for field_name, unknown in sent.items():
+            step = f"{path}, field {name}.{field_name} is not known to the {self._reader.who}"
+            if self._has_unreadable_keys(unknown.type):
                 self._add_problem(f"{step}, which reads no dict with such keys")
             else:
                 self._warn(f"{step}, which {'keeps it as an extra field' if keeps_others else 'ignores its value'}")
@@ -389,15 +407,18 @@ class _Comparison:
     def _defaults(self, path: str, written: FieldSchema, read: FieldSchema) -> None:
         """Compare the defaults of a value that the writer may leave out."""
         if not read.required and repr(written.default) != repr(read.default):
-            ours, theirs = ("unknown" if one.default is ABSENT else f"{one.default!r:.60}" for one in (written, read))
-            sides = f"{ours} at the {self._writer.who} and {theirs} at the {self._reader.who}"
+            at_writer = _shown_default(written)
+            at_reader = _shown_default(read)
+            sides = f"{at_writer} at the {self._writer.who} and {at_reader} at the {self._reader.who}"
             self._warn(f"{path}: its default is {sides}, whose default applies")
 
-    def _retyped(self, path: str, written: TypeSchema, read: TypeSchema) -> None:
+    def _warn_of_types(self, path: str, written: TypeSchema, read: TypeSchema) -> None:
         self._warn(f"{path}: {self._sides(written, read)}")
 
     def _sides(self, written: TypeSchema, read: TypeSchema) -> str:
-        sent, taken = (show(one, as_sent=True)[:_MAX_SHOWN] for one in (written, read))
+        """Return a text such as ``the client sends int, the server reads str``."""
+        sent = show(written, as_sent=True)[:_MAX_SHOWN]
+        taken = show(read, as_sent=True)[:_MAX_SHOWN]
         return f"the {self._writer.who} sends {sent}, the {self._reader.who} reads {taken}"
 
     def _add_problem(self, problem: str) -> None:
@@ -408,3 +429,7 @@ class _Comparison:
         text = f"{self._name}: {change}"[:_MAX_WARNING]
         if len(self.warnings) < MAX_PROBLEMS and text not in self.warnings:
             self.warnings.append(text)
+
+
+def _shown_default(field: FieldSchema) -> str:
+    return "unknown" if field.default is ABSENT else f"{field.default!r:.60}"

@@ -103,31 +103,31 @@ class _Canonicalizer:
         default = [] if field.default is ABSENT else [repr(field.default)]
         return [field.name, field.required, self._type(field.type), *default]
 
-    def _type(self, found: TypeSchema) -> Any:
-        match found.type:
+    def _type(self, schema: TypeSchema) -> Any:
+        match schema.type:
             case "class":
-                if found.name in self._numbers:
-                    return ["class", self._numbers[found.name]]
-                self._numbers[found.name] = len(self._numbers)
-                named = self._side.named(found)
+                if schema.name in self._numbers:
+                    return ["class", self._numbers[schema.name]]
+                self._numbers[schema.name] = len(self._numbers)
+                named = self._side.named(schema)
                 return ["class", self._fields(named.fields), *([self._type(named.extra)] if named.extra else [])]
             case "enum":
-                named = self._side.named(found)
+                named = self._side.named(schema)
                 return [named.kind, named.values, named.open]
             case "literal":
-                values = self._side.finite(found) or ()
+                values = self._side.finite(schema) or ()
                 return ["one of", sorted({f"{VALUE_KINDS[type(value)]} {value!r}" for value in values})]
-            case "union" if found.tags:
-                members = sorted(zip(found.tags, found.items, strict=True), key=lambda pair: pair[0])
+            case "union" if schema.tags:  # The order of the members does not matter, so they are sorted.
+                members = sorted(zip(schema.tags, schema.items, strict=True), key=lambda pair: pair[0])
                 return ["named", [[tag, self._type(member)] for tag, member in members]]
             case "union":
-                members_by_kind = sorted(found.items, key=lambda member: sorted(self._side.kinds(member)))
+                members_by_kind = sorted(schema.items, key=lambda member: sorted(self._side.kinds(member)))
                 return ["union", list(map(self._type, members_by_kind))]
-            case "str" if found.exact_type == "array":
-                return ["array", sorted(found.elements), found.shape]
-            case "bytes" if found.message:
-                return ["message", found.message]
-        return [found.exact_type, *map(self._type, found.items)]
+            case "str" if schema.exact_type == "array":
+                return ["array", sorted(schema.elements), schema.shape]
+            case "bytes" if schema.message:
+                return ["message", schema.message]
+        return [schema.exact_type, *map(self._type, schema.items)]
 
 
 @attrs.define(eq=False)

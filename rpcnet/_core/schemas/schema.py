@@ -118,7 +118,8 @@ class TypeSchema:
         """Reject incomplete or contradictory descriptions."""
         if self.type not in _TYPES:
             raise ValueError(f"no type is called {self.type!r:.60}")
-        if len(self.items) != _PARTS.get(self.type, len(self.items) if self.type in ("tuple", "union") else 0):
+        allowed_items = len(self.items) if self.type in ("tuple", "union") else _PARTS.get(self.type, 0)
+        if len(self.items) != allowed_items:
             raise ValueError(f"{self.type} with {len(self.items)} items")
         if self.tags and len(self.tags) != len(self.items):
             raise ValueError(f"{len(self.items)} items with {len(self.tags)} tags")
@@ -259,16 +260,16 @@ def read_description(description: Mapping[str, Any]) -> MethodSchema:
         ValueError: it is not a valid description; the message names the place.
     """
     try:
-        read = _description_conversion().unpack(dict(description), None)
+        method = _description_conversion().unpack(dict(description), None)
     except RecursionError as error:
         raise ValueError(f"not the description of a method: {error}") from None
     except Mismatch as mismatch:
         place = mismatch.path[:_MAX_PLACE] or "it"
         raise ValueError(f"not the description of a method: {place}: {mismatch.problem[:_MAX_PLACE]}") from None
-    for name, named in read.definitions.items():
-        read.definitions[name] = attrs.evolve(named, fields=tuple(map(_with_full_type, named.fields)))
-    _check_names(read)
-    return read  # type: ignore[no-any-return]
+    for name, named in method.definitions.items():
+        method.definitions[name] = attrs.evolve(named, fields=tuple(map(_with_full_type, named.fields)))
+    _check_names(method)
+    return method  # type: ignore[no-any-return]
 
 
 def _with_full_type(field: FieldSchema) -> FieldSchema:
@@ -278,10 +279,11 @@ def _with_full_type(field: FieldSchema) -> FieldSchema:
     return attrs.evolve(field, type=field.full_type, older_type=field.type, full_type=None)
 
 
-def _check_names(read: MethodSchema) -> None:
-    for inner in every_type(read):
+def _check_names(method: MethodSchema) -> None:
+    """Check that each class and enum that a type names is defined as such, and that the literals are valid."""
+    for inner in every_type(method):
         if inner.type in ("class", "enum"):
-            named = read.definitions.get(inner.name)
+            named = method.definitions.get(inner.name)
             if named is None or (named.kind == "class") is not (inner.type == "class"):
                 raise ValueError(f"not the description of a method: no {inner.type} is called {inner.name!r:.60}")
         for value in inner.values:
@@ -410,7 +412,7 @@ class _Describer:
         members = map(describe, described.arguments) if described.form is Form.UNION else ()
         if any(part in above for part in (described, *members)):
             return TypeSchema("any")
-        inner = functools.partial(self.read, above=(*above, described))
+        read_part = functools.partial(self.read, above=(*above, described))
         match described.form:
             case Form.ANY:
                 return TypeSchema("any")
@@ -424,38 +426,36 @@ class _Describer:
             case Form.ARRAY:
                 return _describe_array(described.arguments[0])
             case Form.CLASS | Form.CUSTOM if described.form is Form.CUSTOM or is_root_model(described.type):
-                return _with_details(inner(root_of(described)), described)
+                # Such a class is sent as another type, so it is described as that type.
+                return _with_details(read_part(root_of(described)), described)
             case Form.ENUM | Form.CLASS:
                 return TypeSchema(described.form.value, name=self._named(described))
             case Form.LITERAL:
                 return TypeSchema("literal", values=tuple(map(_literal, map(sent_literal, described.arguments))))
             case Form.UNION:
-                return _union(described, tuple(map(inner, described.arguments)))
+                return _union(described, tuple(map(read_part, described.arguments)))
             case form:
                 # What remains are the containers. A RUN is a tuple of any length, which is the same as a list.
                 word = "list" if form is Form.RUN else form.value
-                return TypeSchema(word, items=tuple(map(inner, described.arguments)))
+                return TypeSchema(word, items=tuple(map(read_part, described.arguments)))
 
     def _named(self, described: Annotation) -> str:
         """Return the name of a class or an enum, and add it and everything that it mentions to the definitions."""
         if described not in self._names:
-            taken = dict.fromkeys(self._names.values())
-            number = 1
-            self._names[described] = name = described.class_name
-            while self._names[described] in taken:
-                number += 1
-                self._names[described] = f"{name}_{number}"
+            self._names[described] = _unused_name(described.class_name, dict.fromkeys(self._names.values()))
         name = self._names[described]
         if name not in self._definitions:
             self._definitions[name] = NamedSchema("class")  # a placeholder, for a class that contains itself
-            outer = self._mentioned
+            # `_define` calls this method for the classes in the fields, and they add themselves to `_mentioned`.
+            mentioned_by_outer = self._mentioned
             self._mentioned = []
             if described not in self._defined:
                 self._defined[described] = self._define(described), self._mentioned.copy()
-            self._definitions[name], inside = self._defined[described]
-            for one in inside:
-                self._named(one)
-            self._mentioned = outer
+            # If another method has defined the class, this method still needs the classes that its fields mention.
+            self._definitions[name], mentioned = self._defined[described]
+            for inner in mentioned:
+                self._named(inner)
+            self._mentioned = mentioned_by_outer
         self._mentioned.append(described)
         return name
 
@@ -494,6 +494,16 @@ class _Describer:
             )
             for field in fields.values()
         )
+
+
+def _unused_name(wanted: str, taken: Mapping[str, None]) -> str:
+    """Return the first of the names ``Item``, ``Item_2``, ``Item_3`` and so on that is not taken."""
+    name = wanted
+    number = 1
+    while name in taken:
+        number += 1
+        name = f"{wanted}_{number}"
+    return name
 
 
 def _with_details(sent_as: TypeSchema, described: Annotation) -> TypeSchema:

@@ -43,54 +43,55 @@ class Side:
     """``client`` or ``server``, for messages."""
     method: MethodSchema
 
-    def named(self, found: TypeSchema) -> NamedSchema:
+    def named(self, schema: TypeSchema) -> NamedSchema:
         """Return the definition of a class or an enum."""
-        return self.method.definitions[found.name]
+        return self.method.definitions[schema.name]
 
-    def is_flag(self, found: TypeSchema) -> bool:
+    def is_flag(self, schema: TypeSchema) -> bool:
         """Return whether a type is an enum whose values can be combined."""
-        return found.type == "enum" and self.named(found).kind == "flag"
+        return schema.type == "enum" and self.named(schema).kind == "flag"
 
-    def finite(self, found: TypeSchema) -> tuple[Any, ...] | None:
+    def finite(self, schema: TypeSchema) -> tuple[Any, ...] | None:
         """Return all values of a type as they are sent; None if they cannot be listed."""
-        match found.type:
+        match schema.type:
             case "none":
                 return (None,)
             case "bool":
                 return (False, True)
             case "literal":
-                return tuple(map(literal_value, found.values))
-            case "enum" if not self.is_flag(found):
-                return tuple(self.named(found).values.values())
+                return tuple(map(literal_value, schema.values))
+            case "enum" if not self.is_flag(schema):
+                return tuple(self.named(schema).values.values())
         return None
 
-    def kinds(self, found: TypeSchema) -> list[str]:
+    def kinds(self, schema: TypeSchema) -> list[str]:
         """Return the kinds of CBOR items that represent values of a type."""
-        values = self.finite(found)
+        values = self.finite(schema)
         if values is not None:
             return [VALUE_KINDS[type(value)] for value in values]
-        return ["int" if self.is_flag(found) else KINDS[found.exact_type]]
+        return ["int" if self.is_flag(schema) else KINDS[schema.exact_type]]
 
-    def readers(self, found: TypeSchema, kind: str) -> list[TypeSchema]:
-        """Return the alternatives of a type that can read an item of this kind."""
-        options = alternatives(found)
-        chosen = [one for one in options if kind in self.kinds(one)]
+    def readers(self, schema: TypeSchema, kind: str) -> list[TypeSchema]:
+        """Return the members of a union, or else the type itself, if they can read a CBOR item of this kind."""
+        options = alternatives(schema)
+        chosen = [option for option in options if kind in self.kinds(option)]
         if not chosen and kind == "int":
-            return [one for one in options if one.type == "float"]
+            return [option for option in options if option.type == "float"]
         return chosen
 
-    def takes(self, found: TypeSchema, value: Any) -> bool:
+    def takes(self, schema: TypeSchema, value: Any) -> bool:
         """Return whether a type accepts a scalar value."""
-        readers = self.readers(found, VALUE_KINDS[type(value)])
-        return found.type == "any" or any(self._takes(one, value) for one in readers)
+        readers = self.readers(schema, VALUE_KINDS[type(value)])
+        return schema.type == "any" or any(self._takes(reader, value) for reader in readers)
 
-    def _takes(self, found: TypeSchema, value: Any) -> bool:
-        values = self.finite(found)
+    def _takes(self, schema: TypeSchema, value: Any) -> bool:
+        """Return whether a type that is no union accepts a value, which is known to be the right kind of CBOR item."""
+        values = self.finite(schema)
         if values is not None:
-            return any(type(value) is type(one) and value == one for one in values)
-        if self.is_flag(found):
-            return _flag_takes(self.named(found), value)
-        parse = SCALARS[found.exact_type].parse
+            return any(type(value) is type(allowed) and value == allowed for allowed in values)
+        if self.is_flag(schema):
+            return _flag_takes(self.named(schema), value)
+        parse = SCALARS[schema.exact_type].parse
         if parse is None:
             return True
         try:
@@ -99,9 +100,9 @@ class Side:
             return False
         return True
 
-    def has_messages(self, found: TypeSchema) -> bool:
+    def has_messages(self, schema: TypeSchema) -> bool:
         """Return whether values of a type may contain protobuf messages, directly or in nested classes."""
-        waiting = [found]
+        waiting = [schema]
         seen: dict[str, None] = {}
         while waiting:
             part = waiting.pop()
@@ -125,7 +126,7 @@ class Side:
             for schema in every_type(self.method)
         )
 
-    def has_other_keys(self, found: TypeSchema, classes: Mapping[str, None]) -> bool:
+    def has_other_keys(self, schema: TypeSchema, classes: Mapping[str, None]) -> bool:
         """Return whether values of a type may contain dicts with keys other than text and bytes.
 
         Args:
@@ -133,9 +134,9 @@ class Side:
             classes: the names of the classes that contain such dicts, from :meth:`classes_with_other_keys`.
         """
         return any(
-            (one.type == "class" and one.name in classes)
-            or (one.type == "dict" and not {"text", "bytes"}.issuperset(self.kinds(one.items[0])))
-            for one in flatten(found)
+            (part.type == "class" and part.name in classes)
+            or (part.type == "dict" and not {"text", "bytes"}.issuperset(self.kinds(part.items[0])))
+            for part in flatten(schema)
         )
 
     def classes_with_other_keys(self) -> Mapping[str, None]:
@@ -150,40 +151,41 @@ class Side:
                 for inner in flatten(field.type):
                     if inner.type == "class":
                         holders.setdefault(inner.name, []).append(name)
-        found: dict[str, None] = {}
+        # Then add every class that holds one of them.
+        names: dict[str, None] = {}
         while waiting:
             name = waiting.pop()
-            if name not in found:
-                found[name] = None
+            if name not in names:
+                names[name] = None
                 waiting += holders.get(name, ())
-        return found
+        return names
 
 
-def flatten(found: TypeSchema) -> Iterator[TypeSchema]:
+def flatten(schema: TypeSchema) -> Iterator[TypeSchema]:
     """Yield a type and all its component types, without the fields of classes."""
-    waiting = [found]
+    waiting = [schema]
     while waiting:
         part = waiting.pop()
         yield part
         waiting += part.items
 
 
-def alternatives(found: TypeSchema) -> Sequence[TypeSchema]:
-    """Return the possible wire formats of a type; union members that are sent with a name are pairs."""
-    if found.type != "union":
-        return (found,)
-    if not found.tags:
-        return found.items
+def alternatives(schema: TypeSchema) -> Sequence[TypeSchema]:
+    """Return the members of a union, or else the type itself. A member with a tag becomes a tuple of tag and value."""
+    if schema.type != "union":
+        return (schema,)
+    if not schema.tags:
+        return schema.items
     return [
         TypeSchema("tuple", items=(TypeSchema("literal", values=(tag,)), member)) if tag else member
-        for tag, member in zip(found.tags, found.items, strict=True)
+        for tag, member in zip(schema.tags, schema.items, strict=True)
     ]
 
 
-def tag_of(found: TypeSchema) -> str | None:
-    """Return the name in a pair of name and value; None if the type is not such a pair."""
-    if found.type == "tuple" and len(found.items) == 2 and len(found.items[0].values) == 1:
-        tag = found.items[0].values[0]
+def tag_of(schema: TypeSchema) -> str | None:
+    """Return the tag in a tuple of tag and value, as :func:`alternatives` creates them; None for any other type."""
+    if schema.type == "tuple" and len(schema.items) == 2 and len(schema.items[0].values) == 1:
+        tag = schema.items[0].values[0]
         return tag if isinstance(tag, str) else None
     return None
 
@@ -200,31 +202,31 @@ def _flag_takes(flag: NamedSchema, value: int) -> bool:
     return flag.open or not has_unknown_bits(value, mask_of(flag))
 
 
-def show(found: TypeSchema, *, as_sent: bool = False) -> str:
+def show(schema: TypeSchema, *, as_sent: bool = False) -> str:
     """Return a type as a Python annotation; with ``as_sent``, also say which values are sent with their names."""
-    items = [show(item, as_sent=as_sent) for item in found.items]
-    match found.exact_type:
+    items = [show(item, as_sent=as_sent) for item in schema.items]
+    match schema.exact_type:
         case "union":
-            return " | ".join(items) + (", each with its name" if as_sent and found.tags else "")
-        case "tuple" if as_sent and tag_of(found) is not None:
+            return " | ".join(items) + (", each with its name" if as_sent and schema.tags else "")
+        case "tuple" if as_sent and tag_of(schema) is not None:
             return f"{items[1]} with its name"
         case "tuple" if not items:
             return "tuple" if as_sent else "tuple[()]"
         case "literal":
-            return f"Literal[{', '.join(repr(literal_value(value)) for value in found.values)}]"
+            return f"Literal[{', '.join(repr(literal_value(value)) for value in schema.values)}]"
         case "class" | "enum":
-            return found.name
+            return schema.name
         case "array":
-            return _show_array(found)
-        case "bytes" if found.message:
-            return found.message
+            return _show_array(schema)
+        case "bytes" if schema.message:
+            return schema.message
         case word if word in SCALARS:
             return SCALARS[word].python_name
-    return f"{found.type}[{', '.join(items)}]"
+    return f"{schema.type}[{', '.join(items)}]"
 
 
-def _show_array(found: TypeSchema) -> str:
-    details = [" | ".join(found.elements)] if found.elements else []
-    if found.shape is not None:
-        details.append(show_shape(found.shape))
+def _show_array(schema: TypeSchema) -> str:
+    details = [" | ".join(schema.elements)] if schema.elements else []
+    if schema.shape is not None:
+        details.append(show_shape(schema.shape))
     return f"array[{', '.join(details)}]" if details else "array"
