@@ -3,9 +3,12 @@
 The client and the server each have one :class:`CallStream` for a streaming call, and so do a node and its worker
 process. The values are bytes here; ``stream_values.py`` encodes and decodes them for the application.
 
-Two limits make a fast sender wait. *Credit* is the number of bytes that the receiver allows on this one stream, and the
-*window* is how much credit the receiver has outstanding at most. The *watermark* limits the unacknowledged bytes of the
-whole connection; above it, the senders of all streams take turns (``send_queue.py``).
+Two limits make a fast sender wait:
+
+* *Credit* is the number of bytes that the receiver still allows on this one stream. Sending a value spends credit, and
+  the receiver grants new credit as its application reads. The *window* is the most credit that may be outstanding.
+* The *watermark* limits the unacknowledged bytes of the whole connection. Above it, the senders of all streams take
+  turns (``send_queue.py``).
 
 The rules of this file:
 
@@ -55,7 +58,7 @@ class StreamOwner(Protocol):
     message_limit: int
     """The largest body that both sides accept."""
     growth: GrowthBudget
-    """Limits the growth of the connection's windows."""
+    """Limits by how much the windows of all streams of the connection may grow in total."""
     next_flush: float
     """The earliest time at which one of its streams calls :meth:`flush` again."""
 
@@ -100,7 +103,7 @@ class CallStream:
     """
 
     lane: ClassVar[int] = -1
-    """Always -1: the call has its own stream, not a shared *lane*. ``PendingCall`` has the same attribute."""
+    """Always -1, as in ``PendingCall``: the call has its own stream, not a *lane* (a stream that small calls share)."""
 
     __slots__ = (
         "_accepted",
@@ -138,9 +141,9 @@ class CallStream:
         self._receiver: Task | None = None
         self._watcher: Callable[[], object] | None = None
         self._sender: Task | None = None
-        self._accepted = False
-        self._ended = False
-        self._has_received = False
+        self._accepted = False  # Whether the server has accepted the call.
+        self._ended = False  # Whether the other end has finished sending.
+        self._has_received = False  # Whether any value has arrived.
         self.may_send: bool = True
         """Whether values can still be sent; otherwise they are dropped."""
         self.requests_failed: bool = False
@@ -318,6 +321,7 @@ class CallStream:
         self._watcher = None
 
     async def _wait(self) -> None:
+        """Sleep until ``_wake_receiver`` reports a change: new values, their end, or the acceptance of the call."""
         if self._receiver is not None or self._watcher is not None:
             raise trio.BusyResourceError(_IS_BEING_READ)
         self._receiver = current_task()

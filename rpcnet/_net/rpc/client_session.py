@@ -1,28 +1,31 @@
 """The calling side of a connection: sends calls and waits for their answers.
 
 A :class:`ClientSession` takes encoded requests and returns encoded results; ``dialling.py`` creates and shares the
-sessions. A *lane* is a long-lived QUIC stream that carries many small calls. A *waiter* is the object that gets the
-answer to a call: a :class:`PendingCall` for a unary call, or a :class:`CallStream` for a streaming call.
+sessions. The connection is *open* when each side has sent HELLO, the frame that lists its methods and limits.
+
+An ordinary, small call travels on a *lane*, a long-lived QUIC stream that many calls share::
+
+    call         creates a *waiter*, the object that will get the answer, and sleeps on it
+    send_call    gives the call an id, and writes it as one frame on a lane
+    on_lane      gets the RESULT frame with that id, and wakes the waiter
+
+The waiter is a :class:`PendingCall` for a unary call, or a :class:`CallStream` for a streaming call. Written frames
+collect until the *pump*, which does the I/O of the UDP port (``pump.py``), *flushes* them to the network.
 
 A method with *slots* limits its concurrent calls. Further calls wait at the client, which reports them with a DEMAND
-frame; the server answers with OFFER when it has room. ``_core/scheduling/backlog.py`` makes these decisions.
+frame; the server answers with OFFER when it has room. ``_core/scheduling/backlog.py`` makes these decisions. A
+*tentative* call is uploaded before its slot is free, and may start only after this side has sent CONFIRM.
 
 The rules of this file:
 
-* A small call is one frame on a lane. Each flush uses the next lane. A large or streaming call has its own stream.
-* Long arguments that repeat in unary calls cross the connection only once; see ``shared_arguments.py``.
+* The calls of one flush share a lane, and the next flush uses the next lane. A large or streaming call has its own
+  stream.
+* Long arguments that repeat in unary calls (*parts*) cross the connection only once; see ``shared_arguments.py``.
 * An answer goes directly to its waiter, without a Trio event or channel for each call.
 * A caller that stops waiting tells the server, with CANCEL on a lane or with a reset of the call's own stream.
 * When the connection ends, every caller gets ``Unavailable``. Its ``never_ran``, which makes a retry safe, is True only
-  for calls that were not sent, and for *tentative* calls that were not confirmed. A tentative call is uploaded before
-  the server has a free slot for it, and may start only after this side has sent CONFIRM.
-
-While calls wait, :class:`LivenessCheck` detects a server that no longer answers:
-
-* Only a QUIC acknowledgement counts as an answer. Data does not: if a path is broken in one direction, results may
-  still arrive while nothing reaches the server.
-* The server's host may report that the server's port is closed. Such reports can be forged, and a server may be
-  restarting, so the reports count only if they continue for a while without any acknowledgement.
+  for calls that were not sent, and for tentative calls that were not confirmed.
+* While calls wait, :class:`LivenessCheck` detects a server that no longer answers.
 """
 
 from __future__ import annotations
@@ -100,7 +103,7 @@ _MIN_SPLIT_CALLS = 8
 """The fewest results in a burst after which the next calls are sent in two halves; see ``on_lane``."""
 _MAX_UPLOADS = 2
 """How often a call uploads its shared parts, if the server keeps missing one, before it sends the whole request."""
-_OWN_KINDS = (StreamKind.CALL, StreamKind.STATE)
+_OWN_KINDS = (StreamKind.CALL, StreamKind.STATE)  # The kinds of streams that belong to a single request.
 _ABOUT_SLOTS = (FrameKind.OFFER, FrameKind.CONFIRM)
 UDP_HINT = (
     "(rpcnet needs UDP: without --bind a node only listens on loopback, and a firewall may block it; "
@@ -218,7 +221,7 @@ class ClientSession(Session):
 
     @property
     def is_dormant(self) -> bool:
-        """Whether the connection was silent for so long that it must be checked before new calls."""
+        """Whether the connection may soon reach its idle timeout, so that it must be checked before a new call."""
         return self.was_open and not self.is_open and self._closed is None
 
     async def wait_open(self) -> None:
@@ -350,8 +353,8 @@ class ClientSession(Session):
         if more_may_follow:
             self.write(lane, frame)
         elif self._link is None or not pump.send_at_once(self._link, lane, frame):
-            # Other output is waiting. Flush it now, with this call. The cork keeps `write` from waking the pump's
-            # flusher task, which would be slower.
+            # Other output is waiting. Flush it now, with this call. `cork` marks the pump as busy, so that `write` does
+            # not wake the pump's flusher task, which would be slower. `finish` flushes.
             pump.cork()
             self.write(lane, frame)
             pump.finish()
@@ -372,6 +375,7 @@ class ClientSession(Session):
             estimator.sent(self.peer_hello.node_id, now)
 
     def _end_measuring(self, *, has_result: bool) -> None:
+        """Tell the load estimator how long the measured call took, or that it ended without a result."""
         self._measured = None
         if self.load_estimator is None or self.peer_hello is None:
             return
@@ -400,7 +404,10 @@ class ClientSession(Session):
             self._request_bytes.release(size)
 
     async def _call_with_parts(self, call: LargeCall, layout: Layout) -> bytes:
-        """Make a call that refers to its repeating parts instead of containing them; failing that, send it whole."""
+        """Make a call that refers to its repeating parts instead of containing them; failing that, send it whole.
+
+        ``layout`` says where the parts are in the request.
+        """
         server = self.peer_hello
         size = len(call.body)
         if server is None or not server.keeps_parts:
@@ -413,6 +420,7 @@ class ClientSession(Session):
             self._sent_parts = SentParts(self._pump, server, self._send_keep)
         parts = self._sent_parts
         with parts.using(layout) as chosen:
+            # Upload the parts, and then make the call. If the server has dropped a part meanwhile, upload it again.
             for _ in range(_MAX_UPLOADS if chosen else 0):
                 await self._upload(parts, chosen, even_draining=call.even_draining)
                 # A hole is the offset, the size and the upload number of a part that is left out of the request.
@@ -537,7 +545,7 @@ class ClientSession(Session):
             self.link.stop(stream_id, STREAM_CANCELLED)
 
     async def exchange_state(self, payload: bytes) -> bytes:
-        """Send membership's full state and return the peer's. A checkpoint; cancelling abandons the exchange.
+        """Send this node's list of members and return the peer's. A checkpoint; cancelling abandons the exchange.
 
         Raises:
             Unavailable: the connection was lost.
@@ -592,6 +600,7 @@ class ClientSession(Session):
             self._cancel_stream(waiter.stream_id)
 
     def _check_open(self, *, even_draining: bool = False) -> None:
+        """Raise an error if no call may be sent: the connection has ended, or the server drains (shuts down)."""
         if self._closed is not None:
             raise self._why_closed(never_ran=True)
         if self.is_draining and not even_draining:
@@ -688,7 +697,8 @@ class ClientSession(Session):
         calls_before = len(calls)
         load = 0
         noted_code = 0
-        # In a RESULT, `a` is the server's number of calls in progress, and `b` is the digest of its application code.
+        # `a` and `b` are the two numbers in a frame's header. In a RESULT, `a` is the server's number of calls in
+        # progress, and `b` is the digest of its application code.
         for kind, call_id, a, b, body in frames:
             if kind != RESULT:
                 self._on_other_than_result(stream, Frame(kind, call_id, a, b, body))
@@ -720,6 +730,7 @@ class ClientSession(Session):
             self.load_estimator.reported(self.peer_hello.node_id, calls_of_others, self.heard_at)
 
     def _on_other_than_result(self, stream: InboundStream, frame: Frame) -> None:
+        """Handle an ERROR frame or a frame about slots, and refuse any other frame."""
         if frame.kind == FrameKind.ERROR:
             self._on_error(stream, frame)
         # In the frames about slots, `a` is the number of the method.
@@ -765,6 +776,7 @@ class ClientSession(Session):
             super().expire_streams(timeout)
 
     def count_partial(self, stream: InboundStream, size: int) -> None:
+        """Also limit the memory that the incomplete answers of all streams take together."""
         self._incomplete.change(stream.counted, size)
         super().count_partial(stream, size)
 
@@ -836,6 +848,7 @@ class ClientSession(Session):
         """Keep waiting: a server that has answered wants no more requests."""
 
     def _fail_call(self, stream_id: int, stream: InboundStream, message: str) -> None:
+        """Fail the call of a stream if the call still waits, and reset this side's half of the stream."""
         waiter = None if stream.call_id is None else self._calls.end(stream.call_id)
         if waiter is not None:
             waiter.fail(Unavailable(message))
@@ -911,6 +924,9 @@ def error_of_end(
 class LivenessCheck:
     """Detects that the server of one connection has stopped acknowledging packets.
 
+    Only a QUIC acknowledgement counts as an answer. Data does not: if a path is broken in one direction, results may
+    still arrive while nothing reaches the server.
+
     The round-trip time or the session's ``progress`` changes with each acknowledgement, even that of a ping. So if the
     pair ``(rtt, progress)`` is the same as before, the server has acknowledged nothing in between.
     """
@@ -939,7 +955,11 @@ class LivenessCheck:
         return self._silent_ticks
 
     def is_refused(self, session: ClientSession, now: float) -> bool:
-        """Record a report that the server's port is closed. Return whether the reports are credible by now."""
+        """Record an ICMP report that the server's port is closed. Return whether the reports are credible by now.
+
+        Such reports can be forged, and a server may be restarting. So the reports count only if they continue for
+        ``REFUSED_FOR`` seconds without any acknowledgement.
+        """
         if not session.calls_in_flight:
             self._refused = None
             return False

@@ -29,6 +29,7 @@ from rpcnet._util.threads import run_without_cycles
 T = TypeVar("T")
 
 _LONG_BYTES = 8 << 20
+"""A message above this size is *long*: it is decoded by a separate thread, without full garbage collections."""
 _NEVER = 1 << 30
 """A threshold for the oldest generation of the garbage collector that is never reached."""
 _limiters: trio.lowlevel.RunVar[dict[str, trio.CapacityLimiter]] = trio.lowlevel.RunVar("rpcnet codec threads")
@@ -81,7 +82,7 @@ def _without_full_collections(decode: Callable[[bytes], T], body: bytes) -> T:
         return decode(body)
     finally:
         young, middle, current = gc.get_threshold()
-        if current == _NEVER:  # unless the application has set its own meanwhile
+        if current == _NEVER:  # Restore the threshold, unless the application has set another one meanwhile.
             _forget_missed_collections()
             gc.set_threshold(young, middle, old)
 

@@ -1,8 +1,8 @@
-"""Opens, shares and drops the connections on which one port makes calls.
+"""Opens, shares and drops the connections on which one UDP port makes calls.
 
-Each ``Endpoint`` has one :class:`Dialler`. Callers ask it for the connection to a *key*: an address, and the name that
-the peer must prove in its certificate (or None for any member of the cluster). A *session* is the object that makes the
-calls on one connection.
+The ``Endpoint`` of a node, server or client has one :class:`Dialler`. Callers ask it for the connection to a *key*: an
+address, and the name that the peer must prove in its certificate (or None for any member of the cluster). A *session*
+is the object that makes the calls on one connection. The *pump* reads the port and sends its output.
 
 To *dial* is to open a connection. A dial begins with a QUIC handshake, and the connection is *open* when both sides
 have sent their first frame, HELLO. *Early* calls are sent before that; see ``early.py``. A server *drains* while it
@@ -25,17 +25,9 @@ The rules for dials that fail:
 
 * After a failed dial, the address has a *pause* (backoff) in which it is not dialled; see
   ``_core/balancing/redialling.py``. Calls to the address wait meanwhile, for ``connect_timeout`` seconds in all.
-* A server that has reached its limit of connections is not dialled again for the same call. But a server that is only
-  *busy*, with too many handshakes in progress, is always dialled again, because that condition passes soon.
-* If the wrong process answers at the address of a cluster member, the error is ``Unavailable``, because the member is
-  gone. The error is ``Unauthenticated`` if the user has named the server, or if the server refuses this side.
-* After each failed dial to a host name, the next dial tries the next of its IP addresses. The time of DNS lookups does
-  not count towards ``connect_timeout``, because a resolver with one dead name server needs about as long by itself.
-
-There are two remedies for dials that get no answer at all:
-
-* The dial starts additional, *spare* handshakes; see "spare handshakes" below.
-* A client moves to a new port number; see ``_is_port_stale``.
+* After each failed dial to a host name, the next dial tries the next of its IP addresses.
+* A dial that gets no answer at all starts additional, *spare* handshakes; see "spare handshakes" below. A client may
+  also move to a new port number; see ``_is_port_stale``.
 """
 
 from __future__ import annotations
@@ -73,6 +65,7 @@ from .shared_links import SharedLinks
 from .two_way import ReverseClientSession
 
 STARTING = "it is starting, and takes calls when its services have started"
+"""The end of the error message for a server that has answered a dial only with a notice that it is starting."""
 
 SPARE_INTERVAL = 5.0
 """Seconds between two handshakes of one dial. A handshake sends its first packet five times in three seconds."""
@@ -169,7 +162,7 @@ class DialledSession(EarlyClientSession):
         """When the handshake began, in Trio time."""
         self.has_failed = False
         """Whether this side has given the handshake up, so that its end must not be recorded as a failed dial."""
-        self._has_expired = False
+        self._has_expired = False  # Whether `connect_timeout` has passed before the connection opened.
         self.is_abandoned = False
         """Whether the handshake was given up without a failure: the port's address changed, or a spare replaced it."""
         self.first: DialledSession | None = None
@@ -207,7 +200,8 @@ class DialledSession(EarlyClientSession):
         """Return the error for a call on this connection, which has ended, with the details of the dial."""
         reason = self._closed
         if self.is_to_member and reason is not None and reason.kind is CloseKind.UNAUTHENTICATED and not reason.by_peer:
-            # This side has rejected the process at a member's address, so the member itself is gone.
+            # This side has rejected the process at a member's address, so the member itself is gone: `Unavailable`.
+            # The error stays `Unauthenticated` if the user has named the server, or if the server refuses this side.
             address, name = self.key
             return Unavailable(f"what answers at {address} is not {name}: {reason.message}", never_ran=True)
         if self._has_expired:
@@ -354,7 +348,7 @@ class Dialler:
         if session is not None and session.is_open:
             return session
         now = trio.current_time()
-        # A dormant connection may be about to idle out, so check how much time it has left; see `_review`.
+        # A *dormant* connection has been silent for so long that it may soon time out. Check how much time it has left.
         if session is not None and session.is_dormant and self._review(session, now):
             return session
         if session is not None and (session.is_dormant or session.is_closed):
@@ -465,12 +459,15 @@ class Dialler:
             raise Unavailable(f"the {self._owner} has stopped", never_ran=True)
         timeout = self._config.connect_timeout
         next_pause = pause
-        # The clock of the inner timeout stops during DNS lookups, so the outer timeout limits the total time.
+        # DNS lookups do not count towards `connect_timeout`, because a resolver with one dead name server needs about
+        # as long by itself. So the inner timeout stops during lookups, and the outer timeout limits the total time.
         with trio.move_on_after(timeout + LOOKUP_TIMEOUT), trio.move_on_after(timeout) as limit:
             while True:
                 try:
                     return await self._try(key, next_pause, limit, even_draining=even_draining, is_early=is_early)
                 except Unavailable:
+                    # A *busy* server has too many handshakes in progress. That passes soon, so it is always dialled
+                    # again. (A server at its limit of connections is not: `_try` then raises `ResourceExhausted`.)
                     is_busy = isinstance(self.redialling.error(key), ResourceExhausted)
                     if not (is_busy or pause is Pause.AGAIN) or self.is_closed:
                         raise
@@ -605,8 +602,8 @@ class Dialler:
         early = dialled if dialled.may_assume else None
         expected = dialled.key[1] or None
         now = trio.current_time()
-        # Cork the pump, so that the first packet does not wake the pump's flusher task. If the pump is busy already,
-        # the task that made it busy will flush. Otherwise this method sends the packet, below.
+        # `cork` marks the pump as busy, so that the first packet does not wake the pump's flusher task. If the pump is
+        # busy already, the task that made it busy will flush. Otherwise this method sends the packet, below.
         was_busy = self._pump.busy
         self._pump.cork()
         try:

@@ -1,8 +1,9 @@
 """The dialling side of a connection that sends calls before the server's HELLO has arrived.
 
-A call needs the server's HELLO, which lists the numbers of its methods and its limits. Waiting for the handshake and
-then for HELLO costs two round trips. A client that has been connected to the same server process before can save them:
-it *assumes* that the server's HELLO will be the same as last time. Calls that are sent on that assumption are *early*.
+A call needs the server's HELLO, the first frame of a connection, which lists the numbers of its methods and its limits.
+Waiting for the handshake and then for HELLO costs two round trips. A client that has been connected to the same server
+process before can save them: it *assumes* that the server's HELLO will be the same as last time. Calls that are sent on
+that assumption are *early*.
 
 The rules of this file:
 
@@ -10,10 +11,7 @@ The rules of this file:
   out in the very first packets (0-RTT; RFC 8446, 2.3). An attacker can replay such data, so only calls that may run
   twice are sent early.
 * Without a ticket, early calls go out with the end of the handshake, if the server's certificate shows that the server
-  is the same process as before. These calls may overtake this side's HELLO, so they are sent only to a server that has
-  announced ``holds_calls``: it keeps such calls until HELLO arrives.
-* In that case, if both sides are nodes, a TWO_WAY frame goes out with HELLO, so that the other node can immediately
-  call back on the same connection.
+  is the same process as before; see ``on_ready``.
 * The server's new HELLO must promise the same methods and limits as the assumed HELLO. It always does, because a
   restarted server accepts none of the old tickets, and has another certificate.
 * A server that rejects early data has not processed it. The callers get :class:`EarlyDataLost`, and call again.
@@ -65,7 +63,8 @@ class EarlyClientSession(ClientSession):
             await self._decided.wait()
 
     async def _call_with_parts(self, call: LargeCall, layout: Layout) -> bytes:
-        # Parts cannot be shared before the handshake is complete, so every waiting call would be sent whole.
+        # A request with long, repeated arguments (*parts*) is not sent early. Parts cannot be uploaded before the
+        # handshake is complete, so every waiting call would carry its own copy of them.
         if self.is_early:
             raise EarlyDataLost("a long request waits for the handshake", never_ran=True)
         return await super()._call_with_parts(call, layout)
@@ -107,8 +106,10 @@ class EarlyClientSession(ClientSession):
             # `remembered` is the HELLO of the last connection to the same process. `_control` is negative if sending
             # this side's HELLO has failed.
             known = self.link.remembered if self.may_assume and self._control >= 0 else None
+            # Early calls may overtake this side's HELLO. `holds_calls` promises that the server keeps them until then.
             if isinstance(known, Hello) and known.holds_calls:
                 self._assume(known)
+                # If both sides are nodes, say so with HELLO, so that the other node can call back immediately.
                 self.allow_calls_back(known)
                 self._pump.expect_writers()  # the first call goes out with HELLO
                 self._decided.set()

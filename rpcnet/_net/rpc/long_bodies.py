@@ -2,7 +2,8 @@
 
 QUIC copies what it is given, and keeps the copy until the peer acknowledges it. A message is *long* if it exceeds the
 *watermark* (``send_watermark_bytes``), which is how much may be unacknowledged on a connection. Each session sends its
-long messages through :class:`LongBodies`.
+long messages through :class:`LongBodies`. At a client, :class:`IncompleteAnswers` limits the memory of the long answers
+that are arriving.
 
 The rules of this file:
 
@@ -22,7 +23,8 @@ from rpcnet.errors import ProtocolError
 
 _PIECE_BYTES = 256 << 10
 _SHORT_BYTES = 4 << 20
-"""An incomplete answer counts only beyond this size, because older servers send shorter answers concurrently."""
+"""The first bytes of each incomplete answer, up to this size, do not count towards the limit. Older servers send
+answers up to this size concurrently."""
 _MAX_INCOMPLETE = 4
 """The incomplete answers of one server may take this many times ``max_request_bytes``."""
 

@@ -4,17 +4,19 @@ When a process dies, the kernel closes its TCP connections. It does nothing for 
 (ICMP port unreachable) when a datagram arrives. Such a report alone proves little: it can be forged or late, and a NAT
 or a relay sends it for the former address of a caller that is alive.
 
-The rules of this file:
+So a server looks for a dead caller in these steps:
 
-* A caller pings while it waits for calls, and its HELLO says how long it may be silent. It is *overdue* when it has
-  been silent for longer. A caller that runs and reaches the server is never overdue, even if its address changes.
-* The port of an overdue caller is *probed* with an empty datagram. Silence alone ends nothing here, because a paused
-  process keeps its port and its calls.
-* Reports count only for an overdue caller. The first report causes a ping, and the reports must then continue for a
-  while. Any packet of the caller, from any address, cancels the reports. (``LivenessCheck`` does the same for servers.)
-* Datagrams to a lost host of the same subnet wait for ARP, and occupy the send buffer that all connections share. So
-  the probes are limited, and a caller without a report gets no ping, because QUIC would retransmit the ping.
-* Nothing here runs for each call, and nothing has a timer: the task that measures the load calls ``check``.
+1. A caller pings while it waits for calls, and announces in its HELLO (its first frame) how long it may be silent. It
+   is *overdue* when it has been silent for longer. A caller that runs and reaches the server is never overdue.
+2. The server *probes* the port of an overdue caller with an empty datagram, to provoke a report. Silence alone ends
+   nothing here, because a paused process keeps its port and its calls.
+3. After the first report, the server pings the caller. Any packet of the caller, from any address, cancels the reports.
+4. If the reports continue for ``REFUSED_FOR`` seconds, the server closes the connection.
+
+Datagrams to a lost host of the same subnet wait for ARP, and occupy the send buffer that all connections share. So the
+probes are limited, and a caller without a report gets no ping, because QUIC would retransmit the ping.
+
+Nothing here runs for each call, and nothing has a timer: the task that measures the load calls ``check``.
 """
 
 from __future__ import annotations
@@ -67,7 +69,7 @@ class LostCallers:
 
     Args:
         port: the port.
-        pump: its pump.
+        pump: reads the port and sends its output.
         sessions: the serving sides of its connections; the owner keeps the collection up to date.
     """
 
@@ -110,6 +112,7 @@ class LostCallers:
         self._overdue.pop(session, None)
 
     def _find_overdue(self, now: float) -> None:
+        """Update ``_overdue``: add the callers that have become overdue, and drop callers that wait for no call."""
         for session in self._sessions:
             is_waiting = session.calls_in_flight and session.link.is_ready and not session.link.has_ended
             if not is_waiting:
@@ -118,6 +121,7 @@ class LostCallers:
                 self._overdue[session] = _Overdue(self._silent_since(session))
 
     def _is_late(self, session: ServerSession, now: float) -> bool:
+        """Return whether a caller has been silent for longer than it announced."""
         announced = None if session.peer_hello is None else session.peer_hello.max_silence
         return now - self._silent_since(session) > (announced or _UNANNOUNCED_SILENCE) + _MARGIN
 

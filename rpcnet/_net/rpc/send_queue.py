@@ -7,8 +7,8 @@ the values of streaming calls, and large requests. A *turn* is the permission to
 The rules of this file:
 
 * A sender waits while the unacknowledged bytes exceed the limit. The limit is normally the *watermark*
-  (``send_watermark_bytes``). A fast, long path holds more than that, so there the limit grows to twice the bytes in
-  flight, up to a fixed bound.
+  (``send_watermark_bytes``). A fast network with a long round trip needs more than that in flight, so there the limit
+  grows to twice the bytes in flight, up to a fixed bound.
 * Waiting senders take turns. Whenever acknowledgements make room, the first sender in line sends, even if a sender that
   did not have to wait has used the room meanwhile.
 * Streaming calls keep the connection at its limit for as long as they last, which would delay every new request. So
@@ -62,9 +62,11 @@ class SendQueue:
 
     async def wait_to_call(self, link: QuicLink, size: int) -> None:
         """Wait until a request of this size may be sent. A checkpoint only if it waits."""
+        # Nobody waits and there is room, so send immediately.
         if not self._waiting and not self.is_full(link):
             self._overtaken = 0
             return
+        # Overtake the waiting values of streaming calls, if the allowance since the last turn is not used up.
         if not self._calls and self._overtaken + size <= self._watermark // 4:
             self._overtaken += size
             return
@@ -82,7 +84,7 @@ class SendQueue:
         try:
             async with self._first:  # the next sender runs after this one has sent, and then looks for room
                 if self._must_wait(link):
-                    link.awaits_progress = True
+                    link.awaits_progress = True  # At the next acknowledgement, the session will call `serve`.
                     await self._capacity.park()
                 self._overtaken = 0
         finally:

@@ -6,7 +6,8 @@ methods: ``answer`` sends a result, ``refuse`` sends an error, and ``forget`` en
 
 The base class (``session.py``) cuts the bytes of the QUIC connection, the *link*, into frames, and calls the ``on_*``
 methods here. A small call arrives on a *lane*, a long-lived stream that many calls share. A large or streaming call has
-a stream of its own. A call is *in flight* from its arrival until it has ended here.
+a stream of its own. A call is *in flight* from its arrival until it has ended here. Answers collect until the *pump*,
+which does the I/O of the UDP port (``pump.py``), *flushes* them to the network.
 
 The rules for calls:
 
@@ -93,7 +94,8 @@ from .session import MAX_STATE_BYTES, STREAM_CANCELLED, STREAM_DONE, InboundStre
 from .shared_arguments import KeptParts
 from .two_way import ReverseClientSession
 
-# Sets of frame kinds.
+# Sets of frame kinds. A *loose* call may be returned to its caller, and a *tentative* call needs its caller's
+# confirmation before it starts; see "slots" below.
 _LOOSE_CALLS = frozenset({LOOSE_CALL, int(FrameKind.LOOSE_CALL_WITH_METADATA), *TENTATIVE_CALLS})
 _CALLS = _LOOSE_CALLS | {CALL, CALL_WITH_METADATA, CALL_WITH_KEY}
 _WITH_METADATA = _CALLS - {CALL, LOOSE_CALL, int(FrameKind.TENTATIVE_CALL)}
@@ -457,7 +459,7 @@ class ServerSession(Session):
         if self.link.is_early or self._unread_offers > _MAX_UNREAD_OFFERS:
             raise ProtocolError("DEMAND frame before the handshake is complete, or while the offers are not read")
         demand = decode_demand(frame)
-        number = frame.a  # The number of the method.
+        number = frame.a  # The first number in the frame's header is the number of the method.
         if self._sink.on_demand is not None:
             self._demands[number] = lane
             try:
@@ -880,6 +882,7 @@ class ServerSession(Session):
         return is_full or self._long.size > self._config.max_request_bytes
 
     def _hold(self, accept: Callable[[], None]) -> None:
+        """Hold a request back; ``link_progress`` calls ``accept`` when the client has read enough."""
         self.link.awaits_progress = True  # Ask for a call of `link_progress` at the client's next acknowledgement.
         self._held.append(accept)
 

@@ -15,7 +15,8 @@ The rules of this file:
 
 * The dialling side opens the control stream and sends HELLO first; the other side answers with its own HELLO. Any other
   frame before HELLO is a protocol error, except for calls that have overtaken HELLO; see ``server_session.py``.
-* Output collects per stream until the port's pump (``pump.py``) flushes it, so that small frames share packets.
+* Output collects per stream, so that small frames share packets. The *pump*, which does the I/O of the UDP port
+  (``pump.py``), then *flushes* the output to the network.
 * A stream that violates the protocol closes its connection, with the frame's name in the reason. Other connections are
   not affected.
 * All input takes one route: ``link_data`` cuts it into frames. The frames of a lane go to ``on_lane`` together, so that
@@ -140,7 +141,7 @@ class Session(ABC):
         self._link: QuicLink | None = None
         self._closed: LinkClosed | None = None
         self._streams: dict[int, InboundStream] = {}
-        self._split = frame_splitter()
+        self._split = frame_splitter()  # The function with which the readers of all streams cut bytes into frames.
         self._silent: dict[int, float] = {}
         """The streams that the peer has opened without sending a byte, and since when."""
         self._abandoned_streams: dict[int, None] = {}
@@ -157,8 +158,8 @@ class Session(ABC):
         self._all_sent.set()
         self._unopened: deque[tuple[Callable[[int], None], bool]] = deque()
         """The ``(use, unidirectional)`` of each :meth:`with_stream` that waits until the peer allows another stream."""
-        self._last_progress = 0
-        self._stalls = 0
+        self._last_progress = 0  # The value of `progress` at the last `expect_progress`.
+        self._stalls = 0  # How many of those checks in a row have found no progress.
         self._control = -1
         """The id of the control stream; -1 until it is open."""
         self.senders: SendQueue = SendQueue(config.send_watermark_bytes, config.window_growth_bytes)
@@ -362,6 +363,7 @@ class Session(ABC):
         return self.throughput.add(size, self._pump.clock.current_time())
 
     def _report_all_sent(self) -> None:
+        """Wake :meth:`wait_sent` if all output is acknowledged, or the connection has ended."""
         if not self._all_sent.is_set() and (self._closed is not None or not self.has_unsent):
             self._all_sent.set()
 
@@ -500,7 +502,8 @@ class Session(ABC):
 
     def _meet_stream(self, stream_id: int, data: bytes, *, end: bool) -> InboundStream | None:
         """Begin to read a stream that is not known; return None if there is nothing to read."""
-        is_own = stream_id & _OPENED_BY_SERVER != self.link.is_client  # Whether this side has opened the stream.
+        # Whether this side has opened the stream: the lowest bit of the id is 0 for the client's streams, else 1.
+        is_own = stream_id & _OPENED_BY_SERVER != self.link.is_client
         if is_own:  # This side has cancelled and forgotten the stream, and the data was already on its way.
             if end:
                 self.on_stream_reset(stream_id, None)
@@ -624,6 +627,7 @@ class Session(ABC):
         stream.since = trio.current_time()
 
     def _take_control(self, frame: Frame) -> None:
+        """Handle a frame on the control stream. The first frame must be HELLO, and no later frame may be."""
         if frame.kind != FrameKind.HELLO:
             if self.peer_hello is None:
                 raise ProtocolError(f"{FrameKind(frame.kind).name} frame on a control stream before HELLO")

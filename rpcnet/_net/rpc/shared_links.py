@@ -5,9 +5,9 @@ A connection (a *link*) between two nodes carries the calls of both. Before the 
 
 The rules of this file:
 
-* A connection leads to a node only if its verified name, node id and boot id all match the membership record of that
-  node. So a connection with an earlier process of the node does not count, nor does a connection with another node
-  that has the same name.
+* A connection leads to a node only if its verified name, node id and boot id (which changes with each restart) all
+  match the membership record of that node. So a connection with an earlier process of the node does not count, nor
+  does a connection with another node that has the same name.
 * If both nodes dial at the same moment, both must choose the same connection. They choose the latest connection that
   the node with the lower name has dialled. The other connections get no new calls, and end when they are idle.
 * No call starts on a connection that is about to be closed as idle.
@@ -45,7 +45,7 @@ class SharedLinks:
         return bool(hello.node_id) and link.peer_name != self._name
 
     def add(self, session: ClientSession | ServerSession) -> DialKey | None:
-        """Register a connection on which this node may call another one, after both sides have sent HELLO.
+        """Register a connection on which this node may call another node, once both have sent their HELLO frames.
 
         Returns:
             The node's address and name; None if the node is unknown, or is this node.
@@ -101,4 +101,5 @@ class SharedLinks:
 
 
 def _is_with(hello: Hello | None, node: NodeInfo) -> bool:
+    """Return whether the HELLO of a connection comes from the current process of a node."""
     return hello is not None and (hello.node_id, hello.boot_id) == (node.id, node.boot_id)

@@ -6,8 +6,7 @@ A ``CallStream`` carries encoded values. :class:`ReceivedValues` decodes them an
 The rules of this file:
 
 * A Trio checkpoint for each value would cost more than the value, but without checkpoints a fast stream would starve
-  other tasks. So reading and writing are checkpoints at least once every ``CHUNK`` values. Large values count more, so
-  that some values are sent, and credit is granted for them, while the next ones are processed.
+  other tasks. So reading and writing are checkpoints at least once every ``CHUNK`` values.
 * The function that sends values also closes their iterator, in the same task, however sending has ended. The iterator
   has ``CLOSE_TIMEOUT`` seconds to close, even if the task is cancelled.
 * If an asyncio task yields the values, that task encodes them, and sends the values that need not wait. Only the
@@ -53,7 +52,10 @@ T = TypeVar("T")
 CHUNK = 64
 """Values that may be read or written between two checkpoints."""
 SMALL_BYTES = 4 << 10
-"""Towards ``CHUNK``, a value counts once, and once more for each ``SMALL_BYTES`` of its size."""
+"""Towards ``CHUNK``, a value counts once, and once more for each ``SMALL_BYTES`` of its size.
+
+So large values reach a checkpoint sooner, and the connection can carry them while the next values are processed.
+"""
 _CHUNK_BYTES = 64 << 10
 """How many bytes of values a reading thread gets at a time, not counting the first and the last value."""
 TAKEN = object()
@@ -176,6 +178,7 @@ class ReceivedValues(Generic[T]):
         return values
 
     async def _receive(self) -> T:
+        """Return the next value on the slow path, which may wait for the value or decode it in a thread."""
         if self._bulky is not None:
             return await self._decode_bulky(self._bulky)
         try:
@@ -248,7 +251,7 @@ async def send_from_thread(
 
 async def _send_all(stream: CallStream, values: AsyncIterable[T], encode: Encode) -> None:
     """Encode and send values until they end or the other side accepts no more, and close their iterator."""
-    left = CHUNK
+    left = CHUNK  # How many more values may be sent before the next checkpoint.
     clock = trio.lowlevel.current_clock().current_time
     flush_at = clock() + FLUSH_INTERVAL
     async with iterating(values) as iterator:
@@ -259,7 +262,7 @@ async def _send_all(stream: CallStream, values: AsyncIterable[T], encode: Encode
                 body = await encode_in_thread(encode, value)
             if not stream.send_nowait(body) and not await stream.send(body):
                 return
-            if clock() > flush_at:
+            if clock() > flush_at:  # A generator that never awaits would keep the event loop from sending the values.
                 flush_at = stream.flush(clock())
             left -= 1 + len(body) // SMALL_BYTES
             if left <= 0:

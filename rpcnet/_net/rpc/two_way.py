@@ -12,8 +12,10 @@ The rules of this file:
 
 * The id of a stream shows whose calls it carries. A caller opens only bidirectional streams, and a server opens only
   unidirectional streams, each for one large result.
-* Each direction has its own lanes (the streams that small calls share), limits and GOAWAY. Both directions share one
-  exchange of HELLO and the QUIC connection, and end with that connection.
+* Each direction has its own lanes (the streams that small calls share), its own limits, and its own GOAWAY frame, with
+  which a server stops accepting calls.
+* Both directions share the QUIC connection, and end with it. They also share its one exchange of HELLO frames, in which
+  each side describes itself.
 * The sessions for calls back are created with the first such call, because most connections never carry one.
 * The dialling side allows calls back with a TWO_WAY frame, as soon as it knows that the other side is a node: from the
   HELLO of this connection, or already from the HELLO of an earlier connection.
@@ -65,6 +67,7 @@ class TwoWay:
         return self._back
 
     def _of(self, stream_id: int) -> Session:
+        """Return the session to which a stream belongs."""
         return self.open_back() if stream_id & 3 in _BACK else self._forth
 
     def link_ready(self, link: QuicLink) -> None:
@@ -98,7 +101,7 @@ class ReverseClientSession(ClientSession):
 
     Args:
         server: the session that receives the calls of the other node.
-        pump: the pump of the port.
+        pump: reads the UDP port and sends its output.
         config: limits.
         hello: this side's HELLO.
         is_draining: whether the other node has already said that it accepts no new calls.
@@ -122,6 +125,7 @@ class ReverseClientSession(ClientSession):
         self.is_two_way = True
         self.is_draining = is_draining
         self.set_open()
+        # From now on, the link has two sessions, so a `TwoWay` must route its events.
         handler = TwoWay(server, lambda: self)
         self.link.handler = handler
         handler.open_back()
