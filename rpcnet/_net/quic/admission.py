@@ -21,12 +21,7 @@ The rules of this file:
 * Each proved address may also have at most a quarter of the concurrent handshakes.
 * Each handshake may receive an equal share of ``max_unauthenticated_bytes``, which bounds its memory.
 * IPv6 addresses count by their first 64 bits, which identify a site.
-* A rejected client is told why, in a message that names the limit and its value:
-
-  * If there is no room for another connection, the handshake is completed first, so that the reason is authenticated.
-  * If there is no room for another handshake, the first packet is answered with the reason, which costs no memory.
-  * A first packet above the rate limit is dropped, because the client repeats it and then usually gets in. A client
-    that has tried for 1.2 seconds gets the reason too.
+* A rejected client is told why, in a message that names the limit and its value; see :class:`Verdict`.
 """
 
 from __future__ import annotations
@@ -45,7 +40,8 @@ _SHARE = 4
 """One proved address, or all unproved addresses together, may have one in this many of the handshakes."""
 _MAX_ORIGINS = 4096
 _MAX_DELAYED = 4096
-_MAX_DELAY = 1.2  # clients repeat a first packet after 0.2, 0.6 and 1.4 seconds
+_MAX_DELAY = 1.2
+"""Seconds after which a delayed client is told why. Clients repeat a first packet after 0.2, 0.6 and 1.4 seconds."""
 # The bits in the first byte of a packet that mark it as early data (0-RTT; RFC 9000, 17.2.3).
 _LONG_HEADER = 0x80
 _TYPE_MASK = 0x30
@@ -60,9 +56,12 @@ class Verdict(enum.Enum):
     RETRY = enum.auto()
     """Answer with a token and forget the packet."""
     REFUSE = enum.auto()
-    """Answer with :attr:`Admission.reason` and forget the packet."""
+    """There is no room for another handshake: answer with :attr:`Admission.reason`, and forget the packet."""
     DELAY = enum.auto()
-    """Drop the packet, so that the client repeats it; if it has waited long, answer as for REFUSE."""
+    """The rate limit is reached: drop the packet, because the client repeats it and then usually gets in.
+
+    A client that has tried for ``_MAX_DELAY`` seconds gets an answer, as for REFUSE.
+    """
 
 
 @attrs.define(eq=False)
@@ -122,7 +121,7 @@ class Admission:
 
     def __init__(self, config: RpcConfig) -> None:
         self._config = config
-        self._share = max(1, config.max_unauthenticated // _SHARE)
+        self._share = max(1, config.max_unauthenticated // _SHARE)  # A quarter of the concurrent handshakes.
         self._bytes = config.max_unauthenticated_bytes // config.max_unauthenticated
         """The bytes that one handshake may receive."""
         self._origins: OrderedDict[str, _Origin] = OrderedDict()
@@ -131,7 +130,7 @@ class Admission:
         self._unproved = 0
         """The number of handshakes in progress whose address is not proved."""
         self._unproved_rate = _Allowance(rate, rate, 0.0)
-        self._answers = _Allowance(rate, rate, 0.0)
+        self._answers = _Allowance(rate, rate, 0.0)  # Limits how often rejections are answered.
         self._delayed_since: BoundedDict[bytes, float] = BoundedDict(_MAX_DELAYED)
         """When the first packet with each connection id was first dropped by the rate limit."""
         self._verified = 0
@@ -221,7 +220,11 @@ class Admission:
         return True
 
     def verify(self, slot: Slot, name: str = "") -> bool:
-        """Record that the peer of a connection is verified; return whether there is room for it."""
+        """Record that the peer of a connection is verified; return whether there is room for it.
+
+        The limits on connections apply only now, after the handshake, so that a refusal and its reason are
+        authenticated.
+        """
         self._end_handshake(slot)
         if self.reserved.get(name):
             self.reserved[name] -= 1
@@ -258,6 +261,7 @@ class Admission:
         self.accepted -= 1
 
     def _end_handshake(self, slot: Slot) -> None:
+        """Stop counting a connection as a handshake in progress."""
         slot.is_handshaking = False
         self.handshaking -= 1
         if slot.is_proved:
@@ -266,6 +270,7 @@ class Admission:
             self._unproved -= 1
 
     def _origin(self, block: str, now: float) -> _Origin:
+        """Return the state of an address (from :func:`block_of`), creating it if necessary, and mark it as active."""
         origin = self._origins.get(block)
         if origin is None:
             rate = self._config.max_handshakes_per_second

@@ -151,6 +151,7 @@ def describe_end(ended: Ended, peer: str, *, was_ready: bool, had_backlog: bool)
     # The peer has closed during the handshake, when QUIC hides the application's code and message.
     is_hidden = is_peers_transport_error and ended.code == _APPLICATION_ERROR
 
+    # Classify the end.
     kind = CloseKind.CLOSED
     if name in _IDENTITY_ALERTS or (ended.is_application and ended.code == CLOSE_UNAUTHENTICATED):
         kind = CloseKind.UNAUTHENTICATED
@@ -163,6 +164,7 @@ def describe_end(ended: Ended, peer: str, *, was_ready: bool, had_backlog: bool)
     elif not ended.is_application and ended.code and not is_hidden:
         kind = CloseKind.PROTOCOL
 
+    # Choose the message, which must not be empty.
     message = "".join(char if char.isprintable() else "?" for char in ended.message[:_MAX_MESSAGE_BYTES])
     if not message and is_hidden:
         message = "closed during the handshake"

@@ -8,7 +8,8 @@ The rules of this file:
 
 * The datagrams are kept for the idle timeout, after which the peer has closed the connection by itself.
 * The datagrams of one connection are repeated only a few times.
-* The endpoint stores datagrams only for verified peers. Their number is limited, and the oldest are dropped first.
+* The endpoint stores datagrams only for peers whose certificate it has verified. The number of entries is limited, and
+  the oldest are dropped first.
 """
 
 from __future__ import annotations
@@ -50,6 +51,7 @@ class ClosedConnections:
 
     def keep(self, ids: Iterable[bytes], datagrams: Sequence[tuple[bytes, Address]], now: float) -> None:
         """Store the final datagrams of a connection that had these ids."""
+        # Drop the expired entries, which are at the front.
         while self._by_id and next(iter(self._by_id.values())).until <= now:
             self._by_id.popitem(last=False)
         close_packets = _ClosePackets(datagrams, now + self._seconds)

@@ -1,9 +1,11 @@
 """What an endpoint and its links need from one QUIC connection, whichever engine implements it.
 
 An *engine* is an implementation of QUIC: aioquic (``python_engine/``) or the native one (``native_endpoint.py``).
-:class:`Connection` is the interface that both provide. A *ticket* is a TLS session ticket, with which two peers that
-have been connected before can reconnect without certificates. *Early data* (0-RTT) is sent with a ticket, before the
-handshake is complete.
+:class:`Connection` is the interface that both provide. It has two users: the *endpoint* moves the datagrams of all
+connections of a port, and a *link* wraps one connection for the code that makes calls on it.
+
+A *ticket* is a TLS session ticket, with which two peers that have been connected before can reconnect without
+certificates. *Early data* (0-RTT) is sent with a ticket, before the handshake is complete.
 
 The rules of this file:
 
@@ -68,6 +70,8 @@ class Ended:
 
 class SessionTicket(Protocol):
     """An engine's half of a ticket: the secret, and what it must remember of the connection."""
+
+    """The engine's part of a ticket: the secret, and what the engine must remember of the earlier connection."""
 
     @property
     def ticket(self) -> bytes:
@@ -148,7 +152,10 @@ class Connection(Protocol):
 
     @property
     def paced_until(self) -> float | None:
-        """When the pacer allows the next burst, if that may be within the same flush; None otherwise."""
+        """When the pacer, which spreads packets over time, allows the next burst.
+
+        None unless that may be within the same flush.
+        """
         ...
 
     def get_timer(self) -> float | None:

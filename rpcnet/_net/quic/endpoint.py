@@ -1,6 +1,7 @@
-"""All QUIC connections of one UDP port: dialled and accepted, verified on both sides, driven without waiting.
+"""All QUIC connections of one UDP port: opens and accepts them, verifies their peers, and moves their packets.
 
-A :class:`QuicEndpoint` has no task. The port's pump (``pump.py``) drives it in *turns* of three steps::
+A :class:`QuicEndpoint` has no task, and never waits. The *pump*, which reads the port (``pump.py``), drives it in
+*turns* of three steps::
 
     receive(datagram)   for each datagram: the engine decrypts it and queues events; the link is now *touched*
     settle()            passes the events of the touched links to their handlers, which may write; a link with
@@ -16,19 +17,11 @@ The rules of this file:
 
 * Nothing happens between the three steps, so the pump decides how much work shares one flush.
 * A handler gets no events from an unverified peer. An accepted connection gets its handler only after verification, and
-  the handler of a dialled connection may hear only of its end.
-* The exception is *early data*, which arrives with a session ticket before the handshake is complete, and which an
-  attacker can replay. It goes to handlers that support it. For other handlers, it waits for the end of the handshake,
-  which an attacker cannot reach with replayed packets.
-* An error in the engine or in a handler ends only the link that caused it. An error in ``link_closed`` is raised,
-  though, because tasks that wait for the link would otherwise wait forever.
+  until then the handler of a dialled connection can only hear of its end. The one exception is *early data* (0-RTT),
+  for which a session ticket of an earlier connection identifies the peer; see ``_begin_early``.
+* An error in the engine or in a handler ends only the link that caused it.
 * Every link ends with exactly one ``link_closed``. The datagram that closes a link may be lost, so this side repeats it
-  to a peer that keeps sending (RFC 9000, 10.2.1). For a verified peer, it does so for a long time; see
-  ``closed_connections.py``.
-* A peer may open 128 streams of each direction at first, which is enough for the permanent streams. Only a verified
-  peer may open more, ``max_calls_per_connection`` of them, because one frame can open all allowed streams, and each
-  stream costs over a KiB.
-* To save work, the engine is not asked for a link's next timer if that link wakes within a millisecond anyway.
+  to a peer that keeps sending (RFC 9000, 10.2.1); see ``_finish``.
 """
 
 from __future__ import annotations
@@ -93,7 +86,7 @@ __all__ = [
 ]
 
 SOON = 0.001
-"""If a link's timer is due within this many seconds, it is not worth moving it to an earlier time."""
+"""If a link's timer is due within this many seconds anyway, it is not moved, which saves asking the engine."""
 _SHORTEST_SLEEP = 0.0001
 _MAX_CLOSE_REPEATS = 8
 _CLOSE_TIMER_STEP = 0.05
@@ -254,7 +247,8 @@ class QuicEndpoint(ABC):
                 try:
                     self._settle(link, now)
                 except Exception:
-                    if link.closed is not None:  # The error comes from `link_closed`.
+                    # An error of `link_closed` is raised, because tasks that wait for the link would wait forever.
+                    if link.closed is not None:
                         raise
                     self._end_unhandled(link)
 
@@ -388,8 +382,9 @@ class QuicEndpoint(ABC):
     def _begin_early(self, link: QuicLink, event: object) -> None:
         """Handle an event of a link that has no handler yet, because its peer sends before the handshake is complete.
 
-        If early data can be accepted, the link gets its handler now. Otherwise this event and all later events are held
-        until the handshake is complete.
+        An attacker can replay such early data, so it goes only to a handler that supports it. If there is one, and the
+        peer's ticket is valid, the link gets its handler now. Otherwise this event and all later events are held until
+        the handshake is complete, which an attacker cannot achieve with replayed packets.
         """
         has_slot = link.slot is None or self._admission.has_slot(link.slot)
         name = self._early_name(link) if has_slot and not link.held else None
@@ -433,6 +428,8 @@ class QuicEndpoint(ABC):
         self._count.established += 1
         if link.engine.is_resumed:
             self._count.resumed += 1
+        # A peer may open 128 streams of each direction at first, which is enough for the permanent streams. Only a
+        # verified peer may open more, because one frame can open all allowed streams, and each stream costs over a KiB.
         link.engine.allow_more_streams(self._config.max_calls_per_connection)
         if link.new_ticket is not None:
             self._identity.give(link.new_ticket, proof)
@@ -618,6 +615,7 @@ class QuicEndpoint(ABC):
             link.handler.link_closed(link, reason)
 
     def _drop(self, link: QuicLink, reason: LinkClosed) -> None:
+        """Mark a link as closed, and stop counting it towards the limits."""
         link.closed = reason
         del self._links[link]
         if link.slot is not None:

@@ -12,7 +12,8 @@ The rules of this file:
 * If the native engine is installed but does not load, or has the wrong version, that is logged once, and aioquic is
   used.
 * If the native engine is not installed, that is logged once, when a port has moved so much data that it matters.
-* The native module also contains the native codec. With aioquic, only the Python codec is used, except in simulations.
+* The native module also contains a fast codec for the values of calls. If aioquic is selected or the module is missing,
+  the Python codec is used. The choice of aioquic by a simulation does not affect the codec.
 * aioquic is slow to import, so it is imported only if it is used.
 
 Both engines pass the same tests. The native engine differs from aioquic in these points:
@@ -156,6 +157,7 @@ def _native_problem() -> str:
     except ImportError as error:
         return f"does not load: {error}"
     version: str = native.__version__
+    # In "0.5.1", the interface "0.5" must match exactly, and the count of additions "1" is a minimum.
     interface, _, additions = version.rpartition(".")
     needed_interface, _, needed_additions = _VERSION.rpartition(".")
     if interface != needed_interface or int(additions) < int(needed_additions):

@@ -37,7 +37,7 @@ from .connection import Connection, SessionTicket
 from .tickets import Memory, Proof, Ticket, TicketStore
 
 _LAST_PART = 1 / 12
-"""No call starts in this last fraction of the idle timeout. The fraction must be longer than a round trip."""
+"""No call starts in this last fraction of the idle timeout. That time must be longer than a round trip."""
 NEVER = float("inf")
 """The time of a timer that is not set."""
 DialKey = tuple[str, int, str | None]
@@ -151,7 +151,7 @@ class _LinkState:
 
     def __init__(self, handler: LinkHandler | None, deadline: float, expected_name: str | None) -> None:
         self.handler: LinkHandler | None = handler
-        self.deadline: float = deadline
+        self.deadline: float = deadline  # The time by which the handshake must be complete.
         self.expected_name: str | None = expected_name
         self.cids: dict[bytes, None] = {}
         """The connection ids that route datagrams to this link."""
@@ -229,7 +229,7 @@ class QuicLink(_LinkState):
     ) -> None:
         super().__init__(handler, deadline, expected_name)
         self._wants_flush = wants_flush
-        self._buffered = 0
+        self._buffered = 0  # See `buffered_at_most`.
         self.is_client: bool = handler is not None
         """Whether this side dialled."""
         self.peer_name: str | None = None
@@ -500,6 +500,8 @@ class EndpointIdentity(Generic[C_co]):
         """
         wall_now = self.wall_clock()
         generation = self.security.refresh(self._clock(), wall_now)
+
+        # Forget everything that was derived from credentials that are out of date.
         if generation != self.generation:  # Keys, certificates or authorities have changed.
             self.generation = generation
             self.credentials = None
@@ -515,6 +517,8 @@ class EndpointIdentity(Generic[C_co]):
         if credentials is None or wall_now >= credentials.renew_after:
             credentials = self.credentials = self.security.issue(self._name, wall_now)
             self._configurations.clear()
+
+        # Return the cached settings, or make them.
         key = (is_client, max_datagram_bytes)
         configuration = self._configurations.get(key)
         if configuration is None:

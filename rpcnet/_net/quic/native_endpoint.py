@@ -1,7 +1,8 @@
 """The QUIC endpoint on the native engine: the Rust module ``_native``, with quinn-proto and rustls (``engine/``).
 
-``endpoint.py`` has what both engines share, and describes a *turn*: read datagrams, pass their events on, and flush. A
-*link* is the Python object for one connection. The engine knows each connection by a number.
+``endpoint.py`` has what this endpoint shares with the one on aioquic. It is driven in *turns*: read datagrams, pass
+their events on (*settle*), and flush. A *link* is the Python object for one connection, and its *handler* gets its
+events. The engine knows each connection by a number.
 
 The rules of this file:
 
@@ -106,6 +107,7 @@ class NativeConnection(native.Connection):
     """The engine sends what the pacer allows, and sets its timer for the rest."""
 
     def get_peer_address(self) -> Address:
+        """Return the copy that Python keeps, which other threads may read too."""
         return self.address
 
     def follow_peer(self) -> None:
@@ -163,6 +165,7 @@ class NativeEndpoint(QuicEndpoint):
         self._generation = 0  # When the identity's generation differs from this, the engine's tickets are invalid.
         self._by_number: dict[int, QuicLink] = {}
         self._probe_bytes: BoundedDict[str, tuple[int, float]] = BoundedDict(_MAX_ROUTES)
+        """For each host, the result of ``_max_probe_bytes`` and the time until which that result is used."""
         self._probing = self._port if isinstance(self._port, ProbingPort) else None
         self._lender: SocketPort | None = None
         """The port, if it has lent its socket to the engine."""
@@ -226,6 +229,7 @@ class NativeEndpoint(QuicEndpoint):
     # --- input
 
     def read_open(self, now: float) -> bool:
+        """Let the engine read the lent socket once; return whether Python should go on with :meth:`reader`."""
         if self._lender is None:
             return True
         self._left = _MAX_DIRECT
@@ -273,6 +277,7 @@ class NativeEndpoint(QuicEndpoint):
             self._warn("the QUIC engine failed on a datagram from %s", format_address(source), with_traceback=True)
 
     def _receive(self, data: bytes, source: Address, now: float) -> None:
+        """Pass a datagram to the engine, and act on the outcome, whose type says what the datagram was."""
         outcome = self._native.receive(data, source, now)
         if isinstance(outcome, int):  # The number of the connection that has taken the datagram.
             link = self._by_number[outcome]
@@ -360,6 +365,7 @@ class NativeEndpoint(QuicEndpoint):
     # --- events
 
     def _settle(self, link: QuicLink, now: float) -> None:
+        """Deliver a link's events to its handler. Then end the link, or schedule its next flush or its timer."""
         connection: Any = link.engine  # without a cast, which would be a call for every turn
         is_verified = link.proof is not None
 
@@ -440,6 +446,7 @@ class NativeEndpoint(QuicEndpoint):
     # --- output
 
     def send_at_once(self, link: QuicLink, stream_id: int, data: bytes, now: float) -> bool:
+        """Write to a stream and send, in one call of the engine; return False if the caller must queue the data."""
         connection: Any = link.engine  # as above
         is_usual = link.proof is not None and link.closing is None and link.closed is None and not link.dirty
         if self._lender is None or not is_usual or connection.ended is not None:
@@ -457,6 +464,7 @@ class NativeEndpoint(QuicEndpoint):
         return True
 
     def _send_paced(self, engine: Connection, now: float) -> int:
+        """Send a connection's output in the fastest way that the port supports; return the number of datagrams."""
         connection = cast(NativeConnection, engine)
         if self._lender is not None:
             return connection.send_now(now)

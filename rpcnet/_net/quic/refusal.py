@@ -6,7 +6,7 @@ CONNECTION_CLOSE frame. That takes a small part of QUIC's packet protection (RFC
 
 The rules of this file:
 
-* Both engines use this file, so it does not import aioquic, which a process with the native engine never loads.
+* The native QUIC engine uses this file too, so it does not import aioquic, which such a process never loads.
 * Nothing here keeps memory after the call, or raises for invalid input from the network.
 * Only a packet that decrypts is answered. Anyone can derive the keys of an Initial packet from its header (RFC 9001,
   5.2), so this only proves that the sender speaks QUIC.
@@ -74,6 +74,7 @@ class _Keys:
 
     def open(self, header: bytes, rest: bytes) -> bytes:
         """Decrypt a packet and return its frames. ``header`` ends before the packet number, where ``rest`` begins."""
+        # Unmask the first byte and the packet number (RFC 9001, 5.4), and derive the nonce from that number (5.3).
         mask = self._mask(rest)
         first = header[0] ^ mask[0] & 0x0F
         size = (first & 0x03) + 1  # of the packet number
@@ -83,6 +84,7 @@ class _Keys:
 
     def seal_first(self, header: bytes, frames: bytes) -> bytes:
         """Encrypt frames, and return them as the packet with the number 0, whose number takes one byte."""
+        # With the number 0, the nonce is the IV itself, and the masked number is a byte of the mask.
         sealed = self._aead.encrypt(self._iv, frames, header + b"\0")
         mask = self._mask(b"\0" + sealed)
         return bytes([header[0] ^ mask[0] & 0x0F]) + header[1:] + mask[1:2] + sealed

@@ -41,7 +41,7 @@ class StatelessResets:
 
     def __init__(self, key: bytes) -> None:
         self.key = key
-        self._second = 0
+        self._second = 0  # The second in which `_sent` resets were counted.
         self._sent = 0
 
     def new_id(self) -> bytes:
@@ -69,4 +69,5 @@ class StatelessResets:
         return self._sent <= _PER_SECOND
 
     def _with_tag(self, random: bytes) -> bytes:
+        """Return the connection id that begins with these random bytes: they are followed by part of their HMAC."""
         return random + hmac.digest(self.key, random, "sha256")[: ID_BYTES - _RANDOM_BYTES]

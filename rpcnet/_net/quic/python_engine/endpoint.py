@@ -96,11 +96,12 @@ class AioquicEndpoint(QuicEndpoint):
         self._answer_unknown(data[1 : 1 + CID_BYTES], self._resets.answer(data), source, now)
 
     def awaits(self, data: bytes) -> bool:
+        """Return whether a datagram belongs to a handshake in progress that has not used up its share of bytes."""
         is_long = data[0] & LONG_BIT and len(data) > ID_OFFSET
         link = self._routes.get(id_in_long_header(data) if is_long else data[1 : 1 + CID_BYTES])
-        if link is None or link.proof is not None or link.closed is not None:
+        if link is None or link.proof is not None or link.closed is not None:  # With `proof`, the handshake is over.
             return False
-        return link.slot is None or self._admission.has_room(link.slot, data)
+        return link.slot is None or self._admission.has_room(link.slot, data)  # Only accepted links have a slot.
 
     def _feed(self, link: QuicLink, data: bytes, source: Address, now: float) -> None:
         """Pass a datagram to the connection of its link, unless the link has ended or its handshake is too long."""
@@ -116,7 +117,7 @@ class AioquicEndpoint(QuicEndpoint):
             cast(Engine, link.engine).receive_datagram(data, source, now)
         except Exception:  # noqa: BLE001 - errors that a peer provokes in the engine affect only its own link
             self._break(link)
-        link.acked = True
+        link.acked = True  # The datagram may have acknowledged data, so the buffered bytes must be recounted.
         self._touch(link)
 
     def _admit(self, data: bytes, source: Address, now: float) -> None:
@@ -193,15 +194,18 @@ class AioquicEndpoint(QuicEndpoint):
         self._port.send([(version_negotiation(cid, data[end : end + size]), source)])
 
     def _settle(self, link: QuicLink, now: float) -> None:
+        """Deliver a link's events to its handler. Then end the link, or schedule its next flush or its timer."""
         engine = cast(Engine, link.engine)
         self._deliver_events(link, engine)
         if engine.ended is not None:
             self._finish(link, engine.ended)
             return
+        # If the peer has acknowledged data or allows more streams, tell the handler.
         if link.acked and link.buffered_at_most:
             link.count(engine.unacknowledged_bytes)
         if link.has_shrunk or engine.allows_streams:
             link.report_progress()
+        # A *dirty* link is already due for the next flush, which also sets its timer.
         if link.closed is not None or link.dirty:
             return
         if link.closing is not None or engine.has_output or engine.owes_acknowledgement(now):
@@ -211,6 +215,7 @@ class AioquicEndpoint(QuicEndpoint):
             self._arm(link, now)
 
     def _deliver_events(self, link: QuicLink, engine: Engine) -> None:
+        """Handle aioquic's queued events. An accepted link has no handler until its peer is verified."""
         next_event = engine.next_event
         while (event := next_event()) is not None:
             if isinstance(event, StreamDataReceived) and link.handler is not None and link.carries_data:

@@ -23,7 +23,8 @@ The rules of this file:
 * If the server rejects early data, the data is dropped with its streams, as if nothing had been sent (RFC 9001, 4.6.2).
   The data is not sent again here, because it may have been meant for the previous server process.
 
-aioquic 1.7 to 1.10 are supported, and rpcnet behaves the same with each of them:
+aioquic 1.7 to 1.10 are supported. They differ in the following points, and rpcnet hides each difference. This list is
+a reference for upgrades of aioquic, and is not needed to read the code below:
 
 * **Receive windows.** From 1.8 on, aioquic lets them grow 16-fold. rpcnet keeps their initial size, because 8 MiB per
   round trip is more than Python can process; see ``FastConnection._open_windows``.
@@ -292,7 +293,7 @@ class Engine(FastConnection):
     def _update_traffic_key(
         self, direction: tls.Direction, epoch: tls.Epoch, cipher_suite: tls.CipherSuite, secret: bytes
     ) -> None:
-        """Install a new key. This is also used as a hook: two of the keys are installed right after TLS decides."""
+        """Install a new key, and act on two decisions of TLS, each of which directly precedes a certain key."""
         if self._is_client and direction is tls.Direction.ENCRYPT and epoch is tls.Epoch.ONE_RTT:
             # Now the client knows whether the server has accepted its early data.
             self.lost_early = self.can_send_early and not self.tls.early_data_accepted
@@ -379,6 +380,7 @@ class Engine(FastConnection):
         return close_packets
 
     def _end(self, *, by_peer: bool, is_silent: bool) -> None:
+        """Set :attr:`ended` from aioquic's description of the close, unless it is set already."""
         event = self._close_event
         if self.ended is None and event is not None:
             is_application = event.frame_type is None  # Only a transport error names a frame.

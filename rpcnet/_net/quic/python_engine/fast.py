@@ -16,9 +16,7 @@ The rules of this file:
   the inherited code.
 * A packet with only an acknowledgement is not itself acknowledged. So a side that only receives adds a PING now and
   then, which lets both sides shorten their lists of packets (RFC 9000, 13.2.4).
-* One set of keys protects no more packets than RFC 9001, 6.6, allows. The next change of keys starts at least three
-  probe timeouts after the peer has acknowledged a packet with the current keys (6.5). Until then, the previous keys are
-  kept for late packets.
+* The keys change before they have protected more packets than RFC 9001, 6.6, allows; see ``_maintain_keys``.
 """
 
 # ruff: noqa: SLF001 - this file knows the private names of aioquic
@@ -89,6 +87,8 @@ class FastConnection(ReceivingConnection):
         """Whether there is more to send than acknowledgements and stream data."""
         established = self._established
         path = self._network_paths[0]
+        # The fast path writes none of these: handshake data, a close, probes and pings, resets and credit of streams,
+        # connection ids, session tickets, validation of paths, new limits, and DATAGRAM frames.
         return (
             established is None
             or self._close_pending
@@ -151,6 +151,7 @@ class FastConnection(ReceivingConnection):
         """Return the datagrams to send; a delayed acknowledgement goes out early if there is data."""
         established = self._established
         space = self._application_space if established is None else established.space
+        # Until a certain packet number the keys need no attention, which saves a call for each flush.
         wants_new_keys = self._packet_number >= self._check_keys_from and self._maintain_keys(now)
         if space is not None and space.ack_at is not None and space.ack_at > now and self._table.has_data:
             space.ack_at = now
@@ -207,7 +208,11 @@ class FastConnection(ReceivingConnection):
         self._check_keys_from = 0
 
     def _maintain_keys(self, now: float) -> bool:
-        """Drop the previous keys when no packet can need them; return whether to change keys now."""
+        """Drop the previous keys when no packet can need them; return whether to change keys now.
+
+        After a change, the previous keys are kept for late packets, until three probe timeouts after the peer has
+        acknowledged a packet with the current keys. Only then may the next change start (RFC 9001, 6.5).
+        """
         keys = self._keys
         space = self._spaces[tls.Epoch.ONE_RTT]
         if keys._update_key_requested or not self._handshake_confirmed:
@@ -322,6 +327,7 @@ class FastConnection(ReceivingConnection):
         handlers.append((self._on_ack_delivery, (space, space.largest_received_packet)))
         space.ack_at = None
         established.unanswered = 0
+        # The frame has the delay in microseconds, scaled down by this side's exponent (RFC 9000, 19.3).
         return write_acknowledgement(
             established.received.ranges, int(waited * 1_000_000) >> self._local_ack_delay_exponent, room
         )
@@ -337,7 +343,7 @@ class FastConnection(ReceivingConnection):
         return len(established.received.ranges) > 1 and self._packet_number % 8 == 0
 
     def _fill(self, parts: list[bytes | bytearray], handlers: Handlers, room: int) -> bool:
-        """Add stream data to a packet; return whether there was any."""
+        """Append STREAM frames to the ``parts`` of a packet, up to ``room`` bytes; return whether there were any."""
         table = self._table
         has_data = False
         for _ in range(table.begin_packet()):
@@ -397,5 +403,8 @@ def _is_probed(path: QuicNetworkPath) -> bool:
 
 
 def _owes_streams(limit: Limit) -> bool:
-    """Whether to allow the peer more streams, by aioquic's own rule."""
+    """Whether to allow the peer more streams, by aioquic's own rule.
+
+    That is the case when the peer has fewer unused streams left than the new limit would add.
+    """
     return limit.sent - limit.used < limit.value - limit.sent

@@ -11,12 +11,12 @@ whenever the keys change.
 
 The rules of this file:
 
-* Only packets with a short header and the current key phase are decrypted here. For any other packet the result is
-  None, nothing has changed, and aioquic's own code handles the packet.
+* Only packets with a short header and the current key phase are decrypted here. For any other packet,
+  ``PacketKeys.open`` returns None without changing anything, and aioquic's own code handles the packet.
 * The ciphers are aioquic's own objects, called directly: one call to seal or open, and one for the mask. They are
   fetched again after aioquic has changed its keys.
-* After a key change, the previous keys still decrypt late packets. aioquic alone would drop these packets. After a
-  change that this side has started, it would lose everything that the peer had in flight.
+* After a key change, :class:`RenewableKeys` still decrypts late packets with the previous keys. aioquic alone would
+  drop these packets: after a change that this side has started, that is everything that the peer had in flight.
 * Integers are read without checking the length of the data. A truncated integer raises ``IndexError``, which the reader
   of the frame catches.
 """
@@ -81,6 +81,7 @@ class RenewableKeys(CryptoPair):
     """The first packet number that is too high for the previous keys (RFC 9001, 6.4)."""
 
     def _update_key(self, trigger: str) -> None:
+        """Let aioquic change the keys, and keep the previous receiving keys."""
         former = copy.copy(self.recv)
         super()._update_key(trigger)
         self.former = former
@@ -141,6 +142,7 @@ class PacketKeys:
         send = self.pair.send
         if recv.aead is None or send.aead is None or recv.hp is None or send.hp is None:
             raise ValueError("the connection has no keys")
+        # The cipher objects themselves are kept only to notice that aioquic has replaced them.
         self._opens = recv.aead
         self._seals = send.aead
         self._decrypt: Seal = recv.aead._aead.decrypt
@@ -176,6 +178,7 @@ class PacketKeys:
         truncated = int.from_bytes(data[offset:end], "big") ^ int.from_bytes(mask[1 : 1 + size], "big")
         number = decode_packet_number(truncated, size * 8, expected)
         header = b"".join((_BYTES[first], data[1:offset], truncated.to_bytes(size, "big")))
+        # The nonce is the IV, combined with the packet number (RFC 9001, 5.3).
         try:
             return first, number, self._decrypt((self._iv_in ^ number).to_bytes(12, "big"), data[end:], header)
         except InvalidTag:
@@ -192,10 +195,12 @@ class PacketKeys:
         """
         if self.pair.send.aead is not self._seals:
             self._fetch()
+        # Build the header, which has only the lowest 16 bits of the packet number, and encrypt the frames.
         first = _SHORT_HEADER | spin << 5 | self._phase | (_SENT_NUMBER_BYTES - 1)
         truncated = number & 0xFFFF
         header = b"".join((_BYTES[first], peer_cid, truncated.to_bytes(2, "big")))
         sealed = self._encrypt((self._iv_out ^ number).to_bytes(12, "big"), frames, header)
+        # Hide the packet number and five bits of the first byte with the mask.
         mask = self._mask_out(sealed[2:18])  # the sample begins four bytes after the start of the number
         number_out = truncated ^ (mask[1] << 8 | mask[2])
         return b"".join((_BYTES[first ^ (mask[0] & 0x1F)], peer_cid, number_out.to_bytes(2, "big"), sealed))

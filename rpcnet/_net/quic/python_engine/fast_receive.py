@@ -102,7 +102,7 @@ class ReceivingConnection(QuicConnection):
             **rest,
         )
         self._ack_delay = _ACK_DELAY
-        self._loss.__class__ = Recovery
+        self._loss.__class__ = Recovery  # aioquic has created the object, so only its class can be exchanged.
         self._renew_streams()
 
     def _initialize(self, peer_cid: bytes) -> None:
@@ -189,6 +189,8 @@ class ReceivingConnection(QuicConnection):
             or not self._is_open
         ):
             return False
+
+        # Decrypt the packet.
         space = established.space
         opened = established.keys.open(data, offset, space.expected_packet_number)
         if opened is None:
@@ -197,6 +199,8 @@ class ReceivingConnection(QuicConnection):
         largest = space.largest_received_packet
         if number <= largest and number in space.received_packets:
             return True  # a duplicate (RFC 9000, 12.3)
+
+        # Update the counters as aioquic does, handle the frames, and schedule the acknowledgement.
         if number > space.expected_packet_number:
             space.expected_packet_number = number + 1
         if number > self._spin_highest_pn:
@@ -218,7 +222,7 @@ class ReceivingConnection(QuicConnection):
             space.largest_received_packet = number
             space.largest_received_time = now
         queue.add(number)
-        if len(queue.ranges) > MAX_ACK_RANGES:
+        if len(queue.ranges) > MAX_ACK_RANGES:  # Forget the oldest range.
             queue.shift()
         space.received_packets.add(number)
         if is_eliciting:
@@ -229,6 +233,7 @@ class ReceivingConnection(QuicConnection):
                 space.ack_at = now + self._ack_delay
 
     def _idle_timeout(self) -> float:
+        """Return the idle timeout, which is at least three probe timeouts (RFC 9000, 10.1)."""
         established = self._established
         if established is None:
             return super()._idle_timeout()
@@ -301,6 +306,7 @@ class ReceivingConnection(QuicConnection):
 
         For any other STREAM frame, return None without taking its data.
         """
+        # Read the header of the frame: the stream id, and optionally the offset and the length.
         try:
             stream_id, position = read_varint(frames, position + 1)
             start = 0
@@ -314,6 +320,8 @@ class ReceivingConnection(QuicConnection):
             return None
         if after > len(frames) or position == after:  # The frame is truncated or empty.
             return None
+
+        # Check that the frame only appends bytes to its stream.
         stream = self._stream_of(stream_id, kind)
         if stream is None:
             return None
@@ -327,6 +335,8 @@ class ReceivingConnection(QuicConnection):
             return None  # This frame or an earlier one is out of order.
         if stop > stream.max_stream_data_local or limit.used + grown > limit.value:
             return None  # The peer has exceeded its credit.
+
+        # Use up the credit, and deliver the bytes.
         limit.used += grown
         if GRANTS_BY_DELIVERY:
             self._local_max_data_consumed += grown

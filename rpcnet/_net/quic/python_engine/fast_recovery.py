@@ -1,15 +1,13 @@
 """Tracks sent and received packets for the fast paths, with less work per packet than aioquic needs.
 
 *Recovery* is QUIC's term for handling acknowledgements, detecting losses and measuring round-trip times (RFC 9002).
-``fast.py`` and ``fast_receive.py`` replace some classes of aioquic with those here, and read and write ACK frames here.
+``fast.py`` and ``fast_receive.py`` are rpcnet's fast paths through aioquic for the packets after the handshake (*1-RTT*
+packets). They replace some classes of aioquic with the subclasses here, and read and write ACK frames here.
 
 The rules of this file:
 
 * Loss detection, pacing and congestion control are aioquic's own, with its state; only the code that leads to them
   is shorter. Rare cases are left to the inherited code.
-* aioquic measures the variation of round-trip times by their distance from the shortest round trip. If packets queue
-  on the path, that distance is the whole queueing delay, and the probe timeout grows by four times as much. Here the
-  variation is the distance from the smoothed round-trip time, as in RFC 9002, 5.3.
 * An acknowledgement visits only the packets that it acknowledges, and the packets sent before them. The latter are few,
   because a packet counts as lost, and is removed, when a packet three numbers later is acknowledged (RFC 9002, 6.1.1).
 * Most packets arrive in order, so a set of ranges usually just grows at its end, which needs no search.
@@ -79,6 +77,7 @@ class PacketRanges(RangeSet):
             super().add(start, end)
 
     def subtract(self, start: int, stop: int) -> None:
+        """Remove a range, without a search if it is a prefix of the set."""
         ranges = self.ranges
         if not ranges or start > ranges[0].start or stop <= ranges[0].start:
             super().subtract(start, stop)  # The subtraction does not remove a prefix.
@@ -125,6 +124,8 @@ class Recovery(QuicPacketRecovery):
         acked = _named_by(ranges, sent)
         if not acked:
             return
+
+        # Remove the acknowledged packets, and tell congestion control and the senders of their frames.
         on_packet_acked = self._cc.on_packet_acked
         eliciting = 0
         for number in acked:
@@ -136,6 +137,8 @@ class Recovery(QuicPacketRecovery):
             for handler, args in packet.delivery_handlers:
                 handler(QuicDeliveryState.ACKED, *args)
         space.ack_eliciting_in_flight -= eliciting
+
+        # Measure the round trip, and look for losses.
         # `packet` is the newest packet that is acknowledged for the first time (RFC 9002, 5.1).
         if packet.packet_number == largest and eliciting and packet.sent_time is not None:
             self._measure(now - packet.sent_time, ack_delay, now)
@@ -145,10 +148,15 @@ class Recovery(QuicPacketRecovery):
         else:
             space.loss_time = None
         if self.peer_completed_address_validation:
-            self._pto_count = 0
+            self._pto_count = 0  # The probe timeout stops doubling.
 
     def _measure(self, latest: float, ack_delay: float, now: float) -> None:
-        """Process a round-trip time (RFC 9002, 5.3)."""
+        """Process a sample of the round-trip time, with the formulas of RFC 9002, 5.3.
+
+        The variation is the distance from the smoothed round-trip time. aioquic uses the distance from the shortest
+        round trip instead. If packets queue on the path, that is the whole queueing delay, and the probe timeout grows
+        by four times as much.
+        """
         recent = max(latest, 0.001)
         self._rtt_min = min(self._rtt_min, recent)
         ack_delay = min(ack_delay, self.max_ack_delay)
@@ -206,7 +214,7 @@ def read_acknowledgement(data: bytes, position: int) -> tuple[list[range], int, 
     for _ in range(count):
         gap, position = read_varint(data, position)
         length, position = read_varint(data, position)
-        largest = smallest - gap - 2
+        largest = smallest - gap - 2  # A gap of 0 stands for one missing packet.
         smallest = largest - length
         ranges.append(range(smallest, largest + 1))
     ranges.reverse()

@@ -10,16 +10,13 @@ The rules of this file:
 
 * A stream with output is in one of two queues. After a small write it is in ``fresh``. After a large write, or if its
   output did not fit into a packet, it is in ``waiting``. Fresh streams go first, so that a small call does not wait
-  behind a bulk transfer. But if a packet has passed a waiting stream over, the next packet starts with one.
+  behind a bulk transfer. But if a fresh stream has overtaken a waiting stream, the next packet starts with a waiting
+  stream, so that bulk transfers do not starve.
 * A queue keeps the order of arrival, never that of a hash or an address, so that simulated runs are reproducible.
 * ``sender.buffer_is_empty`` is False exactly while the stream is in a queue.
 * A table keeps no reference to a removed stream, which is therefore freed without the garbage collector.
 * The subclasses keep every method of aioquic's classes, so aioquic's own code still works with these streams.
-* When bytes arrive out of order, aioquic allocates memory for the gap before them too. Up to version 1.7, it also
-  grants credit by the highest offset that it has seen, so a peer could make the gaps grow without end. So the table
-  limits the memory of such bytes, including the gaps.
-* From version 1.9 on, aioquic closes a connection whose stream has more than 64 gaps. Many small packets on a path
-  that loses or reorders them exceed that, so the limit here is ``_MAX_GAPS``, for every version.
+* The memory for bytes that arrive out of order is limited; see ``StreamReceiver.handle_frame``.
 """
 
 # ruff: noqa: SLF001 - this file knows the private names of aioquic
@@ -43,7 +40,11 @@ _ACKED = QuicDeliveryState.ACKED
 _SMALL_BYTES = 4096
 """The largest write with which a stream enters the queue ``fresh``."""
 _MAX_GAPS = 1024
-"""The limit of separate parts of a stream that wait for missing data between them."""
+"""The limit of separate parts of a stream that wait for missing data between them.
+
+From version 1.9 on, aioquic closes a connection whose stream has more than 64 gaps. Many small packets on a path that
+loses or reorders them exceed that, so this limit applies instead, with every version.
+"""
 
 GRANTS_BY_DELIVERY = hasattr(connection, "MAX_WINDOW_GROWTH")
 """Whether aioquic grants credit as data is delivered in order (from 1.8 on), and not by the highest offset seen."""
@@ -295,6 +296,7 @@ class StreamSender(QuicStreamSender):
             self._table.may_have_ended(self._number)
 
     def _send_again(self, start: int, stop: int, fin: bool) -> None:  # noqa: FBT001 - as above
+        """Queue the bytes of a lost frame, and the end of the stream if the frame had it."""
         if stop > start:
             self._pending.add(start, stop)
         if fin:
@@ -344,7 +346,12 @@ class StreamReceiver(QuicStreamReceiver):
         return self._pulled
 
     def handle_frame(self, frame: QuicStreamFrame) -> StreamDataReceived | None:
-        """Store the bytes of a frame; return those that are now in order."""
+        """Store the bytes of a frame; return those that are now in order.
+
+        When bytes arrive out of order, aioquic allocates memory for the gap before them too. Up to version 1.7, it also
+        grants credit by the highest offset that it has seen, so a peer could make the gaps grow without end. So the
+        memory of such bytes, including the gaps, is limited for the whole table.
+        """
         was_finished = self.is_finished
         buffered_before = len(self._buffer)
         # By how many bytes this frame makes the buffer grow, including any gap before the frame.
@@ -371,6 +378,7 @@ class StreamReceiver(QuicStreamReceiver):
     def handle_reset(
         self, *, final_size: int, error_code: int = QuicErrorCode.NO_ERROR, **more: int | None
     ) -> StreamReset | None:
+        """Handle the peer's reset of the stream, and free the bytes that waited behind a gap."""
         was_finished = self.is_finished
         buffered_before = len(self._buffer)
         event = super().handle_reset(final_size=final_size, error_code=error_code, **more)
