@@ -80,6 +80,7 @@ def has_interface(name: str) -> bool:
 
 @lru_cache(maxsize=64)
 def _interface(number: int) -> str:
+    """Return the name of a network interface, or its number as a string if it has no name any more."""
     try:
         return socket.if_indextoname(number)
     except OSError:  # the interface is gone

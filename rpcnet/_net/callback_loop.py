@@ -1,8 +1,9 @@
 """A small loop of callbacks around Trio, for the runs that rpcnet starts itself.
 
-In Trio, only a task can wait for a socket or a thread, and each wake-up takes one or two turns of the scheduler. A call
-of a plain handler wakes its node twice, and each of its nested calls twice more. These turns cost more than the rest of
-the call. So this loop does all the waiting, and Trio is its guest, which only runs when a task has work::
+In Trio, only a task can wait for a socket or a thread, and each wake-up takes one or two *turns* (iterations) of the
+scheduler. A *plain* handler is a ``def`` that runs in a thread. Its call wakes the node twice, and each call that it
+makes wakes the node twice more. These turns cost more than the rest of the call. So this loop does all the waiting, and
+Trio runs in guest mode, only when a task has work. One iteration of the loop takes these steps::
 
     wait for a descriptor, a timer, or Trio's next deadline
     run the callbacks of readable descriptors    the port is read; threads deliver results and start calls
@@ -12,8 +13,8 @@ the call. So this loop does all the waiting, and Trio is its guest, which only r
 
 The rules of this file:
 
-* A program cannot tell this from ``trio.run``. Callbacks run its hooks, validators and log filters, which may ask for
-  the current task. So they pass for a system task, the *stand-in*, which does nothing else.
+* A program must not be able to tell this loop from ``trio.run``. Callbacks run the program's hooks, validators and log
+  filters, which may ask Trio for the current task. They get the *stand-in*, a system task that does nothing else.
 * Callbacks are protected from Ctrl-C, which Trio delivers to the main task. An error of a callback ends the run, like
   one of ``TrioToken.run_sync_soon``.
 * Each step only runs what was ready when it began, so that no step starves the others.
@@ -65,7 +66,7 @@ def run_with_callbacks(main: Callable[[], Awaitable[T]]) -> T:
 
 
 def current_callback_loop() -> CallbackLoop | None:
-    """Return the loop around the current run of Trio, if it is one of these."""
+    """Return the :class:`CallbackLoop` around the current run of Trio; None if there is none."""
     loop = host_loop.get()
     return loop if isinstance(loop, CallbackLoop) else None
 
@@ -84,10 +85,10 @@ class _Timer:
 
 
 class CallbackLoop:
-    """The ``HostLoop`` of one run."""
+    """The event loop around one run of Trio. It has the methods of an asyncio loop that ``HostLoop`` lists."""
 
     _epoll: Any
-    _guest: SteppedGuest
+    _guest: SteppedGuest  # Runs Trio's scheduler one turn at a time, through private names of Trio.
     _token: trio.lowlevel.TrioToken
     _from_threads: ThreadCalls
 
@@ -103,7 +104,7 @@ class CallbackLoop:
         self._ready: deque[_Callback] = deque()
         self._turn_at = -math.inf
         """When Trio needs its next turn, unless it gets an event before."""
-        self._outcomes: list[Outcome[Any]] = []
+        self._outcomes: list[Outcome[Any]] = []  # Gets the result of the run when the run has ended.
         self._wakeup: EventWakeup | None = EventWakeup()
         self._wakeup_descriptor = self._wakeup.descriptor
         if sys.platform == "linux":
@@ -146,6 +147,7 @@ class CallbackLoop:
     def call_later(self, delay: float, callback: Callable[..., object], /, *args: Any, context: Context) -> _Timer:
         """Call a function after some seconds."""
         if len(self._timer_heap) > 2 * len(self._timers) + _MAX_CANCELLED:
+            # Drop the cancelled timers. A sorted list is a heap.
             self._timer_heap[:] = sorted(entry for entry in self._timer_heap if entry[1] in self._timers)
         number = next(self._timer_numbers)
         self._timers[number] = (context, callback, args)
@@ -161,6 +163,7 @@ class CallbackLoop:
     @enable_ki_protection
     def start(self, main: Callable[[], Awaitable[object]]) -> bool:
         """Prepare the run of a function. Return False, without having called it, if Trio lacks a private name."""
+        # In guest mode, Trio hands each step of its scheduler to the host loop as a callback, a *tick*.
         ticks: SimpleQueue[Callable[[], object]] = SimpleQueue()
         trio.lowlevel.start_guest_run(
             self._run_main, main, run_sync_soon_threadsafe=ticks.put, done_callback=self._outcomes.append
@@ -196,6 +199,7 @@ class CallbackLoop:
         return self._outcomes.pop().unwrap()
 
     async def _run_main(self, main: Callable[[], Awaitable[object]]) -> object:
+        """Be Trio's main task. If :meth:`start` has given up, end without calling ``main``."""
         has_declined = host_loop.get() is not self
         return None if has_declined else await main()
 
@@ -205,6 +209,7 @@ class CallbackLoop:
         await trio.lowlevel.wait_task_rescheduled(lambda _: Abort.FAILED)
 
     async def _wait_for_end(self) -> None:
+        """Call :meth:`_on_end` when the main task has ended."""
         try:
             await trio.sleep_forever()
         except trio.Cancelled:  # Trio cancels its system tasks after the main task has ended
@@ -212,6 +217,7 @@ class CallbackLoop:
             raise
 
     def _on_end(self) -> None:
+        """Let the stand-in end, and run the last functions that other threads have queued."""
         if self._guest.stand_in is not None:
             trio.lowlevel.reschedule(self._guest.stand_in)
             self._guest.stand_in = None
@@ -222,12 +228,15 @@ class CallbackLoop:
         """Wait, and take the steps that the top of this file lists."""
         ready = self._ready
         heap = self._timer_heap
+        # Sleep no longer than until the next timer that is not cancelled, or until Trio's next turn.
         while heap and heap[0][1] not in self._timers:
             heapq.heappop(heap)
         timer_at = heap[0][0] if heap else math.inf
         seconds = min(timer_at, self._turn_at) - perf_counter()
         if ready or seconds < 0:
             seconds = 0
+
+        # Wait, and serve the descriptors.
         trio_has_events = False
         for descriptor, _ in self._epoll.poll(seconds, _MAX_EVENTS):
             if descriptor == self._guest.descriptor:
@@ -236,12 +245,14 @@ class CallbackLoop:
                 self._from_threads.run_waiting()
             elif descriptor in self._readers:  # an earlier callback may have removed it
                 self._call(self._readers[descriptor])
+
+        # Run the timers, one turn of Trio, and the callbacks of `call_soon`.
         now = perf_counter()
         if timer_at <= now:
             self._run_timers(now)
         if trio_has_events or self._turn_at <= now:
             pause = self._guest.turn(has_events=trio_has_events)
-            if pause is None:
+            if pause is None:  # The run has ended.
                 return
             self._turn_at = perf_counter() + pause
         if ready:

@@ -12,7 +12,7 @@ The rules of this file:
   ("Happy Eyeballs", RFC 8305).
 * Lookups have their own timeout, but a slow name delays other addresses for ``connect_timeout`` at most.
 * A client that only connects to this machine binds only the loopback interface. A client of a cluster cannot do that,
-  because its seed may be on this machine and the other nodes elsewhere.
+  because its seed (the first node that it contacts) may be on this machine and the other nodes elsewhere.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ _BINDS = {
     (True, True): "[::1]:0",
     (True, False): "[::]:0",
 }
-"""The address to bind, by whether it is for IPv6 and whether it is only for this machine."""
+"""The address to bind, by ``(whether it is for IPv6, whether it is only for this machine)``."""
 
 
 @attrs.frozen(eq=False)
@@ -48,7 +48,7 @@ class Route:
     """One way to reach a peer."""
 
     endpoint: Endpoint
-    """The port to connect from."""
+    """The UDP port to connect from, with its connections."""
     address: str
     """``"host:port"``."""
     name: str = ""
@@ -76,7 +76,10 @@ class ClientPorts:
         *,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Serve the ports until cancelled, then close them."""
+        """Serve the ports until cancelled, then close them.
+
+        ``_assembly/lifetime.py`` passes ``on_crash`` to everything that it runs, but it is not needed here.
+        """
         try:
             async with trio.open_nursery() as nursery:
                 for endpoint in self.endpoints:
@@ -146,7 +149,7 @@ async def bind_all(
         may_be_local: whether to bind only loopback for a family whose addresses are all on this machine.
     """
     refusals: list[RpcNetError] = []
-    for is_ipv6 in dict.fromkeys(":" in ip for ip in ips):
+    for is_ipv6 in dict.fromkeys(":" in ip for ip in ips):  # Each family once, in the order of `ips`.
         is_local = may_be_local and all(is_loopback(ip) for ip in ips if (":" in ip) == is_ipv6)
         bind = _BINDS[is_ipv6, is_local]
         try:

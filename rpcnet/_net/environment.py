@@ -19,12 +19,12 @@ from rpcnet._util.threads import set_thread_runner
 from .ports import Environment
 
 _REAL: Environment = RealEnvironment()
-_environment: trio.lowlevel.RunVar[Environment] = trio.lowlevel.RunVar("rpcnet environment", _REAL)
-_here: ContextVar[Environment] = ContextVar("rpcnet environment")
+_environment: trio.lowlevel.RunVar[Environment] = trio.lowlevel.RunVar("rpcnet environment", _REAL)  # Of the run.
+_here: ContextVar[Environment] = ContextVar("rpcnet environment")  # Of the current task, if it has its own.
 
 
 def current_environment() -> Environment:
-    """Return this task's own environment, or that of this Trio run."""
+    """Return this task's own environment if it has one, or else the environment of this Trio run."""
     try:
         return _here.get()
     except LookupError:
@@ -32,7 +32,8 @@ def current_environment() -> Environment:
 
 
 def is_simulated() -> bool:
-    """Return whether this task runs in a simulation. An application's own environment need not have the attribute."""
+    """Return whether this task runs in a simulation."""
+    # An environment that an application has written may lack the attribute.
     return getattr(current_environment(), "is_simulated", False)
 
 

@@ -8,9 +8,6 @@ QUIC. A call from asyncio to an asyncio handler then needs neither that thread n
 The rules of this file:
 
 * A loop that cannot watch a socket, like asyncio's default loop on Windows, leaves all of this to Trio.
-* On Linux, asyncio does not watch the socket itself, but an epoll object that contains the socket. A report that a
-  peer's port is closed is an error condition of the socket, and uvloop stops watching a descriptor for good when the
-  descriptor has an error.
 * An error in a callback is raised in the task of the pump, as it would be without a host.
 """
 
@@ -62,7 +59,9 @@ host_loop: trio.lowlevel.RunVar[HostLoop | None] = trio.lowlevel.RunVar("rpcnet 
 
 
 class HostedTimer:
-    """Does what a ``DeadlineTimer`` does, as a callback of a loop. If it fires too early, it fires again later.
+    """A timer whose due time can move, like ``DeadlineTimer``, but run by a callback of the host instead of a task.
+
+    If the host fires the timer too early, the timer is set again.
 
     Args:
         loop: the loop.
@@ -133,7 +132,7 @@ class HostedPort(HostedTimer):
     Args:
         loop: the loop.
         port: the port.
-        read: reads and delivers a burst.
+        read: reads the datagrams that have arrived, and delivers them.
         flush: sends what was written, if anything.
         due: returns when to call ``fire``, in Trio time; None for never.
         fire: runs the timers that are due, given the time.
@@ -161,6 +160,9 @@ class HostedPort(HostedTimer):
         with ExitStack() as watching:
             descriptor = self._port.fileno()
             if sys.platform == "linux" and is_asyncio:
+                # Let asyncio watch an epoll object that contains the socket, and not the socket itself. A report that
+                # a peer's port is closed is an error condition of the socket, and uvloop stops watching a descriptor
+                # for good when the descriptor has an error.
                 epoll = watching.enter_context(select.epoll())
                 epoll.register(descriptor, select.EPOLLIN)
                 descriptor = epoll.fileno()

@@ -42,15 +42,16 @@ _BUFFER_BYTES = 1 << 18
 """The kernel's send buffer for one connection."""
 _CHUNK = 1 << 14
 _EXHAUSTED = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS)
-_ACCEPT_PAUSE = 0.1
-_LOG_INTERVAL = 60.0
+"""The errors with which ``accept`` reports a lack of file descriptors or memory."""
+_ACCEPT_PAUSE = 0.1  # Seconds until the next attempt after such an error.
+_LOG_INTERVAL = 60.0  # Seconds between two warnings about such errors.
 
 log = logging.getLogger("rpcnet.http")
 
 
 @attrs.frozen(eq=False)
 class HttpListener:
-    """A TCP address that accepts connections already."""
+    """The listening sockets of one TCP address."""
 
     url: str
     """Where browsers find it, with a final slash."""
@@ -107,7 +108,10 @@ class HttpListener:
 
 @attrs.define(eq=False)
 class _PatientListener(trio.abc.Listener[trio.SocketStream]):
-    """Waits for a free file descriptor; Trio does that too, but logs ten tracebacks a second."""
+    """A listener that waits when the process has no free file descriptor, and rarely logs that.
+
+    ``trio.serve_listeners`` waits too, but logs ten tracebacks a second.
+    """
 
     listener: trio.SocketListener
     url: str
@@ -200,6 +204,7 @@ class _Connection:
 
 
 def _scope_of(request: h11.Request) -> Scope:
+    """Return the ASGI scope of a request."""
     path, _, query = request.target.partition(b"?")
     scope = {
         "type": "http",

@@ -10,7 +10,8 @@ sender's ring. If the versions differ, the node that began the exchange *compare
     B -> A    an answer, with B's keys if its ring is newer
     A -> B    a note with A's keys, only if its ring is newer
 
-``_core/keys/key_ring_sync.py`` makes and checks these messages. This file carries them over sessions, and logs.
+``_core/keys/key_ring_sync.py`` makes and checks these messages. This file carries them over sessions (the connections
+between nodes), and logs.
 
 The rules of this file:
 
@@ -18,7 +19,8 @@ The rules of this file:
   node id that it claims matches the name that it has proved. State is also exchanged only with nodes.
 * A state exchange does not fail because key rings cannot be compared. Rings that still differ after a comparison are
   reported, at most once in ten seconds.
-* The key file is checked before each exchange and periodically, at most once a second.
+* The user may supply the keys in a file. That file is checked for changes before each exchange and periodically, but at
+  most once a second.
 * A note may contain keys, and so may the local variables of the functions that handle it. A log handler may record the
   variables of the stack, so these functions log from a new task instead.
 """
@@ -56,7 +58,7 @@ class KeyExchange:
     """One node's part in keeping the key rings of all nodes the same.
 
     Args:
-        sealer: holds the ring.
+        sealer: encrypts (*seals*) membership datagrams, and holds the ring.
         security: the node's security settings.
         name: the node's name.
         wall_clock: returns seconds since 1970.
@@ -87,6 +89,11 @@ class KeyExchange:
 
     async def exchange_state(self, session: ClientSession, request: bytes, accepts: Accepts | None) -> bytes:
         """Exchange state with a node, and compare key rings if they differ. A checkpoint.
+
+        Args:
+            session: the connection with the node.
+            request: this node's encoded state.
+            accepts: returns whether the answer comes from this cluster; None to accept any answer.
 
         Raises:
             RpcNetError: the connection was lost, or ``accepts`` has rejected the answer.
@@ -124,6 +131,7 @@ class KeyExchange:
             raise
 
     async def _exchange_notes(self, session: ClientSession, peer: str) -> None:
+        """Send the notes of one comparison, and handle their answers, as the top of this file shows."""
         note = self.ring_sync.ask()
         for _ in range(_MAX_ROUNDS):
             answer = await session.exchange_state(note)
@@ -154,6 +162,7 @@ class KeyExchange:
         return StateRequest(payload, lambda reply: request.reply(self.ring_sync.tag(reply)))
 
     def _answer(self, note: bytes, session: Session) -> bytes:
+        """Return the answer to a peer's note; empty if the peer is not a node, or the note is invalid."""
         if not self._is_node(session):
             return b""
         if not carries_keys(note):  # A note with keys directly follows a note without, for which the file was checked.
@@ -181,6 +190,7 @@ class KeyExchange:
             _log_soon(logging.INFO, text, peer, key.key_id, key.fingerprint)
 
     def _warn(self, message: str, write: Callable[[int, str, object], None] = log.log) -> None:
+        """Log a warning with ``write``, unless there was a warning within the last ``_LOG_INTERVAL`` seconds."""
         now = trio.current_time()
         if now >= self._log_at:
             self._log_at = now + _LOG_INTERVAL
@@ -188,10 +198,10 @@ class KeyExchange:
 
 
 def _log_soon(level: int, text: str, *arguments: object) -> None:
-    """Log on the stack of a new task."""
+    """Log from a new task, whose stack has no variables with keys."""
 
     async def write() -> None:
-        with suppress(Exception):  # of a filter or a handler; in a system task, it would end the program
+        with suppress(Exception):  # In a system task, an error of a log filter or handler would end the program.
             log.log(level, text, *arguments)
 
     trio.lowlevel.spawn_system_task(write, context=copy_context())

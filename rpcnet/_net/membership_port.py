@@ -31,7 +31,10 @@ from .ports import Address
 _INBOX_SIZE = 8192
 _parsed = lru_cache(maxsize=1024)(parse_address)
 _FIRST_OF_NAME = [KINDS.index(name) for name in KINDS]
-"""For each kind of datagram, the kind under which it is counted. Several kinds can have the same name."""
+"""For the number of each kind of datagram, the first number with the same name in ``KINDS``.
+
+Several kinds can have the same name, and are counted together under that first number.
+"""
 
 
 @attrs.frozen
@@ -147,7 +150,7 @@ class MembershipPort:
         self.on_datagram: Callable[[ReceivedDatagram], None] | None = None
         """Processes a datagram, and must not raise; None while there is no membership task."""
         self.hash_of_keys: Callable[[], int] = lambda: 0
-        """Returns a hash of the key ring, 32 bits."""
+        """Returns a 32-bit hash of the key ring, which holds the keys that seal datagrams."""
         self.was_pinged: Callable[[], bool] = lambda: False
         """Returns whether a ping of another node has arrived."""
         self.left: trio.Event = trio.Event()

@@ -1,8 +1,8 @@
 """Everything that a node takes from the outside world, as protocols that a simulation can implement.
 
-A node reaches its socket, DNS, its seed and snapshot files and its randomness through the protocols here, so that
-``rpcnet.testing`` can replace the machine with a deterministic simulation. ``udp/udp.py`` has the real implementations,
-and ``relay/port.py`` has a port that sends through a relay.
+A node reaches its socket, DNS, its files (with the addresses of other nodes) and its randomness through the protocols
+here, so that ``rpcnet.testing`` can replace the machine with a deterministic simulation. ``udp/udp.py`` has the real
+implementations, and ``relay/port.py`` has a port that sends through a relay.
 
 * A :class:`DatagramPort` moves datagrams, and waits only in ``wait_readable``. A datagram that cannot be sent is lost,
   as on any network.

@@ -2,7 +2,8 @@
 
 Each ``Endpoint`` has one pump. The QUIC connections of a port are state machines that do nothing on their own, so the
 pump drives them. It has three jobs: the *reader* takes datagrams from the socket, a *burst* of them at a time; the
-*flusher* sends what has been written; and the *timer* lets QUIC retransmit and time out.
+*flusher* sends what has been written; and the *timer* lets QUIC retransmit and time out. The output comes from
+*sessions*, the objects that make or answer the calls on one connection.
 
 A *turn* is one iteration of Trio's scheduler. A turn or a system call costs more than a short call does, so a server
 handles a whole burst of calls in one task and one turn::
@@ -17,16 +18,11 @@ The rules for reading:
   While calls flow, the task that runs the handlers takes the role (``take_reading``), and later gives it back.
 * Membership (gossip) and QUIC share the port; the first byte of a datagram tells them apart. Membership datagrams are
   delivered before the sessions get QUIC's events, so that the answer to a gossip ping never waits for a handler.
-* The port is *crowded* while more datagrams wait than the largest burst reads. Datagrams from unknown sources are then
-  rate-limited (``udp/unknown_sources.py``). Dropped datagrams do not count towards the size of the burst, so that a
-  flood of them does not cost many turns.
 
 The rules for writing:
 
 * While the pump is busy, output waits for ``finish``. At other times, the first write wakes the flusher, which sends
   everything that has been written by the time it runs.
-* A session that has just woken callers can announce their output with ``expect_writers``. ``finish`` then leaves the
-  flush to the flusher, which waits one more turn, so that the new calls share packets with the output that waits.
 
 Other rules:
 
@@ -185,12 +181,12 @@ class PortPump(Corkable):
         """When a dialled address last said that its server is starting."""
         self._unknown_sources = UnknownSourceLimiter(connected, quic.awaits)
         self._burst = _MIN_BURST  # How many datagrams the next burst may read.
-        self._is_crowded = False
-        self._read = 0
+        self._is_crowded = False  # Whether more datagrams wait than the largest burst reads.
+        self._read = 0  # This and the next two are counters for `statistics`.
         self._dropped = 0
         self._flushes = 0
         self._reader_taken = False  # Whether another task than the pump's own reader has the reading role.
-        self._parked_reader: trio.lowlevel.Task | None = None  # The own reader, while it offers or has lent the role.
+        self._parked_reader: trio.lowlevel.Task | None = None  # That reader, while it offers or has lent the role.
         self._parked_flusher: trio.lowlevel.Task | None = None  # The flusher, while it sleeps.
         self._expects_writers = False
         """Whether :meth:`finish` should leave the flush to the flusher; see :meth:`expect_writers`."""
@@ -369,7 +365,7 @@ class PortPump(Corkable):
         held = self._quic.held
         is_crowded = self._is_crowded
         admits = self._unknown_sources.admits
-        if is_crowded:
+        if is_crowded:  # More datagrams wait than a burst reads, so rate-limit the unknown sources.
             self._unknown_sources.begin(now)
         count = 0
         limit = self._burst
@@ -381,7 +377,8 @@ class PortPump(Corkable):
             count += 1
             data, source = datagram
             if is_crowded and not admits(source, data):
-                limit = min(limit + 1, highest_limit)  # A dropped datagram does not use up the burst.
+                # A dropped datagram does not use up the burst, so that a flood of them does not cost many turns.
+                limit = min(limit + 1, highest_limit)
                 continue
             first = data[0] if data else 0
             if first & _QUIC_FIXED_BIT:
@@ -465,7 +462,11 @@ class PortPump(Corkable):
             self._wake_flusher()
 
     def expect_writers(self) -> None:
-        """Make the next :meth:`finish` postpone its flush, because tasks that were just woken are about to write."""
+        """Make the next :meth:`finish` postpone its flush, because tasks that were just woken are about to write.
+
+        ``finish`` then leaves the flush to the flusher, which waits one more turn. So the new calls share packets with
+        the output that already waits.
+        """
         self._expects_writers = True
 
     def expect_nothing(self) -> None:

@@ -3,13 +3,14 @@
 ``TrioToken.run_sync_soon`` takes a lock. A signal handler may raise at any point in the main thread, as Celery's soft
 time limit does. On Python 3.14, that includes the moment after ``with lock:`` has acquired the lock, which then stays
 held and blocks all other threads. So :class:`ThreadCalls` uses a deque instead, whose operations are atomic, and wakes
-the run through a descriptor. A ``CallbackLoop`` serves the queue itself; other runs use :func:`serve_threads_in_task`.
+the run through a file descriptor. If Trio runs inside rpcnet's ``CallbackLoop``, that loop serves the queue. Other runs
+use :func:`serve_threads_in_task`.
 
 The rules of this file:
 
 * A function either runs, or is refused with ``RunFinishedError``. The functions of one thread run in their order.
-* Only Trio knows until when it can still run a function. So once the main task has ended, functions go to Trio's token
-  after all.
+* Once the main task has ended, functions go to ``TrioToken.run_sync_soon`` after all, because only Trio knows until
+  when it can still run a function.
 * The descriptor that wakes the run is closed only when its last reference goes. Otherwise a late thread could write to
   another file that has received the descriptor's number.
 """
@@ -130,7 +131,7 @@ class ThreadCalls:
 
 
 def serve_threads_in_task() -> None:
-    """Give a run without a loop of callbacks a queue, which ``current_run_soon`` then uses."""
+    """Create a :class:`ThreadCalls` for the current run, serve it in a system task, and let other threads find it."""
     token = trio.lowlevel.current_trio_token()
     wakeup = _SocketWakeup(*socket.socketpair())
 

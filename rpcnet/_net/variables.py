@@ -3,8 +3,9 @@
 The rules of this file:
 
 * Spaces, line ends and quotes around values are removed: ``docker --env-file`` keeps quotes, and a file that was saved
-  on Windows leaves a carriage return. The secret is the exception, because every node of a running cluster has to
-  derive the same keys from it; stray characters in the secret are reported instead.
+  on Windows leaves a carriage return.
+* The cluster's secret is used unchanged, because every node of a running cluster has to derive the same keys from it.
+  Stray characters in the secret are reported instead.
 * A misspelt variable would silently have no effect. So an unknown variable that begins with ``RPCNET_`` is reported
   once, with the name that was probably meant.
 * Kubernetes and Docker set variables such as ``RPCNET_SERVICE_HOST`` if a service is called ``rpcnet``. These variables
@@ -108,7 +109,7 @@ def _why_ignored(name: str, tidied: str, meant: str) -> str:
 
     ``tidied`` is its name in upper case and without stray characters. ``meant`` is as in :func:`ignored_variables`.
     """
-    if name in ALIASES and not meant:
+    if name in ALIASES and not meant:  # An alias works, unless the variable that it stands for is set too.
         used = ALIASES[name]
         return f"the environment variable {name} has no effect, because {used} is set too" if used in os.environ else ""
     # `RPCNET_PORT` is the user's mistake unless its value is a URL, as it is when a platform has set it.

@@ -8,7 +8,8 @@ The rules of this file:
 
 * ``HTTPS_PROXY`` applies to ``ws://`` too (RFC 6455, 4.1). It never applies to a loopback address, which is typically a
   forwarded port on this machine.
-* Error messages repeat no text from the network, and no password of a proxy. They call the other side "it".
+* Error messages repeat no text from the network, and no password of a proxy. They call the relay "it", because the
+  caller puts the relay's address in front of them.
 * A client trusts nothing that a relay says before the relay's proof, and follows no redirect.
 """
 
@@ -172,7 +173,8 @@ async def _connect(proxy: Address | None, url: RelayUrl, ips: Sequence[str]) -> 
         else:
             nursery.cancel_scope.cancel()
 
-    # The other family comes second, because a broken route affects all addresses of its family.
+    # Try the first address, then one address of the other family (IPv4 or IPv6), and then the rest. A broken route
+    # affects all addresses of its family.
     other_family = [ip for ip in ips if (":" in ip) != (":" in ips[0])]
     try:
         async with trio.open_nursery() as nursery:
@@ -185,6 +187,7 @@ async def _connect(proxy: Address | None, url: RelayUrl, ips: Sequence[str]) -> 
             raise _no_connection(proxy, causes[0])
         return streams.pop(0)
     finally:
+        # Several attempts may have succeeded at the same moment. Close the connections that are not returned.
         for stream in streams:
             stream.socket.close()
 

@@ -1,8 +1,8 @@
 """The addresses to which a relay forwards its clients' datagrams.
 
-A relay must not let its clients send datagrams to arbitrary hosts, but only to the members of its cluster. The relay
-calls :meth:`VerifiedMembers.review` regularly with the current members. In a tunnel, a member is identified by its
-*text*: the ``host:port`` that it advertises, as bytes.
+A *relay* forwards the datagrams of clients that cannot use UDP. It must not let them send to arbitrary hosts, but only
+to the members of its cluster. The relay calls :meth:`VerifiedMembers.review` regularly with the current members.
+Clients identify a member by its *text*: the ``host:port`` that it advertises, as bytes.
 
 The rules of this file:
 
@@ -84,6 +84,7 @@ class VerifiedMembers:
                 del self.addresses[text]
 
     async def _verify(self, node: NodeInfo, endpoint: Endpoint) -> None:
+        """Connect to a member, and confirm it if that succeeds. Otherwise the next review tries again."""
         with contextlib.suppress(RpcNetError):
             self._confirm(node, await endpoint.connect(node.address, node.name))
         self._dialled.remove((node.address, node.name))

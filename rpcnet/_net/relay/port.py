@@ -13,8 +13,10 @@ The rules of this file:
 * The client never resolves a member's host name, which is left to the relay. But QUIC needs IP addresses of one family.
   So each host that is not an IPv4 address gets an *alias* from the reserved network 240.0.0.0/5. For example, QUIC
   sends to ``240.0.0.1:7946``, and the frame says ``worker.internal:7946``.
-* The client regularly asks the relay for some members. The answers are the client's seeds, and show that the tunnel
-  works. Silence is counted in questions, not in seconds, so that a blocked event loop does not end a tunnel.
+* The client regularly sends the relay a *question*, which asks for the addresses of some members. These addresses are
+  the client's *seeds*, through which it finds the cluster.
+* The answers also show that the tunnel works. Silence is counted in unanswered questions, not in seconds, so that a
+  blocked event loop does not end a tunnel.
 """
 
 from __future__ import annotations
@@ -129,9 +131,9 @@ class RelayPort:
         self._may_read = False
         """Whether the tunnel has become readable since it was last read."""
         self._lost_at = -math.inf
-        self._arrived: deque[tuple[bytes, Address]] = deque()
-        self._kept: deque[bytes] = deque(maxlen=_KEPT_DATAGRAMS)
-        self._refused: dict[Address, None] = {}
+        self._arrived: deque[tuple[bytes, Address]] = deque()  # Datagrams that `receive` has not returned yet.
+        self._kept: deque[bytes] = deque(maxlen=_KEPT_DATAGRAMS)  # Frames that wait for the next tunnel.
+        self._refused: dict[Address, None] = {}  # The members whose port the relay has reported as closed.
         # The text of each address that QUIC has sent to, and the reverse.
         self._texts: BoundedDict[Address, bytes] = BoundedDict(_MAX_ADDRESSES)
         self._sources: BoundedDict[bytes, Address] = BoundedDict(_MAX_ADDRESSES)
@@ -241,6 +243,7 @@ class RelayPort:
             await self._keep_tunnel()
 
     async def _keep_tunnel(self) -> None:
+        """Serve the tunnel until it is lost, open another with exponential backoff, and repeat that forever."""
         rng = Random()
         pause = 0.0
         while True:
@@ -269,6 +272,7 @@ class RelayPort:
                 self._lose(TunnelError(f"no answer within {_MAX_SILENT_CHECKS * _ASK_INTERVAL:g} s"))
 
     def _lose(self, error: TunnelError) -> None:
+        """Give up the current tunnel because of an error, so that ``_keep_tunnel`` opens another."""
         log.warning("the tunnel to the relay %r has ended: %s", self, error)
         self.failures[self._urls[0].text] = error
         self._lost_at = trio.current_time()

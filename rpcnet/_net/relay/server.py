@@ -12,13 +12,14 @@ The rules of this file:
 
 * Before its proof, a connection has a limit of time and of bytes, and no UDP port. If there are too many such
   connections, the relay finds the address that has the most, and closes its oldest one. So idle connections cannot lock
-  clients out. IPv6 addresses count by their first 64 bits, their *block*.
+  clients out.
 * A request with an ``Origin`` header comes from a web page, and is refused: the relay has no pages.
 * Only QUIC packets go out, and only to verified members (``members.py``). Only the datagrams of members that a client
   has written to go back to that client.
 * A tunnel ends when its client is silent, or when the client's certificate is no longer valid. It also ends when the
   relay reaches no member, so that the client tries its other relays.
-* One client name gets only a share of the tunnels. All names under the prefix of one certificate count as one name.
+* One client name gets only a share of the tunnels. A certificate may cover all names with a prefix, and these names
+  then count as one.
 * A relay that is full, or whose certificate has expired, answers ``/readyz`` with 503, so that load balancers choose
   another relay.
 * Whatever happens on a connection ends only that connection.
@@ -171,7 +172,7 @@ class Relay:
         self.members = VerifiedMembers()
         self.counters = RelayCounters()
         self.unauthenticated: dict[trio.CancelScope, str] = {}
-        """For each connection before its proof, its cancel scope and the block of its address; oldest first."""
+        """The cancel scope and IP address (the /64 for IPv6) of each connection before its proof; oldest first."""
         self._clients_by_name = Counter[str]()
         self._log_at = -math.inf
 
@@ -244,7 +245,7 @@ class Relay:
             self._check_limits(holder)
             port = cast("UdpPort", await RealEnvironment().bind(self.members.bind))
             ports.callback(port.close)
-            mark(port.local_address, marks)
+            mark(port.local_address, marks)  # Lets a node on this machine see that the port's caller is not local.
         except (ConfigError, OSError) as error:
             self._note_refusal(host, "full", error)
             tunnel.close(CLOSE_FULL)
@@ -269,6 +270,7 @@ class Relay:
             raise ConfigError(f"{name} has {share} tunnels already, the limit of --max-clients-per-name")
 
     def _note_refusal(self, host: str, outcome: str, why: object) -> None:
+        """Count a refused connection, and log the reason unless another refusal was logged recently."""
         self.counters.connections[outcome] += 1
         if trio.current_time() >= self._log_at:
             self._log_at = trio.current_time() + _LOG_INTERVAL
@@ -290,6 +292,7 @@ class _Forwarder:
         """The time by which the bytes forwarded so far would have passed at the client's rate limit."""
 
     async def run(self, host: str, name: str, chain: list[bytes]) -> None:
+        """Forward in both directions until the tunnel ends. ``chain`` has the client's certificates."""
         try:
             log.info("opened a tunnel for %r from %s, with the UDP port %s", name, host, self._port.local_address)
             async with trio.open_nursery() as nursery:
@@ -318,7 +321,7 @@ class _Forwarder:
         now = trio.current_time()
         rate = self._relay.limits.max_bytes_per_second
         paid_until = max(now, self._paid_until)
-        room = (now + _BURST_SECONDS - paid_until) * rate
+        room = (now + _BURST_SECONDS - paid_until) * rate  # The bytes that may pass before the client is too far ahead.
         size = 0
         for count, (data, _) in enumerate(datagrams):
             if size > room:

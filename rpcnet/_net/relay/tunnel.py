@@ -1,5 +1,7 @@
 """One end of a tunnel: the TCP connection between a client and a relay, with or without TLS.
 
+A client that cannot use UDP sends its datagrams through a tunnel to a *relay*, which forwards them to the cluster.
+
 A tunnel has two phases. While it is *opening*, its owner exchanges an HTTP request and the messages of the handshake,
 in which both sides prove their credentials (``proof.py``). Afterwards it carries *frames* (``frames.py``), most of
 which contain one QUIC datagram. Several frames share one encrypted WebSocket message.
@@ -32,7 +34,7 @@ from .frames import MAX_DATAGRAM_BYTES, MAX_MESSAGE_BYTES, Frame, MessageCodec, 
 from .proof import TunnelKeys
 
 _QUEUE_BYTES = 1 << 18
-"""The room for a burst. Short frames have twice as much."""
+"""The room in the queue for a burst. Frames of up to ``_SHORT_BYTES`` always have twice as much."""
 _STANDING_BYTES = 1 << 13
 """The room in a queue that has not been empty for ``_STANDING_SECONDS``."""
 _STANDING_SECONDS = 0.02
@@ -40,8 +42,8 @@ _SHORT_BYTES = 512
 _NOT_SENT_BYTES = 1 << 14
 _LINUX_NOTSENT_LOWAT = 25
 """A Python that was built with old headers, like that of conda-forge, lacks the name of this option."""
-_FULL_MESSAGE_BYTES = MAX_MESSAGE_BYTES - MAX_DATAGRAM_BYTES - 1024  # for the last frame's head, and the tag
-"""A message of this size gets no further frame."""
+_FULL_MESSAGE_BYTES = MAX_MESSAGE_BYTES - MAX_DATAGRAM_BYTES - 1024
+"""A message of this size gets no further frame. The rest is room for its last frame, and for the encryption's tag."""
 _READ_BYTES = 1 << 17
 _MAX_OPENING_BYTES = 1 << 15
 _WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
@@ -181,6 +183,7 @@ class Tunnel:
         """Send encoded frames, and return how many were dropped."""
         is_standing = self._unsent and time.monotonic() > self._empty_at + _STANDING_SECONDS
         limit = _STANDING_BYTES if is_standing else _QUEUE_BYTES
+        # Collect the frames that have room into messages, and write each message when it is full.
         message = []
         size = 0
         queued = len(self._unsent)
@@ -226,6 +229,7 @@ class Tunnel:
         return data
 
     def _flush(self) -> None:
+        """Pass as much of the queue to the kernel as it takes without waiting."""
         try:
             while self._unsent:
                 n_sent = self._socket.send(self._unsent)

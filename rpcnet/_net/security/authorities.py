@@ -61,7 +61,7 @@ class TrustedAuthorities:
         if begins <= utc(now) <= expires:
             return
         leaf = _for_openssl(certificate)
-        between = [_for_openssl(other) for other in chain]
+        between = [_for_openssl(intermediate) for intermediate in chain]
         try:
             verified = crypto.X509StoreContext(self._store_at(now), leaf, between).get_verified_chain()
         except crypto.X509StoreContextError as error:

@@ -14,8 +14,7 @@ The rules of this file:
   authorities takes effect even if it no longer trusts this node's own certificate: a peer that has lost its trust must
   be rejected from then on.
 * A new certificate must identify the same node of the same cluster.
-* A check warns of the expiry of a certificate once a day, in the last fifth of its life, but at most 30 days ahead.
-  Issuers such as cert-manager renew with a third of the life left, so a renewal that works causes no warning.
+* A warning is logged before a certificate expires; see ``_warn_of_expiry``.
 """
 
 from __future__ import annotations
@@ -130,8 +129,8 @@ class CertificateFiles:
         self.gossip_path = gossip_keys
         self._cert_path = cert
         self._key_path = key
-        self._now = now
-        self._identity: NodeIdentity | None = None
+        self._now = now  # The wall-clock time of the latest check, at which certificates must be valid.
+        self._identity: NodeIdentity | None = None  # None during the first read, when any identity is accepted.
         self._trusted = _Watched.of((ca,), lambda: _read_authorities(ca))
         self._credentials = _Watched.of((cert, key), self._read_credentials)
         self._gossip = None if gossip_keys is None else _Watched.of((gossip_keys,), lambda: _read_keys(gossip_keys))
@@ -162,7 +161,7 @@ class CertificateFiles:
 
     @property
     def gossip_keys(self) -> tuple[GossipKey, ...]:
-        """The keys of membership datagrams, the sealing one first; empty without such a file."""
+        """The keys of membership datagrams, beginning with the key that encrypts; empty without such a file."""
         return () if self._gossip is None else self._gossip.value
 
     @property
@@ -186,6 +185,7 @@ class CertificateFiles:
         return self.generation
 
     def _reload(self) -> None:
+        """Read the changed files again, and count the replaced values in :attr:`generation`."""
         replaced = 0
         for watched in (self._trusted, self._credentials):
             if watched.reload():
@@ -202,6 +202,10 @@ class CertificateFiles:
         self.generation += replaced
 
     def _warn_of_expiry(self, now: float) -> None:
+        """Warn once a day in the last fifth of the certificate's life, but at most 30 days ahead of its expiry.
+
+        Issuers such as cert-manager renew with a third of the life left, so a renewal that works causes no warning.
+        """
         begins, expires = validity_of(self._expiring)
         was_clock_set_back = self._warn_at > now + _DAY
         if was_clock_set_back:
@@ -221,6 +225,7 @@ class CertificateFiles:
             log.error("%s expired at %s; no connection can be opened until it is renewed", what, when)
 
     def _check_issuer(self) -> None:
+        """Raise SecurityError unless this node's own certificate comes from an authority that it trusts."""
         self.trusted.verify(self.credentials.certificate, self.credentials.chain, self._now, self._what)
 
     def _read_credentials(self) -> Credentials:

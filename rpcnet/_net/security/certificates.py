@@ -1,7 +1,7 @@
 """The X.509 certificates of nodes: what they must contain, and how they are issued.
 
-``identity.py`` uses this file for both kinds of security, and ``authorities.py`` verifies chains. A *leaf* is the
-certificate of a node, a server or a client, as opposed to the certificate of an authority.
+``identity.py`` uses this file both with a shared secret and with an organisation's own files; ``authorities.py``
+verifies chains. A *leaf* is the certificate of a node, a server or a client, as opposed to that of an authority.
 
 The rules of this file:
 
@@ -11,9 +11,6 @@ The rules of this file:
   belongs to a name is percent-encoded, so the certificate of a single name never has this form.
 * The holder of a prefix must say which name it has chosen. It appends a *name claim* to its chain: a certificate that
   only carries that name. For example, a leaf for ``worker-*`` may be followed by a claim of ``worker-7``.
-* A claim's own key and signature mean nothing, and it takes no part in the verification of the chain. It cannot be
-  forged nevertheless, because TLS and the relay's handshake sign the whole chain with the leaf's key, and a session
-  ticket stands for the whole chain.
 * A leaf must be valid for signatures, and for both servers and clients, because every node is both. It must not be an
   authority.
 * Issued certificates contain only what these rules require.
@@ -155,7 +152,12 @@ def _parse(uri: str, what: str) -> NodeIdentity:
 
 
 def split_claim(chain: Sequence[x509.Certificate]) -> tuple[Sequence[x509.Certificate], x509.Certificate | None]:
-    """Split the certificates that follow a leaf into the authorities and the name claim, which may be None."""
+    """Split the certificates that follow a leaf into the authorities and the name claim, which may be None.
+
+    A claim takes no part in the verification of the chain, and its own key and signature mean nothing. Nobody else can
+    forge it nevertheless: TLS and the handshake with a relay sign the whole chain with the leaf's key, and a TLS
+    session ticket stands for the whole chain.
+    """
     if chain and chain[-1].subject == _CLAIM:
         return chain[:-1], chain[-1]
     return chain, None
@@ -303,6 +305,7 @@ def with_claim(credentials: Credentials, identity: NodeIdentity) -> Credentials:
 
 
 def _draft_leaf(identity: NodeIdentity, key: PrivateKey, begins: float, expires: float) -> x509.CertificateBuilder:
+    """Return a builder with everything that a leaf and a name claim share; subject and issuer are still missing."""
     names = [x509.UniformResourceIdentifier(identity.uri)]
     return (
         x509.CertificateBuilder()

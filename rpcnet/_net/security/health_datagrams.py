@@ -10,8 +10,9 @@ The rules of this file:
   and authenticated with AES-256-GCM.
 * The key is HKDF-SHA256(key of the cluster, salt), so only nodes and clients of the cluster can ask and answer, and an
   answer matches only one question.
-* The cluster's key is a gossip key from the process's secret or key file. It does not come from the running node's key
-  ring, so rotating the keys of a running cluster does not affect health checks.
+* The cluster's key is a *gossip key*, one of the keys that encrypt membership datagrams. It comes from the process's
+  secret or key file, and not from the keys that a running node currently uses. So rotating the keys of a running
+  cluster does not affect health checks.
 * An answer is shorter than any question, so it is useless for amplification attacks. Invalid questions get no answer.
 * This file imports nothing heavy, because imports are most of the cost of a health check.
 """

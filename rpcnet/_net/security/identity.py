@@ -378,7 +378,7 @@ class _SharedSecret(Security):
 
     def __init__(self, material: bytes, cluster: str, *, loopback_only: bool) -> None:
         super().__init__(cluster)
-        self._material = material
+        self._material = material  # The secret, as bytes.
         self._loopback_only = loopback_only
         self._gossip_keys = (GossipKey.of(derive_key(material, cluster, "gossip key", 32)),)
         self._ca = Ed25519PrivateKey.from_private_bytes(derive_key(material, cluster, "certificate authority", 32))
@@ -430,7 +430,7 @@ class _SharedSecret(Security):
         """Return the name in a certificate that was issued directly by this secret's authority."""
         if certificate is None:
             raise SecurityError("the peer sent no certificate")
-        if any(other != self._authority for other in chain):
+        if any(issuer != self._authority for issuer in chain):
             raise SecurityError("the peer's certificate chain names another authority")
         try:
             _check_issuer(certificate, self._authority)
@@ -454,8 +454,8 @@ def _check_length(name: str) -> None:
 def default_name(security: Security, stem: str, rng: Random) -> str:
     """Return a name for a process that was given none.
 
-    That is the name in its certificate, if it has one. Otherwise it is a random name that begins with ``stem``, behind
-    the prefix that the certificate requires.
+    That is the name in its certificate, if it has one. Otherwise it is a random name that begins with ``stem``. If the
+    certificate requires a prefix and ``stem`` lacks it, the prefix is put in front.
     """
     return security.name or random_name(security.name_prefix + stem.removeprefix(security.name_prefix), rng)
 
@@ -525,5 +525,6 @@ def _check_issuer(certificate: x509.Certificate, authority: x509.Certificate) ->
 
 
 def _issue_authority(key: Ed25519PrivateKey, cluster: str) -> x509.Certificate:
+    """Return the authority's certificate, which is identical in every process with the same secret and cluster."""
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"rpcnet {cluster}"[:64])])
     return issue_authority(key, name, begins=_CA_FROM.timestamp(), expires=_CA_UNTIL.timestamp(), serial=_CA_SERIAL)

@@ -14,13 +14,14 @@ The rules of this file:
   nonce is its counter. The salt is random for each start of a node. Any node with the cluster key can derive the key of
   an unknown sender from the header.
 * The ring may change between any two datagrams. The counter continues, so that a nonce does not repeat even if a key is
-  used again later. The keys of senders are derived when needed, and dropped with the cluster key that they come from.
+  used again later.
 * For each salt, a counter is rejected if it was seen before, or if it is 64 or more behind the highest counter (the
   replay window of RFC 4303, 3.4.3).
 * A node can only recognize datagrams that it has received itself since it started. So a different node, or the same
   node after a restart, accepts a recorded datagram once. Preventing this would need a handshake before the first
-  datagram. Instead, the payloads are safe to replay: records are ordered by boot id and incarnation, and an answer
-  counts only with the number of an open question. Removing a key makes all recordings with that key useless.
+  datagram. Instead, the payloads are safe to replay: news about a member carries a version, so old news is ignored,
+  and an answer must carry the number of a question that is still open. Removing a key makes all recordings with that
+  key useless.
 * A datagram that does not open only increases a counter for its reason. A sender is remembered only after one of its
   datagrams has opened, so that forgeries cannot displace real senders.
 """
@@ -140,7 +141,7 @@ class Sealer:
         self._ring = KeyRing(tuple(keys))
         self._sealing = AESGCM(self._derive(self._ring.in_use, salt))
         self._counter = 0
-        self._senders: BoundedDict[bytes, _Sender] = BoundedDict(max_senders)
+        self._senders: BoundedDict[bytes, _Sender] = BoundedDict(max_senders)  # By salt.
         self._opened = 0
         self._malformed = 0
         self._too_long = 0
@@ -242,6 +243,7 @@ class Sealer:
         return payload
 
     def _derive(self, key: GossipKey, salt: bytes) -> bytes:
+        """Derive from a cluster key the key of the sender with this salt."""
         info = b"rpcnet membership datagram v1 " + self._cluster
         hkdf = HKDF(algorithm=hashes.SHA256(), length=_KEY_BYTES, salt=salt, info=info)
         return hkdf.derive(key.secret)

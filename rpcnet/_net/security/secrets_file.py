@@ -1,7 +1,8 @@
 """Checks that a secret is strong enough, and reads the files that contain secrets and keys.
 
 There are two kinds of files. The *user's file* holds the default secret for experiments on one machine, and rpcnet
-creates it. An *administrator's file* is named in the settings, and holds a private key or the gossip keys.
+creates it. An *administrator's file* is named in the settings, and holds a private key or the *gossip keys*, which
+encrypt membership datagrams.
 
 The rules of this file:
 
@@ -46,7 +47,7 @@ MAX_FILE_BYTES = 1 << 20
 """The read limit of files with keys or certificates."""
 
 _NEEDED_BITS = 128
-_NEEDED_KINDS = 8  # of different characters
+_NEEDED_KINDS = 8  # How many different characters a secret must have.
 _ROOT = 0
 _O_NOFOLLOW = getattr(os, "O_NOFOLLOW", 0)  # Windows lacks both flags.
 _O_NONBLOCK = getattr(os, "O_NONBLOCK", 0)
@@ -120,7 +121,7 @@ def derive_key(material: bytes, cluster: str, purpose: str, size: int) -> bytes:
 def _without_repetition(material: bytes) -> bytes:
     """Return the pattern of a secret that only repeats one, such as ``abc`` for ``abcabcab``; else the whole secret."""
     for period in range(1, len(material) // 2 + 1):
-        if material.startswith(material[period:]):
+        if material.startswith(material[period:]):  # Shifted by `period` bytes, the secret matches itself.
             return material[:period]
     return material
 

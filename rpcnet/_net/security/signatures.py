@@ -1,7 +1,8 @@
 """The signatures with which the two sides of a handshake prove that they hold their keys (RFC 8446, 4.4.3).
 
-The native QUIC engine makes and checks most of these signatures itself. It calls the functions here for keys and
-certificates that its libraries do not support. The handshake with a relay (``relay/proof.py``) always uses them.
+The native QUIC engine (rpcnet's QUIC in Rust) makes and checks most of these signatures itself. It calls the functions
+here for keys and certificates that its libraries do not support. A relay, which forwards the datagrams of clients that
+cannot use UDP, always uses them in its handshake (``relay/proof.py``).
 """
 
 from __future__ import annotations

@@ -239,7 +239,7 @@ class CustomSeed:
     label: str
     source: SeedSource
     is_static: bool = attrs.field(default=False, init=False)
-    _logged: tuple[str, ...] = ()
+    _logged: tuple[str, ...] = ()  # The problems of the last answer, which are not logged again.
 
     async def find(self, environment: Environment, rng: Random) -> Sequence[str]:
         """Return the valid addresses from the source. A checkpoint if the source has one.
@@ -306,6 +306,7 @@ def check_seed(setting: str, seed: object) -> Seed:
 
 
 def _name_seed(where: str, seed: str, rest: str) -> Seed:
+    """Validate a ``dns://`` seed. ``rest`` is the text after the scheme, and ``where`` begins each error message."""
     if ":" not in rest:
         raise ConfigError(f"{where}: has no port; write 'dns://name:port'")
     check_setting(where, rest, is_dialled=True)

@@ -85,7 +85,7 @@ class SeedBook:
         self._rng = rng
         self._own = dict.fromkeys(own)
         self._is_ipv6 = is_ipv6
-        self._has_too_many = False
+        self._has_too_many = False  # Whether the last `addresses` exceeded the limit, which is logged only when new.
 
     def __bool__(self) -> bool:
         """Return whether any seed may name another node."""
@@ -158,6 +158,7 @@ class SeedBook:
         return result
 
     async def _ask_source(self, source: _Source) -> SeedResult:
+        """Query a source. If it fails or times out, the result has its previous addresses, and says why."""
         result = None
         with trio.move_on_after(_SOURCE_TIMEOUT):
             try:
@@ -204,6 +205,7 @@ class SeedBook:
         return {label: source.last.answer for label, source in self._sources.items() if not source.seed.is_static}
 
     def _is_wanted(self, address: str) -> bool:
+        """Return whether an address may lead to another node: it is not this node's own, nor of the wrong IP family."""
         host, _ = parse_address(address)
         fits = self._is_ipv6 is None or not is_literal(host) or (":" in host) == self._is_ipv6
         return fits and address not in self._own
@@ -216,7 +218,8 @@ _Known = dict[tuple[str, int], _Source]
 def _by_label(seeds: Iterable[Seed], known: _Known) -> dict[str, _Source]:
     """Return a source for each seed, by label.
 
-    Equal strings share one source. Different objects of the application with the same label get numbered labels.
+    Equal strings share one source. Different objects of the application with the same label get numbered labels, such
+    as ``Registry()`` and ``Registry() (2)``.
 
     Args:
         seeds: the seeds.
@@ -253,6 +256,7 @@ def _why(error: Exception) -> str:
 
 
 def _count(number: int) -> str:
+    """Describe how many addresses a source has named, for ``SeedResult.answer``."""
     if number > MAX_ADDRESSES:
         return _TOO_MANY
     if number == 0:

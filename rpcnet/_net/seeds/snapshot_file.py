@@ -1,7 +1,8 @@
-"""The snapshot file: what a node remembers of its cluster and itself, in order to rejoin after a restart without seeds.
+"""The snapshot file: what a node remembers of its cluster and itself, in order to rejoin after a restart.
 
-The file lists some peers, and two counters by which other nodes order the news about this node. The *boot id* numbers
-the starts of the node, and the *incarnation* numbers the versions of its record within one start.
+The file lists some peers, so that the node needs no configured addresses (seeds) to find them. It also has two counters
+by which other nodes order the news about this node. The *boot id* numbers the starts of the node, and the *incarnation*
+numbers the versions of its membership record within one start.
 
 The rules of this file:
 
@@ -204,6 +205,7 @@ def _checksum(content: bytes) -> bytes:
 
 
 def _map(data: bytes) -> dict[str, Any]:
+    """Decode a CBOR map, or raise ``_DamagedError``."""
     try:
         decoded = _read(data)
     except CBOR_ERRORS as error:

@@ -14,7 +14,7 @@ import trio
 from trio.lowlevel import enable_ki_protection
 
 _NEVER = float("inf")
-_SLACK = 0.0005
+_SLACK = 0.0005  # Seconds; see `rearm`.
 
 
 class DeadlineTimer:

@@ -1,7 +1,7 @@
 """DNS queries for records that the system's resolver does not provide.
 
-The seeds ``dns://`` and ``dns+srv://`` need all A and AAAA records of a name, or its SRV records. ``RealEnvironment``
-gets them from :class:`DnsResolver`.
+A *seed* is a setting that tells a node where to find its cluster. The seeds ``dns://`` and ``dns+srv://`` need all A
+and AAAA records of a name, or its SRV records. ``RealEnvironment`` gets them from :class:`DnsResolver`.
 
 The rules of this file:
 
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     import dns.name
 
 _TIMEOUT = 14.0
-"""Seconds for one lookup. A dead server costs 2 seconds for each name of the search list. A seed may take 15."""
+"""Seconds for one lookup, just below the 15 that a seed may take. A dead server costs 2 seconds for each name tried."""
 _PORT = 53
 _KINDS = ("A", "AAAA")
 
@@ -91,7 +91,8 @@ class DnsResolver:
             ServiceRecord(entry.priority, entry.weight, entry.port, entry.target.to_text())
             for entry in await self._search(name, ("SRV",))
         ]
-        return [record for record in records if record.port and record.target != "."]  # RFC 2782: not available there
+        # The target "." means that the service is not available in this domain (RFC 2782).
+        return [record for record in records if record.port and record.target != "."]
 
     async def _search(self, name: str, kinds: Sequence[str]) -> list[Any]:
         """Return the records of the first name in the search list that has any of these kinds."""
@@ -104,6 +105,8 @@ class DnsResolver:
         except (dns.exception.DNSException, ValueError) as error:
             await trio.lowlevel.checkpoint()
             raise OSError(f"{what}: {error}") from error
+
+        # Try one candidate after another, and ask for all kinds of its records concurrently.
         answers = _Answers()
         with trio.move_on_after(self._timeout) as limit:
             for candidate in candidates:
@@ -113,6 +116,8 @@ class DnsResolver:
                         nursery.start_soon(_ask, resolver, candidate, kind, answers, name=question)
                 if any(answers.records.values()):
                     break
+
+        # Return the records, or explain why there are none. A name that exists without records gives an empty list.
         records = [record for kind in kinds for record in answers.records.get(kind, ())]
         if not records and limit.cancelled_caught:
             raise TimeoutError(f"{what}: no server answered within {self._timeout:g} s")

@@ -1,6 +1,7 @@
 """Reads and replaces small files while the program runs, without blocking it on a disk.
 
-``RealEnvironment`` uses this for seed files and for a node's snapshot.
+``RealEnvironment`` uses this for files that list the addresses of other nodes (seed files), and for the snapshot in
+which a node remembers its cluster across restarts.
 
 The rules of this file:
 

@@ -1,8 +1,8 @@
 """Resolves host names to IP addresses for one port, without ever blocking the event loop.
 
 A port needs addresses for two purposes. A new connection can wait for DNS, and calls :meth:`HostNames.resolve`. A
-membership datagram cannot wait, and calls :meth:`HostNames.find`, which answers from a cache. Both share the lookups
-and the cache of :class:`Lookups`.
+datagram of membership (the gossip protocol) cannot wait, and calls :meth:`HostNames.find`, which answers from a cache.
+Both share the lookups and the cache of :class:`Lookups`.
 
 The rules of this file:
 
@@ -15,9 +15,6 @@ The rules of this file:
 * Each connection looks its name up again. If DNS is slow or fails temporarily, the connection uses the last known
   addresses, as resolvers do (RFC 8767). If DNS says that the name does not exist, the connection fails.
 * A port can send only to its own address family, so it uses only a name's addresses of that family.
-* A link-local address such as ``fe80::1%eth0`` names an interface, but other nodes announce their own interface, which
-  means nothing here. So the interface is replaced. A port that is bound to a link-local address uses its own interface.
-  Any other port uses the last interface that it has seen and that exists here, which is usually that of a seed.
 """
 
 from __future__ import annotations
@@ -155,6 +152,7 @@ class Lookups:
 
     @enable_ki_protection
     async def _run_lookup(self, host: str, lookup: _Lookup) -> None:
+        """Perform a lookup, record its answer or its error, and wake the tasks that wait for it."""
         try:
             self.remember(host, await look_up(host, self._environment))
             lookup.ips = self._known[host]  # A subclass may have filtered the addresses.
@@ -170,7 +168,8 @@ class HostNames(Lookups):
 
     def __init__(self, environment: Environment, port: DatagramPort) -> None:
         super().__init__(environment)
-        self._route_problem: Callable[[str], str] | None = getattr(port, "route_problem", None)  # of real ports
+        # Only a real UDP port has this method; see `check_route`.
+        self._route_problem: Callable[[str], str] | None = getattr(port, "route_problem", None)
         bound, _ = parse_address(port.local_address)
         self.is_ipv6: bool = ":" in bound
         """Whether the port sends to IPv6 addresses."""
@@ -184,7 +183,13 @@ class HostNames(Lookups):
         """The interface to use for link-local addresses; empty while it is unknown."""
 
     def _on_this_link(self, ip: str) -> str:
-        """Return a link-local address with this machine's interface to it, if that is known."""
+        """Return a link-local address with the right interface of this machine, if that interface is known.
+
+        An address such as ``fe80::1%eth0`` names an interface. But other nodes announce their own interface, which
+        means nothing here, so it is replaced. A port that is bound to a link-local address uses its own interface. Any
+        other port uses the last interface that it has seen in an address and that exists here. That is usually the
+        interface in the address through which the user told this node to join.
+        """
         bare, _, interface = ip.partition("%")
         if not self._is_on_one_link and has_interface(interface):
             self._interface = interface

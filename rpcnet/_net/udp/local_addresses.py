@@ -11,8 +11,8 @@ The rules of this file:
 * The source address that :meth:`LocalAddresses.receive` returns is a special tuple, which remembers the local address
   that the datagram was sent to. QUIC answers to that very object, so its answers are right even if one peer uses
   several local addresses.
-* Membership answers to a plain tuple that is only equal to the source. Such an answer leaves from the local address of
-  the peer's latest datagram.
+* Membership (the gossip protocol) sends to a plain tuple that is only equal to the source. Such an answer leaves from
+  the local address of the peer's latest datagram.
 * If a local address no longer exists, the kernel chooses another one.
 """
 
@@ -39,6 +39,7 @@ _GONE = (errno.EINVAL, errno.EADDRNOTAVAIL, errno.ENETUNREACH)
 """The kernel's errors for a local address that no longer exists."""
 
 _Control = list[tuple[int, int, bytes]]
+"""Control messages (ancillary data), as ``recvmsg`` and ``sendmsg`` use them: ``(level, type, data)``."""
 
 
 class _Source(tuple[str, int]):  # noqa: SLOT001 - a tuple can have no slots with names
@@ -109,6 +110,7 @@ class LocalAddresses:
         return self._socket.sendto(data, address)
 
     def _learn(self, address: Address, packet_info: bytes) -> _Source:
+        """Create the source object for a peer, and remember it as that peer's latest."""
         source = _Source(address)
         source.packet_info = packet_info
         source.control = [_answer_from(packet_info)]

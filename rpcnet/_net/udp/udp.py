@@ -6,18 +6,13 @@ randomness and the wall clock.
 The rules of this file:
 
 * The reader empties the socket and then waits once for readability: three times as fast as awaiting every datagram.
-* On Linux, the port *lends* its socket to the native QUIC engine, which reads and writes the socket itself
-  (``engine/src/socket.rs``). Python still waits for the socket, sends membership datagrams, reads the socket's errors
-  and closes it.
-* The engine switches IP fragmentation off. A membership datagram that exceeds the MTU of its path is then sent again
-  with fragmentation switched on.
-* A datagram that the kernel does not accept is lost and counted; QUIC and membership repeat what matters.
-* On Linux, the socket's error queue (ip(7), IP_RECVERR) reports undelivered datagrams, with their addresses. The socket
-  stays readable until that queue is empty. So the reader empties the queue after an error, and whenever it was woken
-  without a datagram. Other platforms report no addresses for unconnected sockets.
-* A *refusal* is a report that nothing listens at a port. It counts only if it comes from that port's own host. The same
-  message from a firewall or a router counts as any other error.
-* The error of a send may belong to an earlier datagram, so the current datagram is sent again, once.
+* A datagram that the kernel does not accept is lost and counted. QUIC and membership (gossip) repeat what matters.
+* On Linux, the port *lends* its socket to the *engine*, the native implementation of QUIC, which reads and writes the
+  socket itself (``engine/src/socket.rs``). Python still waits for the socket, sends membership datagrams, reads the
+  socket's errors and closes it.
+* On Linux, the socket's *error queue* (ip(7), IP_RECVERR) reports undelivered datagrams, with their addresses. A report
+  that nothing listens at a port is a *refusal*, and hints that the peer's process has ended. Other platforms report no
+  addresses for unconnected sockets.
 * A socket that is bound to all addresses answers from the address that the peer has written to
   (``local_addresses.py``).
 * Datagrams above ``SAFE_DATAGRAM_BYTES`` are sent only after *probes* of that size have arrived (path MTU discovery),
@@ -121,14 +116,14 @@ class UdpPort:
         self._received_bytes = 0
         self._sent = 0
         self._sent_bytes = 0
-        self._refused = 0
-        self._refusals = 0
+        self._refused = 0  # Datagrams that the local kernel did not accept.
+        self._refusals = 0  # Reports from the network that nothing listens at a port.
         self._network_errors = 0
         self._overflowed = 0
         self._overflowed_before = 0  # On the sockets before the last `rebind`.
         self._refused_at: dict[Address, None] = {}
         """The addresses that the next call of :meth:`refused` returns."""
-        if self._is_ipv4:
+        if self._is_ipv4:  # The level and the number of the socket option that controls IP fragmentation.
             self._fragmentation = (socket.IPPROTO_IP, _IP_MTU_DISCOVER)
         else:
             self._fragmentation = (socket.IPPROTO_IPV6, _IPV6_MTU_DISCOVER)
@@ -139,6 +134,7 @@ class UdpPort:
         """Called before the socket is closed."""
 
     def _take_socket(self, sock: socket.socket) -> None:
+        """Start to use a bound socket: the first socket, or the new socket of :meth:`rebind`."""
         self._socket = sock
         self._local_addresses = LocalAddresses.of(sock)
         self._local_address = format_address(from_socket(sock.getsockname()))
@@ -161,6 +157,7 @@ class UdpPort:
             except OSError:  # There are no free descriptors or ports.
                 return
             on_failure.pop_all()
+        # The engine's counters start again with the new socket, so move their values into this port's own counters.
         total = self.statistics()
         self._close_socket()
         self._received = total.datagrams_received
@@ -199,7 +196,8 @@ class UdpPort:
     def read_lent(self, read: Callable[..., T], *args: float) -> T | None:
         """Call a function that reads the socket, and return its result; None if nothing waits.
 
-        This also empties the error queue when that is necessary. :meth:`receive` uses it too, for a socket that is not
+        The socket stays readable until its error queue is empty. So this method empties that queue after an error, and
+        whenever the reader was woken without a datagram. :meth:`receive` uses this method too, for a socket that is not
         lent.
         """
         for _ in range(_MAX_ERRORS_PER_READ):
@@ -251,7 +249,7 @@ class UdpPort:
                 size += sendto(data, address)
             except BlockingIOError:  # the buffer is full; as on any network, the datagram is lost
                 continue
-            except OSError as error:  # of this datagram, or of an earlier one; reporting clears it
+            except OSError as error:  # The error may belong to an earlier datagram. Raising it has cleared it.
                 try:
                     size += self._send_again(sendto, data, address, error)
                 except OSError:  # EMSGSIZE, ENETUNREACH, or EPERM from a firewall
@@ -276,7 +274,11 @@ class UdpPort:
                 self.send(run)
 
     def _send_again(self, sendto: Callable[[bytes, Any], int], data: bytes, address: Address, error: OSError) -> int:
-        """Send a datagram a second time after ``error``, with fragmentation if the engine has switched that off."""
+        """Send a datagram a second time after ``error``, which may have belonged to an earlier datagram.
+
+        The engine switches IP fragmentation off on a lent socket, so a membership datagram may also have failed because
+        it exceeds the MTU of its path. Fragmentation is therefore switched on for the second attempt.
+        """
         if self._user is None:
             return sendto(data, to_socket(address))
         with self._fragmenting(_FRAGMENT_IF_NEEDED):
@@ -556,7 +558,10 @@ def _enable_error_queue(sock: socket.socket) -> bool:
 
 
 def _is_refusal(data: bytes, host: str) -> bool:
-    """Return whether an extended error comes from the host itself and says that nothing listens at the port."""
+    """Return whether an entry of the error queue comes from ``host`` itself and says that nothing listens at the port.
+
+    The same message from a firewall or a router counts as any other error.
+    """
     if len(data) < _EXTENDED_ERROR.size:
         return False
     code, origin = _EXTENDED_ERROR.unpack_from(data)
@@ -567,6 +572,7 @@ def _is_refusal(data: bytes, host: str) -> bool:
 
 
 def _loopback_datagram_bytes() -> int:
+    """Return the largest payload to send over loopback, from the MTU of that interface if Linux reports it."""
     try:
         mtu = int(_LOOPBACK_MTU_FILE.read_text(encoding="ascii"))
     except (OSError, ValueError):

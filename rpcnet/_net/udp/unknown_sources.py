@@ -1,14 +1,14 @@
 """Limits datagrams from unknown sources while more arrive than a port can process.
 
-Anyone can flood a UDP port. If the port's pump (``pump.py``) processed every datagram, the kernel would drop the
-datagrams of real peers along with the rest. Dropping a datagram unread is much cheaper than processing it, so the pump
-asks :class:`UnknownSourceLimiter` which datagrams to process. A *turn* is one burst of reading.
+Anyone can flood a UDP port. If the port's reader, the *pump* (``pump.py``), processed every datagram, the kernel would
+drop the datagrams of real peers along with the rest. Dropping a datagram unread is much cheaper than processing it, so
+the pump asks :class:`UnknownSourceLimiter` which datagrams to process. A *turn* is one burst of reading.
 
 The rules of this file:
 
 * Nothing is limited while the port keeps up. The pump uses this file only while datagrams pile up.
-* Known sources are never limited: the remote ends of verified and dialled connections, and the addresses that have sent
-  a valid membership datagram or were sent one.
+* Known sources are never limited. These are the peers that this side has connected to or whose certificate it has
+  verified, and the addresses that have sent a valid membership (gossip) datagram or were sent one.
 * QUIC handshakes in progress are not limited either, as long as they stay within their share of bytes. Only a client
   that has proved its address knows the connection id of its handshake.
 * All other sources share two budgets of datagrams per second, so that neither kind of datagram blocks the other. One is
@@ -91,7 +91,7 @@ class UnknownSourceLimiter:
         self._is_awaited = is_awaited
         self._first = _Share(first_per_second)
         self._other = _Share(other_per_second)
-        self._at = -float("inf")
+        self._at = -float("inf")  # When the budgets were last refilled.
         self._checked_at = -float("inf")
         self._connected_addresses: frozenset[Address] = frozenset()
         self._known: BoundedDict[Address, None] = BoundedDict(_MAX_KNOWN)
