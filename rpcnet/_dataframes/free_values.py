@@ -102,7 +102,9 @@ def _arrow_bytes(array: Any, *, is_repeated: bool) -> int:
     inner = arrays_in(array)
     size = VALUE_BYTES * len(array) if is_repeated else 0
     if not inner:
-        return size + _LONGEST_ESCAPE * int(array.get_total_buffer_size()) if is_repeated else 0
+        if is_repeated:
+            size += _LONGEST_ESCAPE * int(array.get_total_buffer_size())
+        return size
 
     # Dictionaries and dense unions can use one inner value in many rows. Find the inner position for each row.
     positions = np.zeros(0, int)

@@ -92,12 +92,12 @@ def layout_of(described: Annotation, style: Style) -> Layout:
         return _struct(cls, json_fields, style)
     if is_pydantic_class(cls):
         return _pydantic(cls[described.arguments] if described.arguments else cls, json_fields, style)
-    for dataclass_field in dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ():
-        if dataclass_field.name in json_fields:
-            json_fields[dataclass_field.name] = _with_metadata(
-                json_fields[dataclass_field.name], dataclass_field.metadata
-            )
-    return Layout(json_fields, is_array=issubclass(cls, tuple))
+    is_named_tuple = issubclass(cls, tuple)
+    if dataclasses.is_dataclass(cls):
+        for declared in dataclasses.fields(cls):
+            if declared.name in json_fields:
+                json_fields[declared.name] = _with_metadata(json_fields[declared.name], declared.metadata)
+    return Layout(json_fields, is_array=is_named_tuple)
 
 
 CACHE_CLEARERS.append(layout_of.cache_clear)
@@ -151,15 +151,14 @@ def _pydantic(cls: Any, fields: Mapping[str, JsonField], style: Style) -> Layout
         if name not in field_schemas:
             return attrs.evolve(field, is_excluded=True)
         settings = field_schemas[name]
+        needs_pydantic = field.field.delegate is not None or is_partly_typed(field.field.annotation)
         return attrs.evolve(
             field,
             key=(by_alias and settings.get("serialization_alias")) or name,
             aliases=_simple_aliases(settings.get("validation_alias")) or field.aliases,
             is_excluded=bool(settings.get("serialization_exclude")),
             exclude_if=settings.get("serialization_exclude_if"),
-            is_customised=field.field.delegate is not None
-            or is_partly_typed(field.field.annotation)
-            or schema.is_customised(settings["schema"], config),
+            is_customised=needs_pydantic or schema.is_customised(settings["schema"], config),
         )
 
     computed = {}

@@ -39,7 +39,7 @@ from rpcnet._types.pydantic_kinds import has_validator
 MASK = "**********"
 """What stands for a secret, as in pydantic."""
 _GUARDED = ("fractions", "zoneinfo")
-"""The modules of classes, such as ``Fraction``, whose text rpcnet limits. pydantic would parse it, however slow."""
+"""The modules of ``Fraction`` and ``ZoneInfo``. pydantic would create these from any text, however long that takes."""
 _SERIALIZER_MARKS = ("PlainSerializer", "WrapSerializer", "GetPydanticSchema")
 """The names of pydantic's classes with which the metadata of an annotation can define a serializer."""
 

@@ -242,7 +242,7 @@ class NodeCodec(VariantCodec):
                 return self._embedded(encode_basestring_ascii(data).encode(), "result")
             to_text = json_text if size < _SHORT_BYTES else json_text_with_vectors
             return self._embedded(to_text(data, self._style), "result")
-        # The JSON would be too long, so send plain data, and let the gateway write the JSON.
+        # The JSON might be too long for a message, or far longer than the data. So the gateway writes it.
         body: bytes | Parts = self._untyped.encode_result(data, may_block=may_block)
         return cast(bytes, body.after(DATA)) if isinstance(body, Parts) else DATA + body
 
