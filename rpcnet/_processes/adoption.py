@@ -26,7 +26,9 @@ import trio
 _PR_SET_CHILD_SUBREAPER = 36
 _PR_GET_CHILD_SUBREAPER = 37
 _GROUP_INTERVAL = 0.005
+"""Seconds between two attempts to reap the members of a killed process group."""
 _GROUP_TIMEOUT = 1.0
+"""Seconds after which these attempts are given up."""
 
 
 class _Subreaper:
@@ -39,7 +41,9 @@ class _Subreaper:
         """Start afresh. A fork inherits neither the setting nor the threads that hold it."""
         self._lock = threading.Lock()
         self._holders = 0
+        """How many blocks of :meth:`enabled` are running."""
         self._previous = ctypes.c_int()
+        """The flag before the first of these blocks, which the last block restores."""
 
     @contextlib.contextmanager
     def enabled(self) -> Iterator[None]:

@@ -3,6 +3,8 @@
 Each worker process has its own ``prometheus_client.REGISTRY``, but Prometheus scrapes only the node. So the processes
 send their metrics as plain data, and the node merges them.
 
+A ``Family`` is one metric as plain data: its name, its type and its samples.
+
 The rules of this file:
 
 * Counters, histograms and summaries are summed over all processes, including the processes that have ended. So they
@@ -40,8 +42,8 @@ class AppMetrics:
     """Reads the metrics of this process in a thread, because a collector may block.
 
     Args:
-        client_middleware: the client middleware of this process. If it has a ``ClientCalls``, that object's metrics
-            are included.
+        client_middleware: the client middleware of this process. If it includes ``ClientCalls``, the middleware that
+            measures outgoing calls for Prometheus, then the metrics of that middleware are collected too.
     """
 
     def __init__(self, client_middleware: Iterable[object] = ()) -> None:

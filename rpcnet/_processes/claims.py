@@ -26,7 +26,9 @@ else:
 
 _CLAIM = struct.Struct("Q")
 _COUNT = struct.Struct("i")
+"""The result of the ioctl ``FIONREAD``: the number of unread bytes in a pipe."""
 _CHUNK = 8192
+"""How many claims the node takes back with one read."""
 
 
 def _read(pipe: int, count: int) -> list[int]:

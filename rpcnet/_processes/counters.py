@@ -20,7 +20,7 @@ from rpcnet._services.loaded import LoadedStatistics
 Batches = Mapping[str, BatchStatistics]
 """The statistics of ``@batched`` methods, by the name of the method."""
 Loaded = Mapping[str, LoadedStatistics]
-"""The statistics of ``@loaded`` methods, by the name of the method."""
+"""The statistics of ``@loaded`` methods, which load and cache costly values such as models, by method name."""
 ClientCounts = Mapping[str, Any]
 """The fields of ``ClientStatistics`` as plain data; empty for a process without a client."""
 _BY_KEY = ("waiting_calls", "reported_calls", "waiting_reasons")

@@ -3,6 +3,9 @@
 A worker process calls :func:`describe` for each service, and sends the results to its node. The node builds its own
 service definitions from the descriptions of the first process (:func:`definition_from`). It compares the descriptions
 of every later process with them (:func:`changes`), because a node cannot change its methods while it runs.
+
+A service's *contract* is the schema of its methods, on which callers rely. Its *JSON description* says how its values
+look in JSON, for HTTP gateways; there is one description for each ``Style`` of JSON.
 """
 
 from __future__ import annotations
@@ -48,7 +51,7 @@ def describe(definition: ServiceDefinition) -> Described:
 
 
 def _fields(schedule: Schedule) -> tuple[object, ...]:
-    """Return the fields of a schedule without a missing timeout.
+    """Return the fields of a schedule as a tuple, and leave out the timeout if it is None.
 
     A node that started before an upgrade of rpcnet may not know the timeout field.
     """
@@ -88,7 +91,7 @@ def use_descriptions(definition: ServiceDefinition, described: Described) -> Non
 
     This is repeated for each new process, because a reload can change docstrings, aliases and constraints.
     """
-    fetch = contract_of(definition).fetch_json_description
+    fetch = contract_of(definition).fetch_json_description  # `use_description` replaces the contract, so keep this
     use_description(definition, described["methods"])
     contract = contract_of(definition)
     contract.json_descriptions = dict(described.get("json", {}))

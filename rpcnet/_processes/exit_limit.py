@@ -1,10 +1,10 @@
 """Makes sure that the process of a serving command, such as ``rpcnet run``, exits in time after it was told to stop.
 
 A process manager only restarts a process that has ended. But Python waits forever for a thread, an exit handler or a
-full pipe. So each step of the exit has a limit. The numbers are the seconds after the drain timeout at which the step
-must be over::
+full pipe. So each step of the exit has a limit. The server first has its *drain timeout* to finish its running calls.
+The numbers are the seconds after that timeout at which each step must be over::
 
-    1. the server drains, and leaves its services                18
+    1. the server drains, and runs its services' `__exit__`      18
     2. Python waits for threads, executors and `to_thread`       17, or a second after step 1
     3. the exit handlers run                                     19
     4. open files are flushed                                    19.7
@@ -21,8 +21,6 @@ The rules of this file:
   as a test runner or a debugger.
 * The watcher does nothing that can block. It gives each such action to a thread of its own, and stops waiting for that
   thread at the action's limit.
-* All these threads are started when the countdown starts, because Python refuses new threads while it shuts down. They
-  are plain threads of ``_thread``, whose start takes no lock that the code interrupted by the signal may hold.
 * The exit handlers run only once. The main thread and the watcher compete for a lock, and the winner runs them.
 * A worker process needs no watcher, because its node kills it together with its children.
 """
@@ -56,12 +54,13 @@ _DEADLINE_AFTER = 3.0  # step 5
 _LEAST_THREAD_SECONDS = 1.0
 """Step 2 gets this long even after the slowest step 1, so that the idle threads of an executor can end."""
 _REPORT_SECONDS = 0.2
+"""How long the watcher waits for its report to be written, since stderr may be a full pipe."""
 _ALARM_DELAY = 0.2
 """Seconds after the deadline at which SIGALRM kills the process. It comes last, because it leaves no exit code."""
 _TERMINATE_SECONDS = 0.3
 """The time of a child process between SIGTERM and SIGKILL."""
 _LONGEST_DRAIN = 30 * 86400.0
-"""Timers refuse infinity, and on Windows more than 49 days."""
+"""A longer drain timeout is cut to this, because timers refuse infinity, and on Windows more than 49 days."""
 
 
 class _Action:
@@ -159,6 +158,8 @@ class ExitLimit:
         # `limit` is the limit of step 2. The other limits are computed from it.
         limit = monotonic() + min(drain_timeout, _LONGEST_DRAIN) + _THREAD_SECONDS
         self._limit = limit
+        # All threads are started now, because Python refuses new threads while it shuts down. They are plain threads of
+        # `_thread`, whose start takes no lock that the code interrupted by the signal may hold.
         with suppress(RuntimeError, OSError):  # The process has run out of threads or descriptors.
             report = _Action(self._report)
             exit_handlers = _Action(_run_late_exit_handlers)
@@ -263,6 +264,7 @@ def _run_late_exit_handlers() -> None:
 
 
 def _end_children() -> None:
+    """Send SIGTERM to the children of ``multiprocessing``, and SIGKILL if they do not end soon."""
     children = _children()
     for child in children:
         child.terminate()

@@ -1,14 +1,16 @@
 """The fork server of a pool: a process that has imported rpcnet once, and forks each worker process.
 
-``forking.py`` is the node's side. A worker process must become a child of the node, which can only adopt an orphan
-(``adoption.py``). So the server forks a *middle process*, which forks the worker process and exits. They all talk over
-a *status socket*, which the node creates for that one start::
+Forking is quicker than *spawning*, which starts a new interpreter. ``forking.py`` is the node's side.
+
+A worker process must become a child of the node, which can only adopt an orphan (``adoption.py``). So the server forks
+a *middle process*, which forks the worker process and exits. They all talk over a *status socket*, which the node
+creates for that one start::
 
     node    -> server   on the socket for requests: the status socket, and the descriptors of the worker process
     middle  -> node     FORKED, with the id of the worker process
     node    -> middle   RELEASE, when it is ready to adopt; the middle process exits
     server  -> node     ORPHANED, when it has reaped the middle process
-    node    -> worker   the variables that the server does not have, if the node is its parent now
+    node    -> worker   the environment variables that are hidden from the server, once the node is the parent
 
 The rules of this file:
 
@@ -61,7 +63,10 @@ class Forked(NamedTuple):
 
 
 def find_pickler(path: list[str]) -> str:
-    """Return the file of cloudpickle, the only library that a spawned process imports from its program's path."""
+    """Return the file of cloudpickle in a search path; empty if it is not there.
+
+    cloudpickle is the only library that a spawned process imports from its program's path.
+    """
     spec = PathFinder.find_spec("cloudpickle", path)
     if spec is None:
         return ""

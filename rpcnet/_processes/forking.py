@@ -44,7 +44,9 @@ Examples are the index of the worker process and a cluster's secret. The server 
 engine decides what the server imports.
 """
 _INHERITED_STATUS = re.compile(rb"^(?:Umask|[UG]id|Groups|Cap\w+|NoNewPrivs|Seccomp\w*|\w+_allowed):.*", re.MULTILINE)
+"""Finds the lines of ``/proc/thread-self/status`` that a child inherits, such as the user and the allowed CPUs."""
 _INHERITED_SIGNALS = re.compile(rb"^Sig(?:Blk|Ign):(.*)", re.MULTILINE)
+"""Finds the hexadecimal masks of the blocked and the ignored signals in the same file."""
 _ADOPTION_TIMEOUT = 5.0
 """An adoption takes milliseconds, unless someone has suspended the server."""
 _SERVER_CHECK_INTERVAL = 0.1
@@ -60,7 +62,7 @@ class Forker:
     """Runs the fork server of one pool.
 
     Args:
-        command: the command of the server, without its last two arguments.
+        command: the command of the server. The descriptor of its socket and the id of this process are appended.
         environment: the environment of any worker process of the pool.
     """
 
@@ -93,7 +95,7 @@ class Forker:
                     pass_fds=[theirs.fileno()],
                     start_new_session=True,
                 )
-            stack.pop_all()
+            stack.pop_all()  # The server has started, so its socket stays open.
 
     async def fork(
         self, descriptors: Sequence[int], environment: Mapping[str, str], directory: Path | None

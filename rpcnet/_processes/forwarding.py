@@ -1,8 +1,11 @@
 """The node's handlers for the methods that run in worker processes. They pass calls on without decoding them.
 
-The node has one :class:`Forwarder` for each such method. A call takes one of two code paths. A unary call for which a
-process is ready is sent immediately, and needs no Trio task (:meth:`Forwarder.offloading`). Any other call runs in a
-task (:meth:`Forwarder.invoking`), which can wait for a process and relay streams.
+The node has one :class:`Forwarder` for each such method. The *dispatcher*, which starts the handlers of a node, uses it
+like any other handler. A call takes one of two code paths:
+
+1. If the call is unary and a process is ready, the call is sent immediately, and the process's result goes straight to
+   the caller. That needs no Trio task, and is called *offloading* (:meth:`Forwarder.offloading`).
+2. Any other call runs in a task (:meth:`Forwarder.invoking`), which can wait for a process and relay streams.
 
 The rules of this file:
 
@@ -50,20 +53,23 @@ class _InProcess:
     """
 
     __slots__ = ("_resume", "_sent")
-    blocked_seconds = 0.0
+    blocked_seconds = 0.0  # The handler runs in another process, so it never blocks the node's event loop.
 
     def __init__(self, sent: SentCall, resume: Callable[[SentCall], Coroutine[Any, Any, Captured[bytes]]]) -> None:
         self._sent = sent
         self._resume = resume
 
     def watch(self, on_change: Callable[[], None] | None) -> None:
+        """Set the function that is called when the response arrives; None removes it."""
         self._sent.response.on_end = on_change
 
     def take_outcome(self) -> bytes | None:
+        """Return the encoded result of the ended call; None if the call has failed, and so needs a task."""
         response = self._sent.response
         return response.result if response.error is None else None
 
     def wait(self) -> Coroutine[Any, Any, Captured[bytes]]:
+        """Return the coroutine with which a task finishes the call."""
         return self._resume(self._sent)
 
 
@@ -106,7 +112,7 @@ class Forwarder:
         )
 
     def usage(self) -> Usage:
-        """Return the state of the processes."""
+        """Return the load and the capacity of the pool for this method."""
         return self.pool.usage(self._route)
 
     def invoking(self, capture: Capture[T]) -> Invoke[T]:
@@ -193,7 +199,10 @@ class Forwarder:
             stream.finish()
 
     def _header(self, call: IncomingCall, claim: int) -> CallHeader:
-        """Return what the worker process needs to know about a call and its caller."""
+        """Return what the worker process needs to know about a call and its caller.
+
+        The *claim* is the serial number with which the node can take the call back until it starts (``claims.py``).
+        """
         session = call.session
         member = self._owner.member_of(call)
         return CallHeader(

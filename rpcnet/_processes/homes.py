@@ -9,16 +9,9 @@ The rules of this file:
 
 * The application's start always runs in the main thread, because it may set signal handlers. The start consists of
   the import, the factory and all constructors.
-* If the event loop runs any code of the application, it keeps the main thread. That code may need signals too, or an
-  object that was created during the start and belongs to the main thread. Otherwise the first home is the main thread,
-  and the event loop runs in another thread.
-* This must be decided before a factory is called, when its result is still unknown. So with a factory, all service
-  classes that have been declared count.
-* If the application has chosen a stack size for threads, a main thread that is a home gets that size too, because it
-  runs the handlers that would otherwise run in such threads.
-* A new thread is a daemon if the thread that creates it is a daemon. Everywhere else, handlers run in daemon threads,
-  so the main thread pretends to be a daemon while it runs handlers. Otherwise an endless thread that a handler has
-  started would keep the process from exiting.
+* If the event loop runs no code of the application, the first home is the main thread, and the loop runs in another
+  thread. Otherwise the loop keeps the main thread, because that code may need signals too, or an object that the start
+  has created in the main thread.
 """
 
 from __future__ import annotations
@@ -68,6 +61,8 @@ class Homes:
             main.stop()
 
         threading.Thread(target=copy_context().run, args=(run,), name="rpcnet event loop", daemon=True).start()
+        # A new thread is a daemon if its creator is a daemon. Everywhere else, handlers run in daemon threads, so the
+        # main thread pretends to be one. Otherwise an endless thread of a handler would keep the process from exiting.
         with _main_thread_as(daemon=True):
             main.serve()
         return outcomes.pop().unwrap()
@@ -81,7 +76,11 @@ class Homes:
         return self._main.call_blocking(as_in_script)
 
     def widen_main_stack(self) -> None:
-        """Apply ``threading.stack_size`` to the main thread if that is a home. Linux lets its stack grow on demand."""
+        """Apply the application's ``threading.stack_size`` to the main thread, if that thread is a home.
+
+        The main thread then runs handlers that would otherwise run in threads with that stack size. On Linux, its stack
+        grows on demand, so raising the limit is enough.
+        """
         if sys.platform == "linux" and self._main is not None:
             import resource  # noqa: PLC0415 - not on Windows
 
@@ -132,7 +131,7 @@ def wants_main_thread(application: object) -> bool:
     if _is_service(application):
         services = [application]
     elif callable(application) and not inspect.iscoroutinefunction(application):
-        # The factory may return any declared service.
+        # The decision is needed before the factory is called, and the factory may return any declared service.
         services = [cls for cls in declared_services if not definition_of(cls).is_builtin]
     elif isinstance(application, Sequence):
         services = list(application)
@@ -151,6 +150,7 @@ def _class_of(service: object) -> type:
 
 
 def _is_plain(service: object) -> bool:
+    """Return whether all handlers of a service run in threads, and the service has no ``__aenter__``."""
     kinds = {method.kind for method in definition_of(service).methods.values()}
     return kinds <= {Kind.THREAD} and not issubclass(_class_of(service), AbstractAsyncContextManager)
 

@@ -82,6 +82,7 @@ def answering_in_thread(descriptor: int, answer: Callable[..., object]) -> Itera
     the services from being freed.
     """
     token = trio.lowlevel.current_trio_token()
+    # The event is cleared when a request is passed to the event loop, and set when the loop gets to that request.
     is_loop_free = threading.Event()
     is_loop_free.set()
 

@@ -2,9 +2,16 @@
 
 A *job* is a call of a method with ``concurrency``, and needs one of the *slots* that each process has for that method.
 A broken process, for example one whose GPU has failed, ends each job within milliseconds. So it always has a free slot,
-and would attract and fail most jobs. A *judge* (``Places`` in ``_core/balancing/places.py``) decides from the outcomes
-of jobs which processes must pause. This file tells the judge the outcomes, and applies its decisions to the *takers*:
-the processes that get the calls of a method (``takers.py``).
+and would attract and fail most jobs.
+
+A *judge* (``Places`` in ``_core/balancing/places.py``) decides from the outcomes of jobs which processes must pause.
+This file tells the judge the outcomes, and applies its decisions to the *takers*: the processes that get the calls of a
+method (``takers.py``). For example:
+
+1. A job fails in process 0. The judge notes that, and the node remembers a checksum of the job's arguments.
+2. The caller repeats the job; the node itself never does. The node recognizes this *retry* by its checksum, and lets it
+   wait for a process in which it has not failed yet. A retry uses no slot while it waits.
+3. The retry succeeds in process 1, so the input was not to blame. If process 0 keeps failing, the judge pauses it.
 
 The rules of this file:
 
@@ -13,11 +20,6 @@ The rules of this file:
 * If the jobs of one caller have failed in several processes, its inputs are probably bad. Its failures then do not
   count, until one of its jobs succeeds.
 * The judge knows a process by its index in the pool, because a restarted process with that index uses the same device.
-  But after a single crash, the retry of the job may still run in the restarted process.
-* The node never repeats a job; only callers do. The node recognizes such a *retry* by a checksum of its arguments, and
-  lets it wait for a process in which it has not failed yet. A retry uses no slot while it waits.
-* While a retry waits, further jobs with the same checksum count as new jobs. Otherwise a whole batch of equal jobs
-  could pile up in this node, since waiting retries use no slots.
 """
 
 from __future__ import annotations
@@ -66,6 +68,7 @@ class Retry:
     route: Route
     checksum: int
     failures: Sequence[Failure[int]]
+    """The earlier failures, the oldest first. The ``place`` of each is the index of its process."""
     arrived_at: float
 
     @property
@@ -207,6 +210,8 @@ class PoolJobs:
         checksum = _checksum(route, call)
         now = trio.current_time()
         if checksum is None or checksum in self._waiting:
+            # While a retry waits, further jobs with its checksum count as new jobs. Otherwise a whole batch of equal
+            # jobs could pile up in this node, since waiting retries use no slots.
             return None
         failures = history.jobs.get(checksum)
         if failures is None:
@@ -254,6 +259,7 @@ class PoolJobs:
         history = self._histories[job.route.number]
         index = process.index
         earlier = history.jobs.get(checksum, ())
+        # After a single crash, the retry may still run in the restarted process, so the job is not remembered.
         is_single_crash = process.state is State.ENDED and index not in history.judge.failing
         if checksum is not None and not is_single_crash:
             failures = [*earlier, Failure(index, job.sent_at)]

@@ -1,9 +1,11 @@
 """The *journal* of a worker process: a file in which it records the progress of its call, and which survives a crash.
 
-Only the pool of an executor (``rpcnet.ext.futures``) has journals. There, a call is a chunk of tasks, and a process
-runs one call at a time. The process empties its journal before it claims the next call. If the process dies with
-something in its journal, the node returns that content as the result of the call. So the caller learns how far the
-chunk has got, and its retry logic does not repeat the whole call. The node does not interpret the content.
+Only the pool of an executor (``rpcnet.ext.futures``) has journals. There, a call is a *chunk* of many tasks, and a
+process runs one call at a time. If the process dies in the middle of a chunk, the finished tasks should not run again.
+
+So the process records its progress in the journal, which it empties before each call. If it dies with something in its
+journal, the node returns that content as the result of the call, without interpreting it. The caller thereby learns how
+far the chunk has got, and its retry logic does not repeat the whole call.
 
 The file begins with the deadline of the running task::
 

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("rpcnet.node")
 _ASK_INTERVAL = 3.0
+"""Seconds without a response after which the node asks one more process."""
 _Description = dict[str, Any]
 
 
@@ -54,12 +55,12 @@ class JsonDescriptions:
         self._waiting = trio.lowlevel.ParkingLot()
 
     def provide(self, definitions: Iterable[ServiceDefinition]) -> None:
-        """Become the source of the descriptions that the services of the pool lack."""
+        """Let each service call :meth:`_fetch` when it lacks a JSON description."""
         for definition in definitions:
             contract_of(definition).fetch_json_description = functools.partial(self._fetch, definition.name)
 
     def take(self, process: WorkerProcess, service: str, style: str, response: _Description | str) -> None:
-        """Take the response of a worker process."""
+        """Store the response of a worker process: a description, or the name of the error that it has raised."""
         self._responses[process][service, style] = response
         self._waiting.unpark_all()
 

@@ -1,7 +1,8 @@
 """Starts worker processes: their command line, descriptors, environment and working directory.
 
 A :class:`Launcher` belongs to a pool, and returns a :class:`Launch`, which says how to start one process. A
-:class:`Child` has the sockets of that process, and starts it.
+:class:`Child` has the sockets of that process, and starts it. A process is either *spawned*, as a new interpreter, or
+forked from a *fork server* that has already imported rpcnet (``forking.py``).
 
 The rules of this file:
 
@@ -11,9 +12,9 @@ The rules of this file:
 * A deployment often switches a symbolic link from one release to the next. If the node was started in such a link,
   according to ``PWD``, each worker process starts in the directory to which the link points at that time, as in
   gunicorn. The process then stays with that release, even for later imports.
-* If a script starts its own pool, the processes are forked from a fork server (``forking.py``), which is quicker. But
-  they are spawned if they have environment variables of their own, because a fork would get these too late for the
-  dynamic loader, the interpreter and the imports.
+* Only a script that starts its own pool uses a fork server. Even then, processes with environment variables of their
+  own are spawned, because a fork would get the variables too late for the dynamic loader, the interpreter and the
+  imports.
 """
 
 from __future__ import annotations
@@ -59,9 +60,9 @@ class Launch:
     path: list[str]
     """The ``sys.path`` of the process."""
     child: Child | None = None
-    """The process, if it was already spawned before its node."""
+    """The process, if :class:`EagerLauncher` has already spawned it before the node started."""
     has_journal: bool = False
-    """See ``journals.py``."""
+    """Whether the process gets a file in which it records its progress, for the case of a crash (``journals.py``)."""
     forker: forking.Forker | None = None
     """The fork server of the pool; None if the process must be spawned."""
 
@@ -80,6 +81,8 @@ class Child:
         self.spawned: trio.Process | None = None
         """The process, if it was spawned; None before its start, and for a fork."""
         with contextlib.ExitStack() as stack:
+            # There is one socket pair each for calls, log records, questions about running calls (`inspection.py`), and
+            # large arguments (`passed_parts.py`). The pipe of claims lets the node take calls back (`claims.py`).
             pairs = [[stack.enter_context(end) for end in socket.socketpair()] for _ in range(4)]
             self.calls, self.log, self.inspection, self.parts = (ours for ours, _ in pairs)
             self._theirs = [theirs for _, theirs in pairs]
@@ -169,6 +172,7 @@ class Launcher:
             # Older versions of OpenTelemetry's auto-instrumentation remove their directory from the variable.
             _prepend_to_python_path(environment, instrumentation)
 
+        # Build `sys.path`, and move it to the current release if the working directory is a symbolic link.
         added = filter(None, variables.get("PYTHONPATH", "").split(os.pathsep))
         directory = None
         path = [*self._roots, *added, *map(str, sys.path)]
@@ -200,7 +204,7 @@ class EagerLauncher(Launcher):
     Args:
         variables: returns further environment variables for the process with an index.
         processors: the number of CPUs that the processes share.
-        has_journals: see ``journals.py``.
+        has_journals: see ``Launch.has_journal``.
     """
 
     def __init__(
@@ -292,7 +296,10 @@ def _prepend_to_python_path(environment: dict[str, str], directory: str) -> None
 
 
 def _moved(entry: str, old_directories: tuple[Path, Path], new: Path) -> str:
-    """Move an entry of ``sys.path`` from the old release to the new release, if it exists there."""
+    """Move an entry of ``sys.path`` from the old release to the new release, if it exists there.
+
+    The old release has two names: the symbolic link, and the link's target at the node's start.
+    """
     for old in old_directories:
         if Path(entry).is_relative_to(old):
             moved = new / Path(entry).relative_to(old)

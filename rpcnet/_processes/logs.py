@@ -1,8 +1,11 @@
 """Passes log records between a worker process and its node.
 
-Usually the records of a worker process go to the handlers of its node (:func:`send_log`, :func:`log_received`). If only
-the worker processes have the application's log handlers, the node's records go the other way (:func:`offer_own_log`,
-:func:`log_for_node`); ``node_log.py`` has the node's side of that.
+Usually the records of a worker process go to the handlers of its node (:func:`send_log`, :func:`log_received`).
+
+With ``rpcnet run --workers``, only the worker processes import the application and have its log handlers, so the node's
+records go the other way. A worker process offers that (:func:`offer_own_log`). The node then sends each record with a
+number, and the process logs the record and confirms the number (:func:`log_for_node`). ``node_log.py`` is the node's
+side of that.
 
 The rules of this file:
 
@@ -62,7 +65,10 @@ def log_levels() -> dict[str, int]:
 
 
 def send_log(sock: ProcessSocket, levels: Mapping[str, int]) -> None:
-    """Send the records of this process to its node; ``start_default_log`` must follow."""
+    """Send the records of this process to its node, given the node's log levels.
+
+    This only chooses the default handler. The caller must install it afterwards with ``start_default_log``.
+    """
     for name, level in levels.items():
         logging.getLogger(name).setLevel(level)
     set_default_log(_Sender(sock))
@@ -96,7 +102,8 @@ def log_for_node(sock: ProcessSocket, number: int, encoded: bytes) -> None:
     with contextlib.suppress(Exception):  # if a filter fails, the node writes the record
         record = _unpickled(encoded)
         logger = logging.getLogger(record.name)
-        # Only an error needs Sentry's scope. Other records would stay there as breadcrumbs.
+        # Sentry keeps its scope in a context variable, and only an error needs that scope. Other records get an empty
+        # context, or they would stay in the scope as breadcrumbs.
         context = copy_context() if record.levelno >= logging.ERROR else Context()
         context.run(is_received.set, True)  # noqa: FBT003 - it takes no keywords
         if record.levelno >= logger.level and context.run(logger.filter, record):

@@ -27,7 +27,9 @@ from .process import State, WorkerProcess
 from .process_socket import Message
 
 CONFIRM_TIMEOUT = 5.0
+"""Seconds after which the node writes an unconfirmed record itself."""
 MAX_WAITING = 10_000
+"""With this many unconfirmed records, the node writes further records itself."""
 _CHECK_INTERVAL = 0.05
 
 
@@ -92,6 +94,7 @@ class NodeLog:
         return False
 
     def _add(self, record: logging.LogRecord) -> None:
+        """Number a diverted record, and send it to a worker process. Runs in the event loop."""
         number = next(self._numbers)
         entry = _Entry(record, trio.current_time() + CONFIRM_TIMEOUT)
         if not self._is_wanted or len(self._waiting) >= MAX_WAITING:

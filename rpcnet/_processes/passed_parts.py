@@ -1,9 +1,12 @@
 """Passes the large shared parts of a request to a worker process as descriptors, instead of copying their bytes.
 
-A *part* is a large piece of a request that several calls share, such as a big argument. The node keeps it in a *sealed*
-part: a read-only file in memory (``_net/rpc/sealed_parts.py``). For such a request, the node sends the descriptors of
-those files, and a frame that has references in place of the parts. The worker process maps the files, and *splices* the
-request together again.
+A *part* is a large piece of a request that several calls share, such as a big argument. The node keeps each part in a
+read-only file in memory, a ``SealedPart`` (``_net/rpc/sealed_parts.py``).
+
+Suppose that a request is a 100 MB array between a few other arguments. The node sends the descriptor of the array's
+file, and then a frame with only the other arguments and a *reference*: the offset of the array, and the serial number
+of its part. The worker process maps the file, and *splices* the request together again. The result is a ``Spliced``,
+which stands in for the bytes of the request without joining its pieces.
 
 The rules of this file:
 

@@ -1,23 +1,23 @@
 """Moves a key to another worker process if its loaded value keeps being evicted in its own process.
 
 Calls with the same key, such as the name of a model, go to the same worker process, the key's *owner*. Keys are hashed
-to *slots*, and each slot has an order of the processes, with the owner first. If the owner is crowded, calls *spill
-over* to the next process in that order. A ``@loaded`` method caches a limited number of values in each process.
+to *slots*, and each slot has an order of the processes, with the owner first. If the owner has too many calls, further
+calls *spill over* to the next process in that order. A ``@loaded`` method loads costly values, such as models, and
+caches a limited number of them in each process.
 
-Two busy keys may have the same owner, whose cache has space for only one value. Each call then evicts the value of the
-other key, which is called *thrashing*, while the cache of another process may be unused. So the worker processes report
-thrashing and free room to the node, and the node gives one of the keys a new owner.
+Suppose that the busy models A and B both belong to process 0, whose cache holds one value. Each call then evicts the
+other model, which is called *thrashing*, while the cache of process 1 is empty. Process 0 reports the thrashing to the
+node, and process 1 reports that it has room. The node then makes process 1 the owner of A.
 
 The rules of this file:
 
-* A key only moves if it is an argument of the loaded value. Any other key, such as the id of a conversation, may have
-  state in its process that would be lost. For the same reason, a key that never spills over does not move either.
+* A key only moves if it is an argument of the ``@loaded`` method. Any other key, such as the id of a conversation, may
+  have state in its process that would be lost. For the same reason, a key that never spills over does not move either.
 * A process has *room* for a key if its cache is not full, or has a value that was not used between the last two loads
   of the key.
-* After a move, earlier loads and earlier room no longer count in the two processes. So if two keys collide, only one of
-  them moves.
-* If a thrashing key cannot move, the service has a *shortage* of room, and a hot key that spills over would evict the
-  values of other keys. From then on, the calls of the service only spill over to *spare* processes: processes that
+* After a move, earlier loads and earlier room no longer count in the two processes. So A moves, but B does not follow.
+* If a thrashing key cannot move, the service has a *shortage* of room. A busy key that spills over would then evict the
+  values of other keys. So from then on, the calls of the service only spill over to *spare* processes: processes that
   have had room for a while since the shortage.
 """
 
@@ -48,7 +48,8 @@ The delay lets a thrashing key move to the room before calls that spill over fil
 def movable_slots(entry: Entry) -> list[int]:
     """Return the slots of the keys that may move because a value is thrashing. Runs in the worker process.
 
-    These are the keys that are arguments of the value, and that have also routed a call that now uses the value.
+    ``entry`` is the cached value. Its ``key`` has the arguments of the ``@loaded`` method, and its ``uses`` say which
+    calls use it now. A key may move if it is among those arguments, and has also routed one of those calls.
     """
     texts = map(key_text, cast("tuple[object, ...]", entry.key))
     argument_slots = {slot_of(text) for text in texts if text is not None}
@@ -132,6 +133,7 @@ class Placement:
         # Choose the process that has had room for the longest time.
         since = {index: max(room_since.get(index, math.inf), self._changed_at[index]) for index in order[1:]}
         target = min(since, key=since.__getitem__, default=None)
+        # The room must be older than the previous load of the value, and must have lasted for `_LEAST_IDLE`.
         if target is None or since[target] >= min(loaded_at, now - _LEAST_IDLE):
             return None
         self._moved.renew((service, key_slot), [target, *(index for index in order if index != target)])

@@ -25,8 +25,6 @@ The rules of this file:
 * A call counts as load until the worker process has answered it, even if the call was cancelled.
 * When a worker process ends, its remaining answers are read first. The calls that it has not started end with
   :class:`NotStarted`, and the other calls with ``Unavailable``.
-* The process of an executor runs many tasks in one call, and writes their results and deadlines into a *journal*, a
-  file that outlasts a crash (``journals.py``). After a crash, the content of the journal becomes the call's result.
 """
 
 from __future__ import annotations
@@ -78,6 +76,7 @@ _CALL_IDS = 1 << 32
 """A frame has 32 bits for the id of a call, which is the call's claim modulo this number."""
 _STATE = FrameKind.STATE  # in Python 3.11, looking up a member of an enum is slow
 _OF_STREAMS = (ITEM, FrameKind.CREDIT)
+"""The frames that belong to a stream, and do not end its call."""
 _WARNING_INTERVAL = 60.0
 _EXIT_TIMEOUT = 5.0
 """Seconds for which a worker process may live on after it has closed its socket without being asked to."""
@@ -189,7 +188,7 @@ class WorkerProcess:
     not_ready: frozenset[str] = frozenset()
     """The services that the application has marked as not ready in this process."""
     needs_successor = False
-    """Whether the process should be replaced, because it is worn out or frozen."""
+    """Whether the process should be replaced, because it is frozen, or has reached its limit of calls or memory."""
     is_superseded = False
     """Whether its start was given up for a newer reload."""
     kill_at = math.inf
@@ -224,9 +223,12 @@ class WorkerProcess:
     _plain_calls = 0
     """The number of unanswered calls whose handlers run in threads."""
     _without_thread = 0
-    """How many of the plain calls need no thread at the moment, as the process has last reported."""
+    """How many of the plain calls need no thread at the moment, for example in middleware, as last reported."""
     _lendable = 0
-    """How many of the plain calls a nested call could overtake, as last reported; see ``ThreadLimiter.lendable``."""
+    """How many of the plain calls a nested call could overtake, as last reported.
+
+    A *nested* call is a call that a handler makes. ``ThreadLimiter.lendable`` explains why it may go first.
+    """
     _batch_owners: Sequence[int] = ()
     """The ids of the calls that run a batched handler on behalf of several calls, as last reported."""
 
@@ -270,6 +272,10 @@ class WorkerProcess:
         self._socket: ProcessSocket
         self._claims: ClaimIssuer
         self._journal: IO[bytes] | None = None
+        """The file in which the process of an executor records the results and the deadlines of its tasks, or None.
+
+        The file outlasts a crash, after which its content becomes the result of the call (``journals.py``).
+        """
         self.inspector = Inspector()
 
         self.calls: dict[int, SentCall] = {}
@@ -541,7 +547,8 @@ class WorkerProcess:
         call_id = claim % _CALL_IDS
         key = 0
         if call.affinity is not None:
-            # The frame has one 32-bit field for both the hash of the key, and the load at which it may go elsewhere.
+            # The frame has one 32-bit field for two numbers: the hash of the key (`key_slot`), and how crowded a
+            # process must be for the call to go to another one (`spill_over`).
             key_slot, spill_over = call.affinity
             key = key_slot << 16 | spill_over
             self._last_keyed = self._claims.issued

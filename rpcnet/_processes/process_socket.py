@@ -1,7 +1,13 @@
 """The private connection between a node and one of its worker processes: the frames of calls on a socket pair.
 
 The frames are those of the wire protocol (``_core/calls/framing.py``). Each has a kind, the id of a call, two numbers
-``a`` and ``b`` whose meaning depends on the kind, and a body.
+``a`` and ``b`` whose meaning depends on the kind, and a body:
+
+* A call has the number of its method in ``a``, and its body is a :class:`CallHeader` followed by the arguments. If the
+  call is routed by a key, the upper half of ``b`` is the hash of the key. The lower half then says how crowded a
+  process must be for the call to go to another process (``placement.py``).
+* A result has the run time of its handler in ``b``.
+* A STATE frame is a message about the process itself. Its ``a`` is a :class:`Message`, and its body is the argument.
 
 The rules of this file:
 
@@ -9,9 +15,6 @@ The rules of this file:
 * The node never blocks on its socket: what the socket does not take immediately is sent later by a task. A worker
   process does block, so that an answer has left before the next handler can block its event loop.
 * Streams have credit-based flow control, as on a QUIC connection, which bounds what both sides buffer.
-* A STATE frame is a message about the process itself. Its ``a`` is a :class:`Message`, and its body is the argument.
-* A call may be routed by a key. The upper half of its ``b`` is then the hash of the key, and the lower half says how
-  crowded a process must be for the call to go to another process (``placement.py``).
 * A long body is not copied: it is sent from the memory that it is in, and received into memory that is allocated once.
 * After an upgrade of rpcnet, a running node starts worker processes of the newer release. So a worker process must be
   able to serve a node of the previous release, and only uses the messages of that node's ``SOCKET_VERSION``. A node
@@ -69,7 +72,7 @@ class Message(enum.IntEnum):
     NODE_RUNS = 3
     """To the worker process: the node's name and address, and what a client needs."""
     READY = 4
-    """To the node: the worker process takes calls. With its ``Code`` or None, and the stamps of its files."""
+    """To the node: the worker process takes calls. With its ``Code`` or None, and ``stat`` summaries of its files."""
     HEALTH = 5
     """To the node: the services that the application has marked as not ready."""
     LOG = 6
@@ -85,9 +88,12 @@ class Message(enum.IntEnum):
     METRICS = 11
     """To the worker process: a request. To the node: the application's metrics, or None; also before it stops."""
     ROOM = 12
-    """To a node that moves keys: for how many seconds each method with ``@loaded`` has had room, or None."""
+    """To the node, if it can move keys: for how many seconds each ``@loaded`` method's cache has had room, or None."""
     THRASHING = 13
-    """To a node that moves keys: a method with ``@loaded``, the slot of a key, and the seconds between two loads."""
+    """To the node, if it can move keys: a ``@loaded`` value keeps being evicted (``placement.py``).
+
+    The argument is the method, the hash of the value's key, and the seconds between two loads.
+    """
     TRACE = 14
     """To a node with an access log: the id of a call, and that of its trace."""
     TIMEOUT = 15
@@ -104,7 +110,7 @@ class CallHeader(NamedTuple):
     """What the node knows about a call; it takes the place of the metadata in the call's frame."""
 
     claim: int
-    """See ``claims.py``."""
+    """The serial number that the process must read from a pipe before it starts the call; see ``claims.py``."""
     deadline: float
     """On the clock of ``time.monotonic``, which all processes of a machine share."""
     metadata: bytes
@@ -113,6 +119,7 @@ class CallHeader(NamedTuple):
     peer_tags: dict[str, str]
     peer_address: str
     knows_unset: bool
+    """Whether the caller's version understands the extra key with which an encoded model lists its unset fields."""
     wants_tracebacks: bool
     note: tuple[int, bool] = (UNKNOWN_DEPTH, False)
     """The fields of the call's ``Note``. A node of version 1 sends none."""
@@ -164,12 +171,13 @@ class ProcessSocket:
         self._sender = trio.lowlevel.ParkingLot()
         """Where the task of :meth:`keep_sending` waits for output."""
         self._host: HostLoop | None = None
-        """The loop around Trio, whose callbacks cost less than waking the sending task."""
+        """The event loop in which Trio runs as a guest, if any. Its callbacks cost less than waking the sender."""
         self.unsent_bytes = 0
         """The total size of the pieces that are waiting to be sent."""
         self.has_ended = False
         """Whether the other side has closed its end, and everything before that was read."""
         self.growth = GrowthBudget(0)
+        """For ``StreamOwner``, like ``next_flush``. With a budget of 0, the windows of streams never grow."""
         self.next_flush = float("-inf")
 
     # --- the interface `StreamOwner`, which a `CallStream` expects of its connection

@@ -22,7 +22,7 @@ def main(node: int) -> None:
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):  # systemd signals every process of a service
         signal.signal(number, signal.SIG_IGN)
     groups: set[int] = set()
-    rest = b""
+    rest = b""  # the incomplete last line of the input
     while True:
         has_input, _, _ = select.select([0], [], [], 1.0)
         if not has_input:

@@ -1,8 +1,14 @@
 """The worker process's side of calls: turns frames into incoming calls for the usual dispatcher.
 
-A node receives calls, and passes them on to its worker processes over a socket; ``process.py`` is the node's side. Each
-call has a *claim*, a serial number in a pipe. The call may only start here if this process reads the claim before the
-node takes it back (``claims.py``). The process also reports its counters to the node at intervals.
+A node receives calls, and passes them on to its worker processes over a socket; ``process.py`` is the node's side. The
+*dispatcher* is the component that starts handlers, here as in a node. One call takes these steps:
+
+1. ``_accept`` turns its frame into an ``IncomingCall``, and queues that for the dispatcher.
+2. ``_claim`` reads the call's *claim*, a serial number that the node has written into a pipe (``claims.py``). If the
+   node has read the claim first, it has taken the call back, and the call is refused.
+3. The dispatcher runs the handler, and :class:`ForwardedSession` sends the answer.
+
+The process also reports its counters to the node at intervals.
 
 The rules of this file:
 
@@ -112,7 +118,9 @@ def report_trace(call: IncomingCall, trace_id: int) -> None:
 
 
 class _SocketPump(Corkable):
-    """Reads the socket for the dispatcher. This is the ``Pump`` of a worker process; its answers need no flush.
+    """Reads the socket for the dispatcher, which calls such an object its *pump*.
+
+    In a node, the pump also flushes answers. Here answers are sent immediately, so there is nothing to flush.
 
     If Trio is the guest of another event loop, the *host loop*, on Linux, then callbacks of that loop read the socket.
 
@@ -169,10 +177,11 @@ class _SocketPump(Corkable):
         return was_offered
 
     def release_reading(self) -> None:
+        """Hand the reading role back to the task of :meth:`run`."""
         self._reader.unpark()
 
     def finish(self) -> None:
-        pass
+        pass  # No answers wait for a flush.
 
 
 class ProcessServer:
@@ -208,7 +217,7 @@ class ProcessServer:
         """The calls that have not been answered, by id."""
         self._parts: PassedParts | None = None
         self._unmapped: dict[IncomingCall, str] = {}
-        """The calls whose shared parts could not be mapped (``passed_parts.py``), each with the text of its error."""
+        """The calls whose large arguments in shared memory could not be mapped, each with the text of its error."""
         self._idle = trio.lowlevel.ParkingLot()
         """Where :meth:`_report_counters` waits while there are no calls."""
         self._count_client: Callable[[], ClientCounts] = dict
@@ -225,6 +234,7 @@ class ProcessServer:
         """
         self._count_client = count_client
         self._parts = None if parts is None else PassedParts(parts)
+        # Tell the node when the timeout of a handler begins.
         self._table.timeouts.tell_node = lambda call: self._socket.tell(Message.TIMEOUT, (call.call_id, call.timeout))
         self._table.threads.queued = self._queue.waiting
         self._table.threads.claims_calls = True
@@ -286,7 +296,10 @@ class ProcessServer:
             self._wear.check_memory()
 
     def _send_counters(self) -> None:
-        """Send ``Message.COUNTERS`` if necessary, and ``Message.ROOM`` if the node moves keys."""
+        """Send ``Message.COUNTERS`` if necessary, and ``Message.ROOM`` if the node wants to know of free cache space.
+
+        The node uses the free space to move keys between processes (``placement.py``).
+        """
         batchers = self._table.batchers
         batches = {name: attrs.asdict(batcher.statistics()) for name, batcher in batchers.items()}
         owners = [call.call_id for batcher in batchers.values() for call in batcher.owners]  # they run the batches
@@ -297,7 +310,7 @@ class ProcessServer:
         plain = [running for running in self._table.suspended if running.handler.definition.kind is Kind.THREAD]
         _, with_thread, *_ = self._table.threads.usage()
         without_thread = max(len(plain) - with_thread, 0)
-        lendable = self._table.threads.lendable
+        lendable = self._table.threads.lendable  # how many of these calls a nested call could overtake
         counters: list[object] = [waiting, batches, owners, loaded, self._count_client(), without_thread, lendable]
         # While a batch runs or calls are queued, the node needs a sign of life, even if nothing has changed.
         if counters != self._counters or owners or self._queue.waiting:
@@ -353,13 +366,17 @@ class ProcessServer:
                 _take_for_stream(cast("CallStream", call.stream), frame)
 
     def _take_message(self, message: Message, argument: Any) -> None:
+        """Pass a message on to ``on_message``. If the node can move keys, start reporting on the caches first."""
         if message is Message.NODE_RUNS and argument["moves_keys"] and self._table.loaded:
             self._table.loaded.on_thrashing = self._report_thrashing
             self._send_counters()
         self._on_message(message, argument)
 
     def _accept(self, frame: Frame, references: Sequence[tuple[int, int]] = ()) -> None:
-        """Queue a new call for the dispatcher. The references name the shared parts that its frame leaves out."""
+        """Queue a new call for the dispatcher.
+
+        The references stand for large arguments in shared memory, which the frame leaves out (``passed_parts.py``).
+        """
         encoded, body = split_metadata(frame.body)
         header = CallHeader.decode(encoded)
         call = self._calls[frame.call_id] = IncomingCall(
@@ -370,7 +387,8 @@ class ProcessServer:
         call.note = Note(*header.note)
         call.arrived_at = trio.current_time()
         call.deadline = header.deadline - time.monotonic() + call.arrived_at  # converted to Trio's clock
-        # The field `b` has the hash of the call's key in its upper half, and the threshold for spill-over below.
+        # The upper half of `b` is the hash of the key by which the call was routed. The lower half says how crowded a
+        # process must be for the call to *spill over* to another process.
         spill_over = frame.b & 0xFFFF
         if spill_over != NEVER:  # only a key that can spill over can move; see `placement.py`
             call.affinity = (frame.b >> 16, spill_over)

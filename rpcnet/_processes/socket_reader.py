@@ -55,7 +55,7 @@ class SocketReader:
 
     Args:
         needs_task: whether the functions that take the frames need a current Trio task. If so, the only suitable host
-            loop is a ``CallbackLoop``, because the callbacks of asyncio have no such task.
+            loop is rpcnet's own ``CallbackLoop``, because the callbacks of asyncio have no such task.
     """
 
     def __init__(self, *, needs_task: bool = False) -> None:
@@ -86,6 +86,7 @@ class SocketReader:
         loop = current_callback_loop() if self._needs_task else host_loop.get()
         if loop is not None:
             with suppress(NotImplementedError):  # from a loop that cannot watch descriptors
+                # This only returns if the host loop refuses. The task then watches the descriptor itself.
                 await self._watch_in_host(loop, descriptor)
         while True:
             await trio.lowlevel.wait_readable(descriptor)

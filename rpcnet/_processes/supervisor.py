@@ -3,6 +3,10 @@
 A pool has a fixed number of *slots* (:class:`_Slot`), each with an index. One Trio task keeps each slot filled, and the
 next process in a slot is the *successor* of the one before. ``process.py`` has the states of a process.
 
+For example, the task of slot 0 starts a process, and :meth:`PoolSupervisor.choose` gives it calls once it is ready. If
+the process crashes, the task starts another. To replace a process that still works, the task starts the successor
+first, and the old process exits when it has finished its calls.
+
 Words that this file uses:
 
 * A process *enters* its services when it runs their ``__enter__`` or ``__aenter__``. After that it can become *ready*.
@@ -18,8 +22,7 @@ Starting and restarting:
 
 * The first process that has entered its services defines the methods that the node serves. Callers rely on these
   methods for as long as they are connected, so a later process with other methods counts as a failed start.
-* A process that ends is restarted, with exponential backoff while processes end soon after their start. If the process
-  was running a job, the job's input is the likely reason, so there is no pause.
+* A process that ends is restarted, with exponential backoff while processes end soon after their start.
 * If no process can start, the node does not start. A running node crashes when no process is serving, and every
   slot has failed to start several times in a row.
 
@@ -32,23 +35,19 @@ Choosing a process:
 * Each key has its own order of preference among the processes (``placement.py``). Its call goes to the first process in
   that order that does not have too many calls. The call waits out a short stall, because its state is in that process.
 * A frozen process does not count as ready. If no other process can take its waiting calls and another node is ready,
-  these calls go back to their callers. That happens only once in a stall, because the callers of later calls have
-  chosen this node although they knew that it is not ready.
+  these calls go back to their callers.
 
 Replacing a process:
 
 * As a rule, a process is only retired when its successor is ready. It then finishes its calls, however long they take.
   But if the successor is replaced too, the old process has only ``drain_timeout`` left.
 * Processes are replaced one at a time, because a process and its successor both need memory.
-* Besides a reload, there are two reasons for such a replacement: a process is worn out, or it has been frozen for
-  ``kill_after``. It then *needs a successor*. (A frozen process without a started call is simply killed.) Its turn only
-  comes when its own predecessor has ended, whose calls would otherwise be cut off after ``drain_timeout``.
+* Besides a reload, there are two reasons for a replacement: a process is worn out, or it has been frozen for
+  ``kill_after``. It then *needs a successor*.
 * A process that needs a successor is *spent* if the timeouts of its jobs are long enough to wait for a new process. A
-  spent process gets no further job. When it is idle, it may stop before its turn; see ``_can_stop_early``.
+  spent process gets no further job. When it is idle, it may stop before its successor starts; see ``_can_stop_early``.
 * If a cancelled handler does not end, its process is retired immediately. The other calls of that process have
   ``drain_timeout`` to finish.
-* The pool of a ``ClusterExecutor`` may replace a process after each call, and the next call waits for that. So there an
-  idle retired process is stopped immediately, and callers hear of its successor as soon as the old process has ended.
 """
 
 from __future__ import annotations
@@ -141,7 +140,10 @@ class _Slot:
 
     @property
     def longest_start(self) -> float:
-        """The seconds within which a start is expected to end. A longer start may hang."""
+        """The seconds within which a start is expected to end: a fixed allowance, plus twice the last start's time.
+
+        A longer start may hang.
+        """
         return PATIENT_AFTER + 2 * self.start_seconds
 
     @property
@@ -212,6 +214,7 @@ class PoolSupervisor:
         self._set_ready = set_ready
         self._is_ready_elsewhere = is_ready_elsewhere
         self._is_executor = settings._is_executor  # noqa: SLF001 - a pool and its supervisor are one component
+        """Whether this is the pool of a ``ClusterExecutor``, which may replace a process after each call."""
         self._shown_app = "" if self._is_executor else settings.app  # An executor's user has not named an application.
         self._working_arguments = settings._arguments  # noqa: SLF001 - as above
         """The application's arguments before a reload, which are restored if the reload fails."""
@@ -403,7 +406,7 @@ class PoolSupervisor:
         """Give a process no more calls, and stop it when it has none."""
         if process.retire():
             if self._is_executor and not process.calls:
-                self._stop(process)
+                self._stop(process)  # The next call waits for this exit, so do not leave it to the next check.
             self._idle.unpark()
             self._note_change()
 
@@ -420,7 +423,7 @@ class PoolSupervisor:
         if self._node is None or self._is_closing:
             return
         if self._is_executor:
-            self._offer_slots()
+            self._offer_slots()  # Callers should hear of a successor as soon as the old process has ended.
         serving = [process for process in self._processes if process.state is State.READY and not process.is_frozen]
         for name, was_ready in self._ready.items():
             is_ready = any(name not in process.not_ready for process in serving)
@@ -467,7 +470,7 @@ class PoolSupervisor:
             await self._until(lambda: process not in self._processes)
         had_job = bool(process.jobs) or any(route.method.concurrency for route in process.lost)
         if had_job or slot.was_recycled:
-            slot.pause = 0.0  # Nothing suggests that the next process will fail too.
+            slot.pause = 0.0  # The job's input is the likely reason, or the end was planned. So no backoff is needed.
         else:
             slot.pause = pause_before_restart(slot.pause, process.ready_since)
         await trio.sleep(slot.pause)
@@ -626,7 +629,10 @@ class PoolSupervisor:
             self._note_change()
 
     def _slot_to_renew(self) -> _Slot | None:
-        """Return the slot of the oldest process that needs a successor, and whose own predecessor has ended."""
+        """Return the slot of the oldest process that needs a successor, and whose own predecessor has ended.
+
+        An earlier replacement would cut off the predecessor's calls after ``drain_timeout``.
+        """
         for process in self._processes:
             slot = self._slots[process.index]
             if process.needs_successor and process.state is State.READY and slot.previous not in self._processes:
@@ -894,6 +900,8 @@ class PoolSupervisor:
         if any(process.is_frozen or not other.has_backlog for other in running):
             process.take_back()
         elif seconds >= frozen_after + _GIVE_BACK_AFTER and not process.has_given_back:
+            # This happens only once in a stall, because the callers of later calls have chosen this node although they
+            # knew that it is not ready.
             self._give_back(process)
         if process.is_frozen and seconds >= self.settings.kill_after:
             self._end_frozen(process)
@@ -935,7 +943,7 @@ class PoolSupervisor:
 def _have_different_files(codes: Iterable[Code]) -> bool:
     """Return whether any file has different versions in the given code."""
     versions = {version for code in codes for version in code.files.items()}
-    return len(dict(versions)) < len(versions)
+    return len(dict(versions)) < len(versions)  # the dict keeps only one version of each file
 
 
 def _needs_watching(process: WorkerProcess) -> bool:

@@ -8,14 +8,16 @@ cost of a call does not depend on the number of processes.
 
 The rules of this file:
 
-* Processes that are stalled, or whose service is marked as not ready, only take calls if no other process could.
+* A process is passed over if it is *stalled*, which means that it starts none of its waiting calls, or if its service
+  is marked as not ready. Such processes only take calls if no other process could.
 * Each total is a sum of one *share* for each process. When a call starts or ends, only the share of its own process is
   recounted, and only when the counts are next read.
 * Other changes are rare, as when a process starts, stalls or stops. After such a change, everything is recounted.
-* If a process is replaced because it needs a successor (``supervisor.py``), the jobs that it still runs count against
-  the slots of that successor. So each slot passes to the successor when the job in it ends.
-* In the pool of an executor, the successor gets no slot until the old process has exited, because a task may hold GPU
-  memory that only the exit frees.
+* A process that has reached a limit, such as ``max_calls``, is replaced by a *successor* with the same index. The jobs
+  that the old process still runs count against the slots of the successor. So each slot passes to the successor when
+  the job in it ends.
+* In the pool of a ``ClusterExecutor``, the successor gets no slot until the old process has exited, because a task may
+  hold GPU memory that only the exit frees.
 """
 
 from __future__ import annotations
@@ -31,8 +33,8 @@ _READY = State.READY  # in Python 3.11, looking up a member of an enum is slow
 _Rank = tuple[int, int, int, int]
 """The sort key of a process. The smallest rank gets the next call.
 
-It consists of the number of jobs (0 for a method without slots), the number of calls, ``last_call``, and the position
-in ``Takers.processes``.
+It consists of the number of jobs (0 for a method without slots), the number of calls, ``last_call`` (which is smallest
+for the process that has rested longest), and the position in ``Takers.processes``.
 """
 
 
@@ -43,7 +45,7 @@ class PoolTakers:
     processes: Sequence[WorkerProcess]
     """The supervisor's live list of the pool's processes, the oldest first."""
     is_spent: Callable[[WorkerProcess], bool]
-    """Returns whether a process gets no further job."""
+    """Returns whether a process that is due for replacement gets no further job."""
     is_exclusive: bool
     """Whether each call gets a process of its own."""
     waits_for_exit: bool
