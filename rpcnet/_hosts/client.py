@@ -1,8 +1,14 @@
 """The client of a script with ``hosts=``: starts a node on each host, calls those nodes, and restarts lost hosts.
 
 The *script* is the user's program, and a *host* is a machine on which it starts workers, usually through ssh. A *job*
-is a call of those workers. :func:`make_plan` checks the arguments, and collects what the hosts get. :class:`_Hosts`
-then has one Trio task for each host, which runs one ``Session`` after another; a session is one run of the ssh command.
+is a call of those workers. With ``hosts=["m1", "m2"]``, this happens:
+
+1. :func:`make_plan` checks the arguments, and collects what the hosts get.
+2. :class:`_Hosts` starts one Trio task for each host. The task runs a ``Session``, which is one run of the ssh command.
+   The host *greets* when Python runs there, and later reports that its node is ready.
+3. The client connects to that node, and adds it to its *registry*, the list of the nodes that it can call.
+4. If m1 is lost, its calls fail, and its task starts a new session.
+
 ``roster.py`` shows the states of a host. An executor passes a *roster*, in which it can read these states.
 
 The rules of this file:
@@ -13,8 +19,6 @@ The rules of this file:
   backoff, for as long as the client is open.
 * Jobs wait for a lost host, because its new command may be waiting in the queue of a batch system such as Slurm. They
   wait for the longest ``start_timeout`` of all hosts, and at least as long as during an outage of a cluster.
-* Only a few ssh connections are opened concurrently, because an sshd, such as that of a jump host, drops some
-  connections once ten have not logged in yet (``MaxStartups``).
 """
 
 from __future__ import annotations
@@ -79,6 +83,7 @@ log = logging.getLogger("rpcnet.client")
 _SILENCE_TIMEOUT = 30.0
 """Longer than in a cluster, because TCP survives an outage of seconds, and a lost host loses its running jobs."""
 _CONCURRENT_LOGINS = 8
+"""An sshd, such as that of a jump host, drops some connections once ten have not logged in yet (``MaxStartups``)."""
 _NAME_AWAITED_AFTER = 5.0
 """Seconds after which a warning names the hosts that have not answered yet."""
 _FIRST_PAUSE = 1.0
@@ -181,6 +186,7 @@ class HostsAssembly(ClientAssembly):
         """
         open_files.raise_limit(len(plan.hosts))  # a host needs fewer descriptors than a worker process
         environment = current_environment()
+        # Build the parts of an ordinary cluster client, but on a port that sends its datagrams through the commands.
         self._rng = environment.rng()
         port = TunnelPort()
         supervision = SupervisionConfig()
@@ -257,6 +263,7 @@ class _Hosts(ClientPorts):
         """
         with trio.move_on_after(_NAME_AWAITED_AFTER):
             await self._wait_for_hosts()
+        # If that has taken long, tell the user which hosts are silent, and go on waiting.
         unanswered = [
             _indented(f"{host.name}\n{host.session.last_words()}").strip()
             for host in self._awaited()

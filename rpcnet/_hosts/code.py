@@ -1,20 +1,18 @@
 """Finds the program's own files, and packs them into an archive of which each host gets a copy.
 
 A *host* is another machine on which the program starts workers. The program's own files are its modules, as opposed to
-the standard library and the installed packages, which together are called the *environment* here. In the archive, a
-file usually has its absolute path.
+the standard library and the installed packages, which together are called the *environment* here.
+
+A *root* is an entry of ``sys.path`` that does not belong to the environment. For the script ``/work/app/main.py``, the
+root is ``/work/app``. The archive gets all modules below it, such as ``/work/app/models/net.py``, because the program
+may import them later. Each file usually has its absolute path in the archive, and the host adds its copy of each root
+to ``sys.path``.
 
 The rules of this file:
 
-* A *root* is an entry of ``sys.path`` that does not belong to the environment. All modules below a root are copied,
-  since the program may import them later. So are editable installs, and modules that were imported from anywhere else.
-* The search enters a directory if its name can be imported. It gives up after two levels in a row without a module, so
-  that a large tree of data costs little.
+* Editable installs are copied too, and so are modules that were imported from outside all roots.
 * Hidden files and virtual environments are left out, even if they were imported. So is rpcnet, which a host has or
   installs.
-* There are two exceptions for hidden directories. If the script or the working directory is inside one, the whole
-  project is there, and is copied. An editable install is copied too, because pip puts checkouts into ``.venv/src``, and
-  a host could not install such a package by itself.
 """
 
 from __future__ import annotations
@@ -46,9 +44,9 @@ _SUFFIXES = (".py", *EXTENSION_SUFFIXES)
 _NOT_CODE = ("__pycache__", "node_modules", "site-packages", "dist-packages")
 _RPCNET = Path(__file__).parents[1]
 _LOOSE = "/_modules"
-"""The root for a package whose directory has another name, as some editable installs arrange."""
+"""The root in the archive for a package whose directory has another name, as some editable installs arrange."""
 _METADATA = "/_metadata"
-"""The root for the metadata of the projects that are copied, in which they look up their versions and plugins."""
+"""The root in the archive for the metadata of the copied projects, in which they look up their versions and plugins."""
 
 
 @attrs.frozen
@@ -59,6 +57,7 @@ class Code:
     first_roots: list[str]
     """The roots that come before the standard library in ``sys.path``."""
     later_roots: list[str]
+    """The other roots, which come after the standard library."""
     renamed: dict[str, str] = attrs.field(factory=dict)
     """The packages that have another path in the archive: the path on disk of each, by its path in the archive."""
     modules_of_home: list[str] = attrs.field(factory=list)
@@ -91,12 +90,15 @@ def collect_code(include: Iterable[str | os.PathLike[str]], project: Project | N
             root = Path(_LOOSE)
             in_archive = root / f"{name}{location.suffix}"
             renamed[str(root / name)] = str(location)
+        # An editable install is copied even from a hidden directory, because pip puts checkouts into `.venv/src`, and a
+        # host could not install such a package by itself.
         if name in editable or _is_visible(location):
             files.add_modules(location, str(in_archive))
         later.append(root)
     for path in filter(_is_visible, own_module_files()):  # whatever the search has missed
         files.add(path, str(path))
 
+    # Add the files of `include`, and the metadata.
     modules = set(files.paths)
     for path in _included(include):
         files.add(path, str(path))
@@ -112,7 +114,7 @@ def collect_code(include: Iterable[str | os.PathLike[str]], project: Project | N
 
 
 def _metadata_files() -> Iterator[tuple[str, Path]]:
-    """Yield the metadata files of the copied projects, each after its path in the archive."""
+    """Yield the path in the archive and the path on disk of each metadata file of the copied projects."""
     for project in distributions().values():
         if project.name != "rpcnet" and project.is_copied:
             for name in ("METADATA", "PKG-INFO", "entry_points.txt", "top_level.txt", "requires.txt"):
@@ -187,6 +189,7 @@ class _Files:
             return
         entries = _entries(path)
         modules = [entry for entry in entries if entry.name.endswith(_SUFFIXES)]
+        # Give up after two levels in a row without a module, so that a large tree of data costs little.
         barren = 0 if modules or not above else barren + 1
         packages = []
         if barren < 2:
@@ -201,7 +204,11 @@ def _absolute(path: str) -> Path:
 
 
 def _is_visible(path: Path) -> bool:
-    """Return whether a path has no hidden part, apart from directories that contain the program itself."""
+    """Return whether a path has no hidden part.
+
+    A hidden directory does not count if it contains the script or the working directory, because the whole project is
+    then inside it.
+    """
     hidden = [part for part in (path, *path.parents) if part.name.startswith(".")]
     if not hidden:
         return True

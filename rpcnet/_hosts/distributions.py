@@ -1,7 +1,12 @@
 """The installed distributions of the script, and where each came from. That decides how a host gets the same package.
 
+The *script* is the user's program, and a *host* is another machine on which it starts workers. A *distribution* is an
+installed package, and an *index* is a server such as PyPI.
+
 Anyone can publish a package under the name of a private project (dependency confusion). So a host must only ask an
-index for a distribution that has certainly come from an index. The rules of this file:
+index for a distribution that has certainly come from an index.
+
+The rules of this file:
 
 * A distribution counts as published only if an installer has recorded it without a URL (PEP 610), or if it belongs to
   the operating system or to conda. An ``.egg-info`` alone proves nothing, because any ``setup.py`` writes one.
@@ -34,6 +39,7 @@ class Source(enum.Enum):
 
     INDEX = enum.auto()
     URL = enum.auto()
+    """An archive or a repository that a host can fetch too."""
     COPIED = enum.auto()
     """An editable install, or other code of the program's own."""
     LOCAL = enum.auto()
@@ -41,7 +47,12 @@ class Source(enum.Enum):
 
 
 class Distribution:
-    """One ``.dist-info`` or ``.egg-info``."""
+    """The metadata of one distribution: a ``.dist-info`` or an ``.egg-info``.
+
+    Args:
+        path: the path of that metadata.
+        is_in_environment: whether it is among installed packages, and not in a directory with the program's own code.
+    """
 
     def __init__(self, path: Path, *, is_in_environment: bool) -> None:
         self.path = path
@@ -50,6 +61,7 @@ class Distribution:
         self.name = canonical(re.split(r"-(?:py)?\d", directory.stem)[0])  # the part before the version
 
     def _read(self, name: str) -> str:
+        """Return a file of the metadata; empty if it cannot be read."""
         with contextlib.suppress(OSError):
             return (self.path / name).read_text(encoding="utf-8", errors="replace")
         return ""
@@ -88,11 +100,13 @@ class Distribution:
     @property
     def modules(self) -> set[str]:
         """Its top-level modules."""
+        # Take `name` from the lines `name/...py,...` and `name.py,...` of the list of installed files; also for `.so`.
         names = re.findall(r"^(\w+)(?:/[^,\n]*|\.[^,/\n]*)?\.(?:py|so),", self._read("RECORD"), re.MULTILINE)
         return set(names or self._read("top_level.txt").split())
 
     @functools.cached_property
     def _origin(self) -> dict[str, Any]:
+        """The content of ``direct_url.json`` (PEP 610); empty if there is none."""
         with contextlib.suppress(ValueError, TypeError):
             return dict(json.loads(self._read("direct_url.json")))
         return {}
@@ -115,6 +129,7 @@ class Distribution:
 
     @property
     def is_copied(self) -> bool:
+        """Whether it is an editable install, or is outside the installed packages."""
         if not self._is_in_environment or self._origin.get("dir_info", {}).get("editable"):
             return True
         # Older versions of Poetry and Flit record no origin for an editable install, only this file.
@@ -125,7 +140,8 @@ class Distribution:
         if self.is_copied:
             return Source.COPIED
         installer = self._read("INSTALLER").strip()
-        if installer != "conda" and (self.path / "direct_url.json").exists():  # conda's names the place of its build
+        # In a package of conda, `direct_url.json` only names the place where it was built.
+        if installer != "conda" and (self.path / "direct_url.json").exists():
             return Source.LOCAL if self._origin.get("url", "file:").startswith("file:") else Source.URL
         is_recorded = self.path.suffix == ".dist-info" and (installer or (self.path / "RECORD").exists())
         is_published = is_recorded or self.is_of_system or self._belongs_to_conda()
@@ -133,6 +149,7 @@ class Distribution:
         return Source.INDEX if is_published and is_intact else Source.LOCAL
 
     def _belongs_to_conda(self) -> bool:
+        """Return whether conda's own records list this metadata among the files of a package."""
         records = Path(sys.base_prefix, "conda-meta").glob(f"*-{self.version}-*.json")
         with contextlib.suppress(OSError):
             return any(os.fsencode(f"/{self.path.name}") in record.read_bytes() for record in records)

@@ -1,10 +1,11 @@
-"""Imports the standard modules that a client, a node and their libraries need, while ``sys.path`` is still plain.
+"""Imports the standard modules that rpcnet needs later, before the user's script can hide them with its own modules.
 
-The first executor of a script imports the client late, and a host imports its node late. By then, the script may have
-put a directory with its own ``statistics.py`` or ``secrets.py`` first on ``sys.path``.
+rpcnet imports some of its parts late: a script imports the client when it opens its first executor, and a host imports
+its node after the start. By then, a directory with the script's own ``statistics.py`` or ``secrets.py`` may be first on
+``sys.path``, and rpcnet or its libraries would import the wrong module.
 
-Each of these imports hides the script's module of that name. So ``calendar`` is left out, which libraries import but
-do not need for an executor.
+In return, the script can no longer import its own module with one of the names below. So ``calendar`` is left out:
+libraries import it, but do not need it for an executor.
 """
 
 # ruff: noqa: F401

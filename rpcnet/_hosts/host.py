@@ -22,6 +22,7 @@ _MAX_HOSTS = 256
 
 
 def _as_text(value: Any) -> Any:
+    """Convert a path to a string. Like the next converter, it leaves an invalid value for the checks to report."""
     return os.fspath(value) if isinstance(value, os.PathLike) else value
 
 

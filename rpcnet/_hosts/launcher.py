@@ -11,11 +11,11 @@ The rules of this file:
 
 * The only argument that is appended to a command is a shell, which reads the rest from its input. So nothing needs
   quoting, whether the command passes its arguments to a login shell, as ssh does, or not, as ``srun`` does.
-* The command has a session of its own. So it has no terminal on which it could prompt, and neither Ctrl-C nor Ctrl-Z
-  reaches it.
+* The command has a POSIX session of its own. So it has no terminal on which it could prompt, and neither Ctrl-C nor
+  Ctrl-Z reaches it.
 * ssh gets no option that concerns host keys or authentication, except that it must not prompt.
-* ssh uses an existing master connection, but never becomes one, because the script's end would cut off the other
-  sessions.
+* ssh uses an existing master connection (``ControlMaster``), but never becomes a master, because the end of the user's
+  script would cut off the other ssh sessions.
 """
 
 from __future__ import annotations
@@ -34,7 +34,9 @@ from .host import Host, is_local
 
 GREETING = re.compile(rb"\nrpcnet-keeper (\d+)\.(\d+)\n")
 """Python's first output, with its version. Whatever precedes it is from a login script."""
-_GREET_AND_LOAD = (  # any Python can greet, so that an old one is reported as such
+# The program of `python -c`. It removes the working directory from `sys.path`, prints the greeting, and then runs a
+# longer program from its input, which begins with its length. Any Python can greet, so an old one is reported as such.
+_GREET_AND_LOAD = (
     'import os,sys;sys.path[:]=filter(None,sys.path);os.write(1,("\\nrpcnet-keeper %d.%d\\n"%sys.version_info[:2])'
     ".encode());os.set_blocking(0,True);os.set_blocking(1,True);"
     "exec(sys.stdin.buffer.read(int(sys.stdin.buffer.readline())))"
@@ -53,7 +55,7 @@ _KEEPER_MODULES = ("frames", "copies", "environments", "node_socket", "sharing",
 """The modules of the keeper. Each comes after the modules that it imports."""
 _NO_PYTHON = "found no Python"
 _REMEDIES = {
-    # By a text in the command's output.
+    # What to do if the output of a failed command contains one of these texts.
     "Could not resolve hostname": "check the name, or add it to ~/.ssh/config",
     "HOST IDENTIFICATION HAS CHANGED": "find out why its host key has changed, and then correct ~/.ssh/known_hosts",
     "Host key verification failed": "run `ssh {name}` once, and check and accept its host key",
@@ -127,7 +129,7 @@ def _shell_word(path: str) -> str:
 
 @functools.cache
 def keeper_source() -> bytes:
-    """Return the program of the keeper, after its length."""
+    """Return the program of the keeper, preceded by a line with its length."""
     directory = Path(__file__).with_name("keeper")
     program = _LOADER.format(sources=[(name, (directory / f"{name}.py").read_bytes()) for name in _KEEPER_MODULES])
     return f"{len(program)}\n{program}".encode("ascii")

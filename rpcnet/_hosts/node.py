@@ -1,9 +1,14 @@
 """The program of a host's node: ``python -m rpcnet._hosts.node DIRECTORY REPORT``.
 
-The *keeper*, which prepares the host (``keeper/``), starts this program. ``DIRECTORY`` is the keeper's temporary
-directory, with the copy of the script's code. The node reads its settings from its input, and exits when that input
-ends. ``REPORT`` is the descriptor of a Unix socket. There the node sends the descriptor of its UDP socket when it is
-ready, or else a line of JSON that says why it cannot start.
+The user's *script* starts workers on another machine, the *host*. There a small program, the *keeper* (``keeper/``),
+stores a copy of the script's code in its temporary directory ``DIRECTORY``, and starts this program, which then:
+
+1. reads its settings from its input;
+2. puts the copy of the code on ``sys.path``;
+3. starts the worker processes and the node;
+4. sends the descriptor of its UDP socket to the keeper, over the Unix socket with the descriptor ``REPORT``. If the
+   start has failed, it sends a line of JSON with the reason instead;
+5. serves until its input ends.
 """
 
 from __future__ import annotations
@@ -75,16 +80,17 @@ def _layout(settings: NodeSettings, directory: Path, shared: list[str], tree: st
         settings: the settings of the node.
         directory: the keeper's temporary directory.
         shared: the script's directories that this host has too, as on a network file system.
-        tree: the directory with the mirrored files; empty without one.
+        tree: the directory with the host's copies of the files in ``mirror=``; empty if there are no such copies.
     """
     copy = str(directory / CODE)
     # Modules are imported from the copy, but their `__file__` should lead to where the program's data files are. Each
     # pair is a directory in the copy of the code, and its *home*, the directory to which `__file__` leads instead.
     if tree:
-        homes = [(copy, tree)]
+        homes = [(copy, tree)]  # The data files are among the mirrored files.
     elif settings.stays_in_copy:
-        homes = []
+        homes = []  # The data files were copied with the code, by `include=`.
     else:
+        # The data files are in the script's own directories, as far as this host shares them.
         homes = [(copy + name, place) for name, place in settings.renamed.items() if place in shared]
         homes += [(copy + place.rstrip("/"), place.rstrip("/")) for place in shared]
     return Layout(

@@ -10,6 +10,7 @@ from typing import Literal
 
 _MAX_LINE_CHARS = 1 << 16
 _LINE = re.compile(r"[^\r\n]*(?:\r?\n|\r(?=.))", re.DOTALL)
+"""Matches a line with its end, which may also be the lone carriage return of a progress bar."""
 _CONTROL = re.compile(
     r"(\x1b\[[0-9;:]*m)"  # a colour, which is kept
     r"|\x1b\[[0-?]*[ -/]*[@-~]|\x1b\][^\x00-\x1f]*(?:\x07|\x1b\\)"  # other sequences of ECMA-48, with their text
@@ -26,8 +27,10 @@ class Output:
         self._stream = stream
         self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
         self._rest = ""
+        """The beginning of a line whose end has not arrived."""
 
     def write(self, data: bytes) -> None:
+        """Take bytes of the host's output, and show the lines that they complete."""
         text = self._rest + self._decoder.decode(data)
         # A progress bar ends its lines with \r. But a \r at the very end may be the first half of \r\n.
         end = max(text.rfind("\n"), text.rfind("\r", 0, -1)) + 1

@@ -1,4 +1,7 @@
-"""The packages that a script uses: what a host has to install, and where its versions differ.
+"""Finds the packages that a script uses: what a host has to install, and where the host's versions differ.
+
+The *script* is the user's program, and a *host* is another machine on which it starts workers. A *distribution* is an
+installed package, such as ``scikit-learn``, which has top-level *modules*, such as ``sklearn``.
 
 The rules of this file:
 
@@ -49,6 +52,7 @@ def editable_modules() -> list[str]:
 
 def differences(theirs: Mapping[str, object], imported: Collection[str]) -> list[str]:
     """Describe each imported distribution whose version differs on a host, given the host's versions by name."""
+    # The script's version of each distribution that the host has in another version.
     others = {name: ours for name, ours in installed_versions().items() if theirs.get(name, ours) != ours}
     installed = distributions() if others else {}
     return [
@@ -74,6 +78,7 @@ def installation(own_files: Iterable[Path], added: Iterable[str] = ()) -> Instal
     used = [name for name, package in installed.items() if package.is_copied or not package.modules.isdisjoint(modules)]
     # If rpcnet is only a directory on sys.path, no metadata names what it imports later.
     closure = Closure(installed, [*used, "trio", "aioquic", "cbor2", "pathspec"], added)
+    # The host gets the script's own rpcnet, so another rpcnet needs another environment there.
     digest = hashlib.sha256()
     for name, path in _rpcnet_files().items():
         digest.update(name.encode() + hashlib.sha256(path.read_bytes()).digest())

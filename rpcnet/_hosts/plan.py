@@ -37,20 +37,29 @@ class NodeSettings:
     tags: Mapping[str, str]
     workers: int | None
     pool: LocalPool
+    """Creates the worker processes."""
     security: Hidden[Mapping[str, Any]]
     config: RpcConfig
     log_levels: Mapping[str, int]
     first_roots: list[str]
-    """This and the next two fields are those of ``Code``."""
+    """The script's own entries of ``sys.path`` that come before the standard library."""
     later_roots: list[str]
+    """The script's own entries of ``sys.path`` that come after the standard library."""
     renamed: Mapping[str, str]
+    """The packages that have another path in the copy of the code: the original path of each, by that other path."""
     stays_in_copy: bool
-    """Whether ``__file__`` leads to the copy even on a shared disk, so that included files are those of the start."""
+    """Whether a module's ``__file__`` leads to the copy of the code, even if the host shares the script's disk.
+
+    The files of ``include=`` are then read as they were at the start.
+    """
     project: Project
     has_chosen_directory: bool
+    """Whether the user has set ``Host(directory=...)``."""
     variables: Variables
     is_local: bool
+    """Whether the host is the script's own machine."""
     authkey: bytes | None = attrs.field(repr=False)
+    """The script's key for ``multiprocessing``; only a local host gets it."""
 
 
 @attrs.frozen(kw_only=True)
@@ -60,15 +69,19 @@ class Plan:
     hosts: Mapping[str, Host]
     """By the names of their nodes. Each has the ``workers`` and the ``env`` that apply to it."""
     roster: Roster | None
+    """Where an executor reads the states of the hosts; None for any other client."""
     pool: LocalPool
     security: Hidden[Mapping[str, Any]]
     config: RpcConfig
     silence_timeout: float
+    """Seconds without a sign of life after which a host is lost."""
     log_levels: Mapping[str, int]
     code: Code
     project: Project
     mirror: Mirror | None
+    """Keeps the files in ``mirror=`` equal on all machines; None without that argument."""
     installation: Installation | None
+    """The packages that the hosts install; None if they install nothing."""
     imported: frozenset[str]
     """The top-level modules that the script has imported."""
     chosen_packages: frozenset[str]
@@ -85,8 +98,8 @@ class Plan:
         """
         paths = (Path(name) for name in (*self.project.mirrored, *self.project.followed))
         nearest = [next(filter(os.path.isdir, (path, *path.parents))) for path in paths]
-        # Only a writable directory tells a disk from its clone (`keeper/sharing.py`). So for a read-only directory,
-        # also check its first writable subdirectory.
+        # To prove that a host shares a directory, the script touches it (`keeper/sharing.py`), which needs the right to
+        # write. So for a read-only directory, also check its first writable subdirectory.
         for top in nearest.copy():
             if os.access(top, os.W_OK):
                 continue
@@ -97,7 +110,7 @@ class Plan:
         return list(dict.fromkeys([self.project.directory, *self.project.roots, *map(str, nearest)]))
 
     def places_of_code(self) -> list[str]:
-        """Return the other directories in which modules may look for files."""
+        """Return the directories of the code. If a host shares them, its modules look for their data files there."""
         code = self.code
         return [*self.project.aliases, *code.first_roots, *code.later_roots, *code.renamed.values()]
 

@@ -61,7 +61,10 @@ class Project(NamedTuple):
         return "/.git" in name and is_within(name, [f"{root}/.git".lower() for root in self.roots])
 
     def carries_link(self, name: str, target: str) -> bool:
-        """Return whether a symbolic link travels, which it does if it leads to a mirrored name on every machine."""
+        """Return whether a symbolic link travels, which it does if it leads to a mirrored name on every machine.
+
+        For example, with ``mirror=["data"]``, ``data/latest -> run3`` travels, but ``data/up -> ../secrets`` does not.
+        """
         if name in self.mirrored or name in self.followed:
             return False  # The next run would follow it, because `mirror=` lists it.
         # Resolve the leading `..` parts of the target.
@@ -76,6 +79,7 @@ class Project(NamedTuple):
         if ".." in parts:
             return False  # If an earlier part is a link, `..` leads elsewhere than it seems to.
         end = self.without_alias(os.path.normpath("/".join([start.rstrip("/"), *parts])))
+        # Only a link inside `.git` may lead into `.git`.
         return self.mirrors(end) and (self.is_repository(name) or not self.is_repository(end))
 
     def without_alias(self, name: str) -> str:
@@ -140,9 +144,13 @@ def matcher(patterns: tuple[str, ...]) -> Callable[[str], bool]:
 
 
 class _Rule(NamedTuple):
+    """One pattern of ``exclude=``."""
+
     expression: re.Pattern[str]
     needs_directory: bool
+    """Whether the pattern ends with a slash, and so only matches directories."""
     excludes: bool
+    """False for a pattern that begins with ``!``, which includes a path again."""
 
 
 def _rule(pattern: str) -> _Rule | None:

@@ -18,8 +18,9 @@ from pathlib import Path
 from typing import BinaryIO
 
 _CACHE_FOR = 0.01
+"""Seconds for which the list of open files is reused."""
 _F_OFD_GETLK = 36
-"""Builds of Python for old systems lack this constant of Linux."""
+"""Linux's ``fcntl`` command that tests for any lock, even of this process. Builds of Python for old systems lack it."""
 _FLOCK = struct.Struct("h62x")
 """Room for Linux's ``struct flock``, which begins with the type. Zeros in the rest mean the whole file."""
 _unclosed: deque[int] = deque()
@@ -84,6 +85,7 @@ def open_keeping_locks(path: str) -> Iterator[BinaryIO]:
 
 
 def _descriptors_by_file() -> dict[tuple[int, int], list[int]]:
+    """Return the open descriptors of this process, by the device and the inode of their file."""
     by_file = defaultdict(list)
     with suppress(OSError):
         for descriptor in [int(entry.name) for entry in Path("/dev/fd").iterdir()]:
@@ -94,7 +96,10 @@ def _descriptors_by_file() -> dict[tuple[int, int], list[int]]:
 
 
 def _may_hold_lock(descriptor: int) -> bool:
-    """Only Linux lists the locks. Elsewhere, a file that is open for reading and writing counts as a database."""
+    """Return whether this process may hold a record lock through a descriptor.
+
+    Only Linux lists the locks. Elsewhere, a file that is open for reading and writing counts as a locked database.
+    """
     with suppress(OSError):
         if sys.platform == "linux":
             return b" POSIX " in Path(f"/proc/self/fdinfo/{descriptor}").read_bytes()

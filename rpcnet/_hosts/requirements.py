@@ -4,18 +4,18 @@ A *host* is another machine on which the user's *script* starts workers. A *dist
 *pin* is a requirement for one exact version. A distribution is *private* if it has not come from an index such as PyPI.
 Anyone could publish a package with its name, so a host must never ask an index for it.
 
+Suppose that the script uses ``requests[socks]``. :class:`Closure` follows the installed metadata from there, and finds
+``requests==2.32.3``, ``urllib3==2.2.1``, ``pysocks==1.7.1`` and so on. The host installs exactly these pins, and tells
+pip not to follow their dependencies. So it reproduces the script's environment, even if ``pip check`` would object.
+
 The rules of this file:
 
-* The script's environment is reproduced as it is, even if ``pip check`` would object. So this file follows the
-  requirements itself, with their extras, and gives pip exact pins, which pip installs without their dependencies.
 * Only a distribution from an index is requested by its name.
-* Environment markers are evaluated on the host, which may have another platform.
+* Environment markers, such as ``sys_platform == "darwin"``, stay with their pins and are evaluated on the host, which
+  may have another platform.
 * pip only resolves dependencies where the script's environment cannot tell them: for the entries of ``install=[...]``,
   for other platforms, and for packages from Debian or conda, whose metadata may be incomplete. For that, pip gets a
   placeholder for each private name, so that it asks no index for such a name.
-* A package is *broken* if the script's environment does not meet one of its requirements. pip must not resolve a broken
-  package, or a package that depends on one. It would change a version, or ask an index for a private project that has
-  no metadata. Packages of the operating system are exempt, since they are public.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ from .keeper.environments import canonical
 
 log = logging.getLogger("rpcnet.client")
 _EXTRA = re.compile(r'(?:^| and )extra == "([^"]*)"$|^extra == "([^"]*)" and ')
+"""Finds the test ``extra == "name"`` at the end or at the beginning of a marker."""
 _Markers = frozenset[str]
 """A condition: environment markers that must all hold. The empty set always holds."""
 
@@ -59,7 +60,7 @@ class Closure:
         self._requirers: dict[str, set[str]] = {}
         """By name: the distributions that require it."""
         self._broken: set[str] = set()
-        """The distributions with a requirement that the script's environment does not meet."""
+        """The *broken* distributions, which have a requirement that the script's environment does not meet."""
         self.added: list[str] = []
         """The requirements that pip must resolve."""
         self.replaced: set[str] = set()
@@ -73,6 +74,8 @@ class Closure:
                 self._reach(name, "", frozenset())
 
         # Choose the packages whose requirements pip must resolve, because the script's metadata may be incomplete.
+        # Leave out the broken packages and all that depend on them: pip would change a version, or ask an index for a
+        # private project that has no metadata. Packages of the operating system are exempt, since they are public.
         unresolvable = {name for name in self._with_requirers(self._broken) if not installed[name].is_of_system}
         pins = {
             installed[name]: _with_markers(_pin(installed[name]), markers)
@@ -158,7 +161,7 @@ class Closure:
                 yield _with_markers(_pin(distribution), self._reached[name, ""])
 
     def builds(self) -> Iterator[str]:
-        """Yield the script's build of each distribution that a host fetches, and that can change within a version."""
+        """Yield a digest of each distribution that a host fetches, and whose content can change within a version."""
         for name in sorted({name for name, _ in self._reached} - {"rpcnet"}):
             distribution = self._installed[name]
             is_listed_local = distribution.source is Source.LOCAL and name in self.replaced
@@ -171,7 +174,7 @@ class Closure:
             (name, _normalized(distribution.version), distribution.url if distribution.source is Source.URL else "")
             for name, distribution in sorted(self._installed.items())
             if distribution.source is not Source.INDEX and name not in ("rpcnet", *self.replaced)
-            if re.fullmatch(r"[a-z0-9]+(-[a-z0-9]+)*", name)
+            if re.fullmatch(r"[a-z0-9]+(-[a-z0-9]+)*", name)  # a valid name of a distribution
         ]
 
 
@@ -221,6 +224,7 @@ def _required_by(distribution: Distribution, extra: str) -> Iterator[tuple[Requi
             requirement = Requirement(text)
         except InvalidRequirement:  # old versions of pip accepted specifiers such as >=1.*
             try:
+                # Try again without the version specifier.
                 requirement = Requirement(re.sub(r"^([^;(<>=!~]*)[^;]*", r"\1", text))
             except InvalidRequirement:
                 continue
@@ -237,6 +241,7 @@ def _required_by(distribution: Distribution, extra: str) -> Iterator[tuple[Requi
 
 
 def _applies_here(requirement: Requirement, extra: str = "") -> bool:
+    """Return whether the marker of a requirement holds on this machine, given the requested extra."""
     with contextlib.suppress(ValueError):  # it compares something that is not a version
         return requirement.marker is None or requirement.marker.evaluate({"extra": extra})
     return True

@@ -1,4 +1,7 @@
-"""The *roster* publishes the state of each host from the client's thread to other threads, such as an executor's."""
+"""The *roster* publishes the state of each host from the client's thread to other threads, such as an executor's.
+
+A *host* is a machine on which the user's script starts a node with worker processes, usually through ssh.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +30,7 @@ class HostState(enum.StrEnum):
     LOST = "lost"
     """It is still being started again, but has been away for so long that no job waits for it."""
     LEFT_OUT = "left out"
+    """Its first start has failed, so it is not tried again."""
 
     @property
     def is_expected(self) -> bool:
@@ -39,15 +43,17 @@ class Entry(NamedTuple):
 
     state: HostState
     boot_id: int | None
-    """The boot id of its latest node; None if it has never started."""
+    """The boot id of its latest node, which differs after each restart; None if it has never started."""
 
 
 class Roster:
-    """Any thread may read ``hosts``, which is replaced rather than changed. It is empty for local workers."""
+    """The states of all hosts. Any thread may read ``hosts``, because it is replaced rather than changed."""
 
     def __init__(self) -> None:
         self.hosts: Mapping[str, Entry] = {}
+        """By name; empty if the executor only has local workers."""
         self.on_change: Callable[[], object] = bool
+        """Is called in the client's thread after each change. By default it does nothing."""
 
     def update(self, name: str, entry: Entry) -> None:
         if self.hosts.get(name) != entry:

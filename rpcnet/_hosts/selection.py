@@ -1,5 +1,7 @@
 """Finds the project of this program, and checks the arguments ``mirror=`` and ``exclude=`` that select its files.
 
+``mirror=`` lists the paths that are kept equal on this machine and on the *hosts*, the machines that run its tasks.
+
 The project consists of the *roots* above the working directory and above the script: for each, the nearest directory
 with ``.git``, ``pyproject.toml`` or ``setup.py``. A *name* is an absolute path, and an *alias* is another path that
 leads into a root through a symbolic link.
@@ -23,7 +25,8 @@ _MARKS = (".git", "pyproject.toml", "setup.py")
 
 
 def checked_paths(argument: str, value: object, example: str) -> list[str]:
-    """Return the entries of an argument as text, or raise ``ConfigError``."""
+    """Return the entries of an argument as text, or raise ``ConfigError`` with the given example of a valid value."""
+    # A value that is no list becomes `[None]`, which fails the check below.
     entries: list[Any] = list(value) if isinstance(value, Iterable) and not isinstance(value, (str, bytes)) else [None]
     if not all(isinstance(entry, (str, os.PathLike)) and "\0" not in os.fsdecode(entry) for entry in entries):
         raise ConfigError(f"{argument} = {value!r}: must be a list of paths, as in {argument}={example}")
@@ -48,6 +51,7 @@ def find_project(mirror: object, exclude: object, *, translate_text: object = Fa
     except (ValueError, re.error) as error:
         raise ConfigError(f"exclude = {patterns!r}: {error}") from None
 
+    # Find the roots, and turn the entries of `mirror=` into names without aliases. Then check each entry.
     script = running_script()
     scripts = [] if script is None else [os.fsdecode(script.path)]
     script_directories = [Path(path).resolve().parent for path in scripts if not _is_installed(path)]
@@ -64,9 +68,9 @@ def find_project(mirror: object, exclude: object, *, translate_text: object = Fa
 
 
 def _with_links(project: Project, names: list[str]) -> Project:
-    """Return the project with the symbolic links that ``mirror=`` lists, and that hosts get as their contents.
+    """Return the project with its *followed* links: listed symbolic links for which hosts get a copy of the target.
 
-    A link that leads to another mirrored path is not among them. It is copied as a link.
+    A link that leads to another mirrored path is not followed. It is copied as a link.
     """
     links = [name for name in names if os.path.islink(name) and not project.carries_link(name, os.readlink(name))]
     followed = {name: os.path.realpath(name) for name in links}

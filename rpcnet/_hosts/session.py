@@ -4,6 +4,9 @@ The *script* is the user's program, and a *host* is a machine on which it starts
 the host, which *greets* by printing its version, and then runs the *keeper* (``keeper/``). The keeper prepares the host
 and starts a node. All communication consists of frames on the command's standard streams (``keeper/frames.py``).
 
+The client calls :meth:`Session.open` to start the command, :meth:`Session.run` to serve it until the host is lost, and
+:meth:`Session.close` to end it.
+
 The rules of this file:
 
 * A host is lost when its command ends, when its keeper says so, or after ``silence_timeout`` without a sign of life.
@@ -14,8 +17,6 @@ The rules of this file:
   not take that time for the silence of its hosts.
 * To stop a host, the script closes the command's input, and shows its last output. It kills the command only if the
   keeper has fallen silent or takes too long, and then with its whole process group.
-* If the command has ended by itself, its children are not killed: with ``ControlPersist``, other ssh sessions use its
-  proxy.
 """
 
 from __future__ import annotations
@@ -55,14 +56,17 @@ from .tunnel import Pipe, TunnelPort
 log = logging.getLogger("rpcnet.client")
 _MAX_FRAME_BYTES = 1 << 20
 _KEPT_BYTES = 8192
+"""How much of the command's own output is kept for error messages."""
 _SHOWN_LINES = 20
 _OLDEST_PYTHON = (3, 11)
 _EXIT_TIMEOUT = 1.0
 _SETUP_TIMEOUT = 300.0
 _INSTALLING_SETUP_TIMEOUT = 1800.0
 _NOTICE_AFTER = 60.0
+"""Seconds after which a warning says what holds up the start."""
 _BUFFERED = "check the network, and that its command does not buffer output, as srun does without --unbuffered"
 _MISSED_HEARTBEATS = 4
+"""After this many missed heartbeats, that warning blames the silence, and not the keeper's latest step."""
 
 
 class HostLost(Exception):
@@ -99,16 +103,20 @@ class Session:
         self._has_said_all = trio.Event()
         """Set when the command's stderr has ended."""
         self._tick = min(HEARTBEAT_INTERVAL, plan.silence_timeout / 8)
+        """The seconds of one tick."""
         self._silent_ticks = 0
         self._step = Step.RECEIVE
         self._installation = None if is_local(self._host) else plan.installation
         self._expects_farewell = False
         """Whether a keeper runs whose last frames :meth:`close` should wait for."""
         self._touched: dict[str, tuple[int, int]] = {}
-        """The identities of the directories that the host may share; see ``keeper/sharing.py``."""
+        """The script's directories that the host may share, each with its inode and its new change time.
+
+        A host that sees the same values has the same disk; see ``keeper/sharing.py``.
+        """
         self._token = trio.lowlevel.current_trio_token()
         self._link = Link(self._send_files)
-        """The byte stream of ``mirror=`` to this host."""
+        """Carries the files of ``mirror=``, which are kept equal on the script's machine and on this host."""
         self._unjoined_mirror = plan.mirror
         """The script's mirror; None if there is none, or once :meth:`join_mirror` has begun."""
         self.directory = directory
@@ -118,6 +126,7 @@ class Session:
         self.versions: dict[str, object] = {}
         """The versions of the host's packages, once it is ready."""
         self.missing_variables: list[str] = []
+        """The environment variables that the program names and the script has, but the host lacks."""
         self.has_greeted = False
 
     async def open(self) -> None:
@@ -194,6 +203,7 @@ class Session:
                         await self._process.wait()
                         break
                     self._take(data)
+        # If the command has ended by itself, leave its children: with ControlPersist, other ssh sessions use its proxy.
         if self._process.poll() is None:
             await self._end_process_group()
         self._frames.close()

@@ -31,9 +31,11 @@ from .keeper.frames import READ_BYTES, encode_datagrams
 
 _MAX_QUEUED_BYTES = 8 << 20
 _MAX_ARRIVED = 4096
+"""How many received datagrams may wait for the client. Further ones are dropped."""
 _WRITTEN_AT_ONCE = 128
-_DATAGRAM_BYTES = 16_000  # the keeper can pass on four in one system call
-_MAX_ARRIVING_BYTES = 16_383  # the engine's maximum
+"""How many queued pieces go into one ``writev``."""
+_DATAGRAM_BYTES = 16_000  # The program at the far end can pass on four of these in one system call.
+_MAX_ARRIVING_BYTES = 16_383  # the maximum of the QUIC engine
 _FIRST_ADDRESS = ipaddress.IPv4Address("240.0.0.1")
 _ADDRESS = re.compile(r"(?: at )?\b240\.\d+\.\d+\.\d+:1\b")
 """Finds the made-up address of a tunnel in an error message."""
@@ -177,6 +179,7 @@ class TunnelPort:
         return taken
 
     def refused(self) -> list[Address]:
+        """Return no address, because a tunnel gets no ICMP errors."""
         return []
 
     def max_datagram_bytes(self, host: str) -> int:

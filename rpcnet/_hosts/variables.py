@@ -19,7 +19,9 @@ from rpcnet.processes import MAX_WORKERS
 
 Env: TypeAlias = Mapping[str, str | os.PathLike[str] | Sequence[str | os.PathLike[str]]]
 _READ = re.compile(r"""\b(?:environ(?:\.\w+)?|getenv)[\[(]\s*["'](\w+)["']""")
+"""Finds ``environ["NAME"]``, ``environ.get("NAME")`` and ``getenv("NAME")`` in source code."""
 _TESTED = re.compile(r"""["'](\w+)["'] (?:not )?in (?:os\.)?environ\b""")
+"""Finds ``"NAME" in os.environ``."""
 
 
 class Variables:

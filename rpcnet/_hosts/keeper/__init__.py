@@ -1,5 +1,6 @@
-"""The program that runs at the far end of a host's command.
+"""The *keeper*: the program that a script starts on another machine, a *host*, to prepare it and to run a node there.
 
 Its source is sent to the host, where rpcnet may be missing. So these modules import only the standard library and, with
-relative imports, each other. Only the agent of ``mirror=`` comes from the host's rpcnet, once that is there.
+relative imports, each other. Only the part that copies the files of ``mirror=`` comes from the host's rpcnet, once that
+is there. Begin with ``main.py``.
 """

@@ -7,11 +7,10 @@ The rules of this file:
 
 * The copy of ``/a/b.py`` is ``DIRECTORY/code/a/b.py``, so paths relative to ``__file__`` keep their meaning.
 * A job may write a file beside its module, and such a file is never deleted. To tell it from a copied file, each copied
-  file gets a special modification time far in the past. That time depends on the path, because a job may create its
-  file from a copied one with ``mv`` or ``cp -p``, which preserve the time.
-* A keeper holds a lock on the file ``lease`` in its directory, and exits when that file is gone. After a lost
-  connection, which only the script may have noticed, the next keeper deletes the file to end its predecessor.
-* Once a keeper has the lock, it writes the name of its machine into that file. Only a keeper on that machine may
+  file gets a special modification time far in the past.
+* A keeper holds a lock on the file ``lease`` in its directory, and exits when that file is gone. If the script loses
+  its connection, the old keeper may not notice. So the next keeper deletes the file, and thereby ends its predecessor.
+* Once a keeper has the lock, it writes the name of its machine into the lease. Only a keeper on that machine may
   conclude from a free lock that the directory is abandoned, because a shared file system may not share locks.
 """
 
@@ -35,8 +34,10 @@ PREFIX = "rpcnet-"
 CODE = "code"
 LEASE = "lease"
 RUNNING = "running"
+"""The subdirectory in which worker processes mark their running tasks, for ``mirror=``."""
 _COPIED_AT = 946_684_800  # the year 2000
 _SUCCESSION_TIMEOUT = 15.0
+"""Seconds for which a new keeper waits for its predecessor to end."""
 
 
 class StartFailure(Exception):
@@ -77,7 +78,11 @@ def is_copied(path: Path) -> bool:
 
 
 def _copied_at(path: Path) -> int:
-    """Return the modification time that marks a copied file at this path: a time between 2000 and 2004."""
+    """Return the modification time that marks a copied file at this path: a time between 2000 and 2004.
+
+    The time depends on the path, because a job may create its own file from a copied file with ``mv`` or ``cp -p``,
+    which preserve the time.
+    """
     return _COPIED_AT + 2 * (zlib.crc32(os.fsencode(path)) >> 6)  # some file systems store only even seconds
 
 
@@ -160,6 +165,7 @@ def remove_copy(directory: Path) -> str:
     if not _is_ours(directory):
         return ""
     written: list[str] = []
+    # Delete the copied files and the empty directories. Whatever remains was written by jobs.
     for parent, _, names in os.walk(directory / CODE, topdown=False):
         for path in (Path(parent, name) for name in names):
             with contextlib.suppress(OSError):

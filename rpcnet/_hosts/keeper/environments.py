@@ -191,6 +191,7 @@ class Environment:
 
         sent = self.directory / "sent"
         no_venv = "cannot create a virtual environment; install Python's module venv:"
+        # `sent` gets the archive of the script, with its rpcnet and its pip.
         try:
             unpack(fetch_packages(), sent)
             # The script has sent its pip as a package or as a wheel, if it has one.
@@ -241,7 +242,7 @@ def _pip_arguments(installation: Installation, scratch: Path) -> Iterator[list[s
 
 
 def _empty_wheel(name: str, version: str, directory: Path) -> str:
-    """Write a wheel without modules, and return its URL."""
+    """Write a wheel without modules, and return its URL. It is the placeholder for a private distribution."""
     import zipfile  # noqa: PLC0415 - it would slow down every start
 
     stem = f"{name.replace('-', '_')}-{version}"

@@ -22,7 +22,7 @@ class Kind(enum.IntEnum):
     """What a frame contains. No value is a character of text, so that stray output is not taken for a frame."""
 
     FILES = 0xC0
-    """A frame of the mirror's link, in either direction."""
+    """A piece of the transfer of the files in ``mirror=`` (``mirror/link.py``), in either direction."""
     SHARING = 0xC1
     """From the keeper: what it sees of the script's directories, as JSON. To the keeper: which of them are shared."""
     DATAGRAM = 0xF5

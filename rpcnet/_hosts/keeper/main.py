@@ -2,7 +2,11 @@
 
 A *script* is the user's program, and a *host* is a machine on which it starts workers. The script starts the keeper
 there through a command such as ssh, and exchanges frames with it on stdin and stdout (``frames.py``). The node's QUIC
-datagrams travel in these frames too. :meth:`Keeper._serve` has the steps of the start.
+datagrams travel in these frames too.
+
+:meth:`Keeper._serve` has the steps of the start: enter the working directory, clean up after earlier keepers, install
+packages, store the script's code, and start the node. With ``mirror=``, the keeper also runs an *agent*, which keeps
+the listed files equal to those of the script (``mirror/agent.py``).
 
 The rules of this file:
 
@@ -86,7 +90,7 @@ class Settings(NamedTuple):
     predecessor: str | None
     """The temporary directory of the last keeper that the script has lost on this host."""
     places: list[str]
-    """The directories of the script that the host may share."""
+    """The directories of the script that the host may have too, as on a network file system."""
     mirror: tuple[Any, ...] | None
     """The fields of :class:`MirrorSettings`; None without ``mirror=``."""
     variables: list[str]
@@ -104,7 +108,7 @@ class MirrorSettings(NamedTuple):
     places: list[str]
     """The directories that a host must share with the script to use them directly, without copies."""
     owner: str
-    """The script's machine and the name of the host."""
+    """Names the script's machine and the host. Each owner has its own cache directories for the copies."""
     slot: str
     """The cache directory that the previous keeper has used for the copies; empty if there was none."""
     workers: int | None
@@ -115,6 +119,7 @@ class Keeper:
 
     def __init__(self) -> None:
         self._sending = threading.Lock()
+        """Held while a frame is written."""
         self._changing = threading.Lock()
         """Held while files are stored or a process starts, and forever once the keeper ends."""
         self._messages: queue.SimpleQueue[bytes] = queue.SimpleQueue()
@@ -246,6 +251,7 @@ class Keeper:
         self._send(Kind.DIRECTORY, os.fsencode(directory))
         tree = "" if settings.mirror is None else self._open_mirror(settings, shared, python, directory)
         self._send(Kind.STEP, Step.START.name)
+        # The node reads two pickles: the script's settings, and where the project's files are on this host.
         node, report = self._start_node(python, directory, settings.node + pickle.dumps((shared, tree)))
         versions = installed_versions([] if settings.installation is None else _packages_of(python))
         missing = [name for name in settings.variables if name not in os.environ]

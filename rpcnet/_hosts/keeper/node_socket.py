@@ -1,11 +1,13 @@
 """The UDP socket through which a host's keeper passes the script's datagrams to the node on the same machine, and back.
 
+The *script* is the user's program. The *keeper* is the program that it starts on another machine, usually through ssh.
+
 The socket is on loopback, and is connected to the node's socket, so no other program can send it anything.
 
 The rules of this file:
 
-* ssh delivers in bursts, which overflow the node's receive buffer if that is as small as most systems make it. QUIC
-  would take the loss for congestion. So the keeper has a descriptor of the node's socket, and on Linux waits for room.
+* ssh delivers in bursts, which overflow the node's receive buffer if that has the usual small size. QUIC would take the
+  loss for congestion. So the keeper has a descriptor of the node's socket, and on Linux waits until it has room.
 * The keeper does not wait for a node that has stopped reading, because it must notice the end of its own input.
 """
 
@@ -22,12 +24,14 @@ from collections.abc import Sequence
 _BUFFER_BYTES = 4 << 20
 _READ_AT_ONCE = 16
 _UDP_SEGMENT = 103  # Linux, udp(7); not in the socket module
+# The limits of a *run*: datagrams of equal size that are sent in one system call.
 _MAX_RUN_BYTES = 65_000
 _MAX_SEGMENTS = 64
 _SO_MEMINFO = 55  # Linux, not in the socket module
 _MEMORY_INFO = struct.Struct("=2I")  # the used and the allowed bytes of the receive buffer
 _POLL_INTERVAL = 0.0002
 _STALLED_AFTER = 0.25
+"""Seconds without room after which the node counts as not reading."""
 
 
 class NodeSocket:
@@ -37,6 +41,7 @@ class NodeSocket:
         self._socket = socket.socket(type=socket.SOCK_DGRAM)
         self._can_segment = sys.platform == "linux"
         self._theirs: socket.socket | None = None
+        """The node's own socket, which is only used to look at its receive buffer."""
         self._full_since: float | None = None
         for option in (socket.SO_RCVBUF, socket.SO_SNDBUF):
             with contextlib.suppress(OSError):

@@ -1,5 +1,8 @@
 """Proves that a host has the script's own directories, and not merely others with the same paths.
 
+The *script* is the user's program, and a *host* is another machine that runs its tasks, perhaps on the same network
+file system.
+
 Equal contents would prove nothing, and machines from one disk image even have equal inodes. So the script touches each
 directory (:func:`touch`), the host reports what it sees (:func:`look`), and the script checks that the host has seen
 the new change time (:func:`proved`). The *identity* of a directory is its inode and its change time. Only the clock of

@@ -7,9 +7,14 @@ The contract:
 3. Deleting, renaming, linking and changing a mode are changes like writing.
 4. A lost task, a lost host or a cleaned cache does not destroy the last whole copy of a file.
 
+For example, with ``mirror=["data"]``, the script first sends ``data/in.csv`` to each host. A task then writes
+``data/out.csv`` on its host. Before the script gets the task's result, it asks that host for its changes, and fetches
+the file.
+
 The terms:
 
-* The *script* is the user's program, with an executor. A *host* is another machine that runs its tasks, in *chunks*.
+* The *script* is the user's program, with an executor. A *host* is another machine that runs its tasks, in groups
+  called *chunks*. The *keeper* is the program that the script starts on a host.
 * A *name* is the absolute path of a file on the script's machine. A host keeps its copies in a *tree*, under the same
   names below a prefix. A host that shares the script's disk has no tree, and works *in place*.
 * A *stamp* is a summary of a file's ``stat``, and a *digest* is a hash of its content (``stamps.py``).

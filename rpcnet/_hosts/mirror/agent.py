@@ -4,10 +4,14 @@ The *script* is the user's program. A *host* is another machine that runs its ta
 that the script starts there. Usually a host keeps its copies of the script's files in a *tree*, which is in a *slot*,
 a directory of its cache (``slots.py``). A host that shares the script's disk needs no copies, and works *in place*.
 
-Worker processes run tasks in groups called *chunks*, and tell the agent about them with small files, the *marks*
-(``marks.py``). At the end of each chunk they touch the root of the tree, which is called to *ring* the bell. A *look*
-is a search for changed files, and it is *early* if tasks may still be running. A *birth* is a file that a running chunk
-has created. It may be a scratch file, which the task deletes again.
+The agent greets the script, and then answers one request at a time. Typically, ``Store`` brings the inputs of tasks,
+``Look`` searches for the files that tasks have changed, ``Fetch`` sends these files, and ``Settle`` says that the
+script has them. A look is *early* if tasks may still be running. It then holds back what they are still working on.
+
+For that, the agent must know about the tasks. Worker processes run tasks in groups called *chunks*, and report on them
+with small files, the *marks* (``marks.py``). At the end of each chunk, they touch the root of the tree, which is called
+*ringing the bell*. A *birth* is a file that a running chunk has created. It may be a *scratch file*, which the task
+deletes again. The *origin* of a change says how likely it is to be incomplete, because a task has failed.
 """
 
 from __future__ import annotations
@@ -60,7 +64,9 @@ class _Mirrored(NamedTuple):
 
     slot: Slot
     replica: Replica
+    """Stores the files that the script sends."""
     changes: Changes
+    """Finds the files that tasks have changed."""
 
 
 class Agent:
@@ -86,6 +92,7 @@ class Agent:
         """Held while the tree is in use, so that :meth:`close` does not clean it up meanwhile."""
         self.link = Link(send)
         self.prefix = ""
+        """The path of the tree. The copy of the script's ``/a/b`` is ``prefix + "/a/b"``. Empty in place."""
 
     def open_tree(self, owner: str, preferred: str, code: bytes, *, below: Path | None) -> list[str]:
         """Take a slot, put the code into its tree, and return warnings for the user.
@@ -107,6 +114,7 @@ class Agent:
             slot = self._slot = take_slot(cache, key, preferred)
             notices = slot.take_notices() + empty_unused(cache)
             replica = Replica(slot.directory, project)
+            # Remove what only earlier runs have mirrored, and their code.
             replica.drop_unlisted()
             replica.sweep()
             self.prefix = replica.prefix
@@ -158,6 +166,7 @@ class Agent:
         return Greeting(self._identity, self.prefix, bases)
 
     def _answer(self, request: Request) -> Report | Used | Births | Hashes | Answer:
+        """Carry out one request, and return its response."""
         if isinstance(request, Look):
             return self._look(request)
         if isinstance(request, ListBirths):
@@ -176,7 +185,8 @@ class Agent:
                 case Store():
                     failed = replica.store(tree, self.link, request)
                     changes.expect(tree, request.entries)
-                    # A new tree only learns with its first directory whether inotify works there.
+                    # A new tree only learns with its first directory whether inotify works there. Without inotify, the
+                    # chunks must pause, so that the time of a file shows which chunk has written it.
                     if not changes.feed.has_events:
                         self._marks.separate_chunks()
                     return Answer(failed)
@@ -190,21 +200,25 @@ class Agent:
                     changes.settle(request.stamps)
                 case Commit():
                     replica.index.commit()
-                    # While the slot is "delivering", the files that a lost host leaves count as those of failed tasks.
-                    # That is wrong after the last commit, and while the outputs of an earlier run are still here.
+                    # Note in the slot that each result now arrives with its files. If this host is then lost, whatever
+                    # it leaves belongs to failed tasks. That is wrong after the last commit, and while the outputs of
+                    # an earlier run are still here.
                     slot.mark_delivering(is_delivering=not (request.is_last or changes.has_inherited))
         return Answer()
 
     def _scratch_names(self, request: ListBirths) -> set[str]:
-        """In place: return the files that may be scratch files of running tasks, and must not go to other hosts."""
+        """In place: return the files that may be scratch files of running tasks, and must not go to other hosts.
+
+        The *contested* names of the request are those that the tasks of the receiving host use too.
+        """
         if request.contested.deleted:
             # The other host reuses a scratch name. From now on, the time of a file must show which chunk wrote it.
             self._marks.separate_chunks()
         contested = [*request.contested.present, *request.contested.deleted]
         births = self._marks.births()
-        # A new batch of tasks may need a birth that the script has seen, such as a checkpoint. So only the births that
-        # another host also uses are held back. But a lone worker often has a fixed scratch name, which the other host
-        # may not have used yet, so all of its births are held back.
+        # A new batch of tasks, from a later `map` or `submit`, may need a birth that the script has seen, such as a
+        # checkpoint. So only the contested births are held back. But a lone worker often has a fixed scratch name,
+        # which the other host may not have used yet, so all of its births are held back.
         if request.is_for_new_batch and self._workers != 1:
             births.intersection_update(contested)
         return births.union(self._marks.changed_by_running_chunks(contested))
@@ -217,15 +231,17 @@ class Agent:
         if self._mirrored is None:
             return Report(Activity(doubt=marks.take_doubt(is_early=request.is_early)))
         changes = self._mirrored.changes
-        # The order matters. Failures are read before the look, so the look finds all that a failed task has changed.
-        # Any other chunk that may have made one of these changes counts as running, until the next report.
+        # First read the marks. Failures are read before the look, so the look finds all that a failed task has changed.
         running = set(marks.running())
         had_ended = marks.take_ended()
-        discards = marks.take_discards()
-        doubt = marks.take_doubt(is_early=request.is_early)
+        discards = marks.take_discards()  # the files that their own tasks have created and deleted
+        doubt = marks.take_doubt(is_early=request.is_early)  # the worst failure, as an origin
+        # Failed tasks that run again have begun or removed these files.
         repeated = [self._project.without_alias(path.removeprefix(self.prefix)) for path in marks.take_repeated()]
         if request.follows_crash or doubt is Origin.INTERRUPTED:
             ring(self.prefix)  # A crashed process could not ring, but its finished tasks need their files.
+
+        # Then look. Any chunk that may have made one of the changes counts as running, until the next report.
         rung_at = last_ring(self.prefix)
         changes.look(is_early=request.is_early)
         running.update(marks.running(), changes.unfinished_moves())
@@ -233,7 +249,8 @@ class Agent:
             running.add(f"ended after {rung_at}")  # A whole chunk may have run during the look.
         if not changes.feed.has_events:
             marks.separate_chunks()
-        # What has happened during the look counts for this report and for the next.
+
+        # Finally report. What has happened during the look counts for this report and for the next.
         if had_ended or running or marks.has_ended() or doubt is not Origin.FINISHED:
             changes.note_tasks()
         scratch = {path.removeprefix(self.prefix) for path in discards | marks.discards()}

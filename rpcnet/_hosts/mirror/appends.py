@@ -3,6 +3,9 @@
 The *script* is the user's program, and a *host* runs its tasks on copies of its files. The script sends only the end if
 the host's copy, its *base*, is exactly the beginning of the file. The host appends to its copy, so its tasks see the
 file grow as they would on one machine. If anything goes wrong, the whole file is sent instead.
+
+A *stamp* is a summary of a file's ``stat``, a *digest* is a hash of its content, and a ``Remote`` is the script's
+connection to one host.
 """
 
 from __future__ import annotations
@@ -27,6 +30,8 @@ _MAX_END_BYTES = 8 << 20
 
 
 class _End(NamedTuple):
+    """The request that announces the end of a file, and the bytes of that end."""
+
     request: Append
     blocks: list[bytes]
 
@@ -59,6 +64,7 @@ class Ends:
         return True
 
     def _read(self, tree: Tree, name: str, stamp: Stamp, base: Base) -> _End:
+        """Return the end of a file, and read it only once for all hosts with the same base."""
         key = name, stamp, base
         with self._lock:
             if key not in self._last:

@@ -1,5 +1,8 @@
 """The directory ``.rpcnet-kept-*`` on the script's machine, where the mirror puts versions of files *aside*.
 
+The *script* is the user's program. The mirror copies files between its machine and the *hosts* that run its tasks. A
+*name* is the path of a file on the script's machine.
+
 If two versions of a file compete for one name, the loser must not be lost. It cannot stay beside the winner either,
 because the program's next stage would take it for an input. So it goes into one of these subdirectories:
 
@@ -25,7 +28,9 @@ from rpcnet._hosts.project import RESERVED, Project, is_within
 
 _PENDING = "pending"
 _MAX_COPIED_BYTES = 64 << 20
+"""A larger file is put aside on its own disk, because copying it to another disk would take long."""
 _NAME_LENGTH = 200
+"""How many characters of a name are kept in the file name of a pending version."""
 _MAX_NAME_BYTES = 255
 
 
@@ -50,6 +55,7 @@ class Aside:
         directory = f"{self._directory_for(name, size)}/{_PENDING}"
         with contextlib.suppress(FileExistsError):
             os.mkdir(directory)
+        # All pending versions are in one directory, so `data/a.csv` becomes `7+data+a.csv~`.
         flat = quote(os.fsencode(name.removeprefix(self._root)), safe="/").replace("/", "+")
         return f"{directory}/{next(self._serials)}{flat[-_NAME_LENGTH:]}~"
 

@@ -1,17 +1,17 @@
 """The list in which the worker processes of a host name the files that their tasks are about to create.
 
-A *host* runs tasks for the user's *script*, in groups called *chunks*. The files of a chunk must reach the script with
-its results. A file that was created after the latest chunk ended is a *birth*. No result needs it yet, and it may be a
-*scratch file* such as ``tmp.dat``, which the task deletes again, and whose name the tasks of other hosts use too. So
-the mirror holds births back. The end of any chunk deletes the list.
+A *host* runs tasks for the user's *script*, in groups called *chunks*. The mirror brings the files of a chunk to the
+script together with the chunk's results, while other chunks still run.
 
-inotify shows most births, even those of subprocesses. But it does not show them in a new directory, on a host without
-inotify, or on a host that works *in place*, in the script's own directory, where the script creates files too. In those
-cases only this list shows them. File times cannot replace the list: a network file system may date a file after the end
-of its task, whose result would then arrive without that file.
+Suppose that a running task has just created ``tmp.dat``. No result needs that file yet. It may also be a *scratch
+file*, which the task deletes again, and whose name the tasks of other hosts use too. So the mirror holds it back. Such
+a file, which was created after the latest chunk ended, is called a *birth*. The worker process adds it to the list, and
+the end of any chunk deletes the list.
 
-In place, a birth is held back even if the script creates the same name afterwards. ``Agent._scratch_names`` makes an
-exception for newly submitted tasks, which may need a birth such as a checkpoint.
+inotify shows most births, even those of subprocesses. The list is needed for the others: in a new directory, on a host
+without inotify, and on a host that works *in place*, in the script's own directory, where the script creates files too.
+File times cannot replace the list: a network file system may date a file after the end of its task, whose result would
+then arrive without that file.
 
 A second list of the same form has the *discards*: the births that their own tasks are about to delete or rename. If
 such a file has reached the script with the result of another task, the script need not keep a copy when it is deleted.
@@ -26,11 +26,15 @@ from collections.abc import Callable, Collection, Iterable
 _MAX_BYTES = 1 << 20
 _ATTEMPTS = 10
 _open = os.open
-"""A worker process later wraps the original, to watch its tasks."""
+"""The original function. A worker process later wraps ``os.open``, to watch its tasks."""
 
 
 def add_birth(births: str, path: str) -> bool:
-    """Add a path to the list of births unless the path exists. Return True if it does not exist."""
+    """Add a path to the list of births unless the path exists. Return True if it does not exist.
+
+    In place, the path stays a birth even if the script creates the same name afterwards. ``Agent._scratch_names`` makes
+    an exception for newly submitted tasks, which may need a birth such as a checkpoint.
+    """
     if os.path.lexists(path):
         return False
     # `add_path` checks again after it has opened the list. If another process creates the path and ends its chunk after
@@ -57,6 +61,7 @@ def read_paths(listing: str) -> set[str]:
     """Return the paths of a list, except one that a full disk has cut short."""
     try:
         with open(listing, "rb") as file:
+            # Each entry is `\0PATH\0\0`, so whatever follows the last `\0\0` is incomplete.
             entries = os.fsdecode(file.read()).split("\0\0")[:-1]
     except OSError:
         return set()

@@ -3,11 +3,17 @@
 This runs on a *host*, a machine that runs tasks for the user's *script* on copies of the script's files. It runs them
 in groups called *chunks*. A *name* is the path that a file has on the script's machine.
 
-The host has a *record* of the last version of each file that it has exchanged with the script. A *look* compares the
-files with their records by their *stamps*, which are summaries of ``stat``. The script then gets a report, fetches the
-files, and *settles* the changes that it has taken, which updates their records. A look is *early* if tasks may still be
-running. Each change has an *origin*, which says how likely it is to be incomplete (``decisions.py``): ``FINISHED`` if
-nothing has failed, ``INHERITED`` if an earlier run has left it, and other values after the failure of a task.
+The host has a *record* of the last version of each file that it has exchanged with the script. Suppose that a task has
+written ``out.csv``:
+
+1. :meth:`Changes.look` finds that the file's *stamp*, a summary of ``stat``, differs from its record. The *feed* says
+   which files are worth examining (``feed.py``). A look is *early* if tasks may still be running.
+2. :meth:`Changes.report` tells the script of the change, and :meth:`Changes.send` sends the content.
+3. :meth:`Changes.settle` updates the record when the script has taken the change. Until then the change is *pending*,
+   and each report repeats it.
+
+Each change has an *origin*, which says how likely it is to be incomplete (``decisions.py``): ``FINISHED`` if nothing
+has failed, ``INHERITED`` if an earlier run has left it, and other values after the failure of a task.
 
 The rules of this file:
 
@@ -18,9 +24,6 @@ The rules of this file:
   can then only be fetched while its stamp is unchanged. If it keeps changing, like a log, the next look does read it.
 * The failure of a task casts doubt on every change that is not settled yet, because nobody knows which task has made
   which change.
-* If a file is missing although no task has run since the last look, somebody has cleaned the host's cache. That
-  counts like a change between two runs, so the script keeps its copy.
-* A change in the project's ``.git`` is reported as a deletion, so that the host gets the script's version again.
 """
 
 from __future__ import annotations
@@ -47,7 +50,10 @@ from .transfer import is_digest, send_file
 from .tree import Tree
 
 _LAST_COMPARISON = 1.0
-"""Seconds for reading a tmpfs while the script waits for the host to end. The next run reads all of it."""
+"""Seconds for reading files at the end, while the script waits. The next run reads all that is left.
+
+Only the files of a tmpfs are read, because they can change without a new stamp.
+"""
 
 
 class Changes:
@@ -161,8 +167,9 @@ class Changes:
             if not tree.project.is_repository(name):
                 changed[name] = stamp
                 continue
-            # In `.git`, an earlier run may have left commits, or a lock that would block git, so move those away. The
-            # index is not worth keeping, because any `git status` writes it.
+            # A change in the project's `.git` is reported as a deletion, so that the host gets the script's version
+            # again. An earlier run may have left commits there, or a lock that would block git, so move those away.
+            # The index is not worth keeping, because any `git status` writes it.
             if self._doubt >= Origin.INHERITED and stamp.is_file and not name.endswith("/index"):
                 with contextlib.suppress(OSError):
                     self._replica.keep(name)
@@ -206,7 +213,7 @@ class Changes:
                 self._versions[name] = before[name]  # It is unchanged since the last look.
             elif (ready := self._ready(tree, name, stamp, is_early=is_early)) is not None:
                 due[name] = ready
-        let_a_tick_pass(due.values())
+        let_a_tick_pass(due.values())  # so that any write after the reading below changes the stamp
         for name, stamp in due.items():
             is_new_file = stamp.is_file and name not in self._records and name not in before
             try:
@@ -218,7 +225,7 @@ class Changes:
 
     def _ready(self, tree: Tree, name: str, stamp: Stamp, *, is_early: bool) -> Stamp | None:
         """Return the stamp with which a name is reported now; None if it is held back or has failed."""
-        if stamp is OTHER:
+        if stamp is OTHER:  # a special file, or a link that leaves the mirror
             if not is_early:
                 self._refuse(name)
             return None
@@ -226,7 +233,7 @@ class Changes:
             return stamp
         try:
             if not is_early:
-                tree.clean_pages(name)
+                tree.clean_pages(name)  # so that a later write through a memory map changes the stamp
                 return stamp
             # Take a new stamp, because the look may have seen half a file that has been completed and closed since.
             if (closed := tree.stamp_if_closed(name)) is None:
@@ -274,7 +281,9 @@ class Changes:
         origins = self._pending
         for name in _within(origins, origins.keys() & activity.repeated):
             origins[name] = Origin.REPEATED
-        if not self._have_tasks_run:  # Then somebody who has cleaned the cache has made the new deletions.
+        if not self._have_tasks_run:
+            # Without tasks, only somebody who has cleaned the host's cache can have deleted files. That counts like a
+            # change between two runs, so the script keeps its copies.
             origins.update(dict.fromkeys(self._deleted & self._fresh, Origin.INHERITED))
         self._have_tasks_run = False
         self._doubt = Origin.FINISHED

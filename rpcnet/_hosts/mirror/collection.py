@@ -17,6 +17,10 @@ Further words of this file:
 * The *base* of a name is the last version that a host has exchanged with the script.
 * A collection is *early* if tasks may still be running.
 * A *scratch file* is a file that one task has both created and deleted.
+* A *visit* is the part of a collection that concerns one host, and a ``Remote`` is the connection to that host.
+* The actions: ``FETCH`` and ``DISPLACE`` make the host's version ours, and ``DISPLACE`` keeps the old version aside.
+  ``KEEP`` puts the host's version aside. ``TOUCH`` only copies a time and a mode. ``AGREE``, ``IGNORE`` and ``FORGET``
+  copy nothing, and only update the base.
 * The *origin* of a version says why it may be incomplete. From the most to the least trusted: ``FINISHED`` (nothing has
   failed), ``SUSPECT`` (a task on its host has raised ``OSError``), ``INTERRUPTED`` (a task there was lost),
   ``REPEATED`` (the task that wrote it has failed, and runs again), ``INHERITED`` (an earlier run of the script has left

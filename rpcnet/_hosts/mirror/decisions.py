@@ -1,5 +1,7 @@
 """Decides what happens to the files that tasks have changed on hosts, without I/O.
 
+The *script* is the user's program, and a *host* is another machine that runs its tasks on copies of its files.
+
 A *name* is the path of a file on the script's machine. A *digest* is a hash of a file's content, and a *stamp* is a
 summary of its ``stat``. A version that is *kept aside* goes into a separate directory, so that it is not lost.
 
@@ -143,7 +145,9 @@ def _is_candidate(change: Change) -> bool:
 
 
 def _rank(change: Change) -> tuple[int, bool, int]:
-    # Among finished versions, news beats the old content. Among others, the old content may be the only whole one.
+    """Return a key by which the best of several candidates is the largest: by trust, new content, and then size."""
+    # Among finished versions, new content beats the old content. Among versions that may be incomplete, the old
+    # content may be the only whole one.
     is_news = change.origin is Origin.FINISHED and change.digest != change.base_digest
     return -change.origin, is_news, change.size
 

@@ -1,9 +1,13 @@
 """A *draft* is a file that the mirror is writing, and that does not have its final name yet.
 
-Files arrive while programs list their directories, so a draft stays out of sight where it can. On a host, a draft is
-outside the tree of mirrored files. On the script's machine with Linux, a draft is nameless (``O_TMPFILE``), except for
-the instant before it replaces another file. But a nameless draft needs a descriptor while it waits for the rest of its
-transfer, so their number is limited. Any other draft has a temporary name.
+The mirror copies files between the user's *script* and the *hosts* that run its tasks. Files arrive while programs list
+their directories, so a draft stays out of sight where it can:
+
+* On a host, a draft has a temporary name outside the *tree*, the directory of the mirrored files.
+* On the script's machine with Linux, a draft is nameless (``O_TMPFILE``), except for the instant before it replaces
+  another file. Each nameless draft needs a descriptor while it waits for the rest of its transfer, so their number is
+  limited.
+* Any other draft has a temporary name among the project's files.
 """
 
 from __future__ import annotations
@@ -29,6 +33,7 @@ PARTIAL = re.compile(rf"{re.escape(RESERVED)}([0-9a-f]{{8}})-(\d{{1,9}})-[0-9a-f
 _DESCRIPTORS = "/proc/self/fd"
 _CAN_BE_NAMELESS = os.path.isdir(_DESCRIPTORS)
 _FLUSHED_BYTES = 8 << 20
+"""A large file is handed to the disk in steps of this size."""
 _nameless_drafts = threading.Semaphore(128)
 """Limits the nameless drafts to an eighth of the usual limit of open files."""
 _serials = itertools.count(int.from_bytes(os.urandom(5)))
@@ -105,7 +110,7 @@ class Draft:
         self._has_temporary_name = True
 
     def take_free_name(self, parent: int, last: str) -> None:
-        """Atomically get the name ``last`` in the directory with the descriptor ``parent``.
+        """Atomically give this draft the file name ``last``, in the directory with the descriptor ``parent``.
 
         Raises:
             OSError: the name is taken, or the file system has no hard links.

@@ -1,6 +1,7 @@
-"""A background thread of the mirror that repeats one kind of transfer on request.
+"""A background thread that repeats one kind of transfer on request, for the mirror, which copies files to other hosts.
 
 Each request has a *moment*, a number that grows with time. One run covers all moments that were requested before it.
+For example, if the moments 5, 6 and 7 are requested during the run for moment 4, only one more run follows, for 7.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ class Errand:
         self._job = job
         self._chore = chore
         self._requested = 0
+        """The latest moment that was requested."""
         self._is_stopped = False
         self._news = threading.Event()
         self.start = threading.Thread(target=self._run, name=name, daemon=True).start

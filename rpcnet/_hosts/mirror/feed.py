@@ -89,13 +89,14 @@ class Feed:
         self._directories: dict[int, str] = {}
         """The watched directories, by the numbers of their watches."""
         self._tops: dict[str, int | None] = {}
-        """The watch of each path that ``mirror=`` lists; None if the path is not a watched directory."""
+        """The watch of each *top*, a path that ``mirror=`` lists; None if the path is not a watched directory."""
         self._newborn: set[str] = set()
         self._deletions: dict[str, None] = {}
         """On a host: the latest names that were deleted or renamed, the oldest first."""
         self._late_events: list[Any] = []
         """The events that were read during or after the last look. They belong to the next look."""
         self._needs_scan = True
+        """Whether events may have been missed, so that the next look must scan."""
         if sys.platform == "linux" and INotify is not None:
             try:
                 self._inotify = INotify()

@@ -3,15 +3,17 @@
 The *script* is the user's program, and *hosts* run its tasks. Most hosts get copies of the script's files, but a host
 that shares the script's disk works in place. No event says which process has written a file. So each change by such a
 host looks like a change by the script, and is sent to the hosts that have copies. That is the safe mistake, because a
-task there may need the file. This file finds the exceptions, which are held back:
+task there may need the file. This file finds three exceptions, which are held back:
 
-* a file that another process is still writing;
-* a scratch file, which would collide with the scratch file of a task on the receiving host. It is recognized as a
-  *birth*: a file that a running task has created (``births.py``);
-* an output that a worker process has reported, until a later *batch* may need it. A batch is the tasks of one ``map``
-  or ``submit``, which do not need each other's outputs.
+* A file that another process is still writing (:func:`unfinished_files`).
+* A *scratch file*, such as ``tmp.dat``, which a task creates and deletes again. It would collide with the scratch file
+  of a task on the receiving host. Any *birth*, a file that a running task has created, may be a scratch file
+  (:class:`HostsInPlace`).
+* An *output*, a file that a task has finished, until a later *batch* may need it (:class:`OutputsInPlace`). A batch is
+  the tasks of one ``map`` or ``submit``, which do not need each other's outputs.
 
-``Remote.bases`` has the files that a host has exchanged with the script, so any other name is new to that host.
+A *name* is the path of a file on the script's machine, and a *stamp* is a summary of its ``stat``. A ``Remote`` is the
+connection to a host. Its ``bases`` have the files that it has exchanged with the script, so other names are new to it.
 """
 
 from __future__ import annotations

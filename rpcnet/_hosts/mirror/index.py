@@ -1,8 +1,8 @@
 """A host's records of the file versions that it has exchanged with the script, kept on disk between runs.
 
-An *input* is a file that the script has sent, and an *output* is a file that a task has written. A file that differs
-from its record has been changed by a task. The records are in the file ``index``, and recent additions are in a
-journal, the file ``arriving``.
+The *script* is the user's program, and a *host* runs its tasks on copies of its files. An *input* is a file that the
+script has sent, and an *output* is a file that a task has written. A file that differs from its record has been changed
+by a task. The records are in the file ``index``, and recent additions are in a journal, the file ``arriving``.
 
 The rules of this file:
 
@@ -10,9 +10,9 @@ The rules of this file:
   output and goes to the script, which is the safe mistake.
 * But then an input without a record would come back after the script has deleted it. So each input is noted in the
   journal before it gets its name.
-* The record of an output is only stored with the host's stamp once the script has *committed*, that is, flushed the
-  file. Otherwise a power cut could leave the script an empty file, which would count as a change, and would replace
-  the host's good copy.
+* A power cut could leave the script with an empty copy of an output. That would count as a change, and would replace
+  the host's good copy. So an output is only stored as delivered once the script has *committed* it, which means that
+  the script has flushed its copy to the disk.
 * The journal is merged into the index when it has become half as long as the index, and at the end of a run.
 """
 
@@ -28,14 +28,17 @@ from .stamps import NEVER, Stamp
 from .tree import Tree
 
 _SHORT_JOURNAL = 1000
+"""A journal with at most this many changes is not worth merging during a run."""
 
 
 class Record(NamedTuple):
     """The last exchanged version of a file, with the stamps (summaries of ``stat``) that it has had on both sides."""
 
     digest: str
+    """The hash of the content."""
     script_stamp: Stamp
     stamp: Stamp
+    """The stamp of the host's copy."""
     mode: int
     """The permissions on the host. They are stored after the stamp, so rpcnet 0.7.0 only sees a harmless change."""
 
@@ -127,7 +130,10 @@ class Index:
             (self._directory / "arriving").unlink()
 
     def _stored(self, name: str, record: Record) -> tuple[str, str, str]:
+        """Return a record in the form of the file ``index``: the digest, the script's stamp, and ``STAMP/MODE``."""
         stamp = record.stamp
         if name in self._uncommitted and not stamp.is_directory:
-            stamp = NEVER  # The next run reports the file again, and its base lets a newer version replace it.
+            # `NEVER` matches no file, so the next run reports the file again. The rest of the record stays, so that a
+            # newer version may still replace the script's copy.
+            stamp = NEVER
         return record.digest, record.script_stamp, f"{stamp}/{record.mode}"

@@ -185,7 +185,7 @@ class Ledger:
     def note_activity(self, remote: Remote, activity: Activity) -> None:
         """Learn of the failures on a host, before its further changes are judged."""
         with self._lock:
-            if not remote.prefix:
+            if not remote.prefix:  # The host has no directory of copies, so it works in place.
                 self.in_place = max(self.in_place, activity.doubt)
             if activity.doubt is not Origin.FINISHED:
                 self._fail_trials(remote, activity.doubt)

@@ -15,6 +15,9 @@ Worker processes run tasks in groups called *chunks*, and write with a :class:`M
   bell*. Whatever has changed later belongs to tasks that still run. The bell has the same clock as the files, and its
   inotify event is in order with theirs. A host that works *in place*, in the script's own directory, has its bell
   beside the marks instead.
+
+The *origin* of a change says how likely it is to be incomplete. The agent derives it from the marks: ``SUSPECT`` if a
+write may have failed, ``INTERRUPTED`` if a task was lost, and otherwise ``FINISHED``.
 """
 
 from __future__ import annotations
@@ -64,7 +67,9 @@ class Marker:
         self._serials = itertools.count()
         self._mark = ""
         self._rung_at = -TICK
+        """When this process last rang the bell, by ``time.monotonic()``. ``TICK`` is a step of the file clock."""
         self._began_at = 0
+        """When the current chunk began, in nanoseconds of the wall clock."""
         self.is_running = False
 
     def begin(self) -> None:

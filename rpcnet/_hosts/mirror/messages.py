@@ -1,12 +1,18 @@
 """The protocol of ``mirror=`` between the script and the agent on a host. Both have the same version of rpcnet.
 
-The agent begins with a :class:`Greeting`, and then answers one request at a time. A message travels as JSON, and is
-checked against its annotations. rpcnet's own codec is not used, because importing it would delay the start of each
-host.
+The *script* is the user's program, and a *host* runs its tasks on copies of its files. The host's *agent* begins with a
+:class:`Greeting`, and then answers one request at a time. The usual requests are:
+
+* to send files: :class:`Remove`, :class:`Store` and :class:`Append`;
+* to bring files back: :class:`Look`, :class:`Fetch`, :class:`Settle`, and later :class:`Commit`.
+
+A message travels as JSON, and is checked against its annotations. rpcnet's own codec is not used, because importing it
+would delay the start of each host.
 
 A *name* is the path of a file on the script's machine. A host keeps its copies in a *tree*, below a *prefix*, unless it
 shares the script's disk and works *in place*. A *stamp* summarizes a file's ``stat``, a *digest* is a hash of its
-content, and its *base* is the last version that both sides have exchanged. Hosts run tasks in *chunks*.
+content, and its *base* is the last version that both sides have exchanged. Hosts run tasks in groups called *chunks*.
+An ``Origin`` says how likely a version is to be incomplete, for example because a task has failed.
 """
 
 from __future__ import annotations
@@ -30,6 +36,7 @@ class Greeting(NamedTuple):
     """The tree of a host. All fields are empty if the host works in place."""
 
     identity: str = ""
+    """A random text that tells this tree from all others."""
     prefix: str = ""
     bases: Mapping[str, Base] = {}
 
@@ -89,7 +96,7 @@ class ListUsed(NamedTuple):
 
 
 class Used(NamedTuple):
-    """Names that the tasks of a host have created in this round, and that have not come back."""
+    """Names that the tasks of a host have created, and that have not come back, as with temporary files."""
 
     present: Sequence[str] = ()
     deleted: Sequence[str] = ()
@@ -102,16 +109,17 @@ class ListBirths(NamedTuple):
     contested: Used
     """New names that the tasks of another host use too."""
     is_for_new_batch: bool
+    """Whether the files are sent for a new ``map`` or ``submit``, whose tasks may need the files of earlier tasks."""
 
 
 class Births(NamedTuple):
-    """What may be the scratch files of running tasks."""
+    """The files that running tasks have just created. They may be temporary, so they do not go to other hosts yet."""
 
     names: Sequence[str]
 
 
 class Hash(NamedTuple):
-    """Asks for the :class:`Hashes` of reported files whose digests are ``UNREAD``."""
+    """Asks for the :class:`Hashes` of reported files. A report leaves the digest of a new file ``UNREAD``."""
 
     names: Sequence[str]
 

@@ -1,4 +1,4 @@
-"""The line on a terminal that shows how far a transfer is."""
+"""Shows on the terminal how far a transfer of mirrored files has got."""
 
 from __future__ import annotations
 

@@ -1,5 +1,7 @@
 """Reminds the user of outputs that an interrupted run may have left on a host.
 
+The *script* is the user's program. A *host* is another machine that runs its tasks, whose files are copied back.
+
 The next run with the same host fetches such files. But if the next run does not use that host, the files would be
 forgotten. So before a host gets tasks, the script writes a note into its own cache, and removes the note when all files
 are back. The script holds a lock on the note, so an unlocked note belongs to a run that has ended early.
@@ -33,6 +35,7 @@ class Reminders:
         """The open and locked notes of this run."""
 
     def _path(self, remote: Remote) -> Path:
+        """Return the path of the note for a host's connection. The note says where the host keeps its files."""
         return self._directory / f"{self._key}-{remote.identity}"
 
     def add(self, remote: Remote) -> None:

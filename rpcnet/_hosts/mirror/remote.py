@@ -81,14 +81,17 @@ class Remote:
         """Whether it gets no further tasks, because it has no room for the files."""
 
     def look(self, request: Look) -> Report:
+        """Return the files that tasks have changed on the host."""
         write_request(self.link, request)
         return read_message(self.link, Report)
 
     def names_in_use(self, names: Iterable[str]) -> Used:
+        """Return which of the names the host's tasks have created without delivering them, as with temporary files."""
         write_request(self.link, ListUsed(list(names)))
         return read_message(self.link, Used)
 
     def births(self, request: ListBirths) -> Sequence[str]:
+        """Return the files that running tasks have just created, on a host that works in the script's directory."""
         with self.lock:
             write_request(self.link, request)
             return read_message(self.link, Births).names

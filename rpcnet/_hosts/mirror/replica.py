@@ -3,14 +3,18 @@
 A *host* runs tasks for the user's *script*, on copies of the script's files. The copies are in the directory ``tree``,
 each under its *name*, the path that it has on the script's machine. The *record* of a file describes the last version
 that the host has exchanged with the script (``index.py``), with its *stamp*, a summary of ``stat``, and its *digest*, a
-hash of its content. If a request cannot be carried out without losing a task's work, it fails with ``HELD``.
+hash of its content.
+
+When the script sends a new ``in.csv``, :meth:`Replica.store` checks that the present copy still equals its record,
+writes the new file, and updates the record. If a task has changed the copy, the request fails with ``HELD``, and the
+script must first fetch that change. A request is *early* if tasks may be running.
 
 The rules of this file:
 
 * A file is only changed or removed while it equals its record, because otherwise it has work that the script lacks. Any
   other file that must go is moved to the directory ``kept``.
-* A file is not changed or removed if a task that still runs has written it, because other hosts may use the same name
-  for their scratch files.
+* A file is not changed or removed if a task that still runs has written it, because the tasks of other hosts may use
+  the same name for their temporary files.
 * The project's ``.git`` is the exception: there the script's version always wins.
 """
 
@@ -50,13 +54,13 @@ class Replica:
         self._project = project
         self.prefix = str(directory / "tree")
         self.outputs: set[str] = set()
-        """The names whose recorded versions were written by tasks on this host in the current round."""
+        """The names whose recorded versions were written by tasks on this host, since the executor was last idle."""
         self._moved: list[str] = []
         """The paths in ``kept`` that the user has not been told about."""
         self._kept = ""
         """The current subdirectory of ``kept``."""
         Path(self.prefix).mkdir(exist_ok=True)
-        for draft in filter(PARTIAL.fullmatch, os.listdir(directory)):
+        for draft in filter(PARTIAL.fullmatch, os.listdir(directory)):  # the incomplete files of an earlier transfer
             (directory / draft).unlink()
         with self.tree() as tree:
             self.index = Index(directory, tree)
@@ -116,7 +120,7 @@ class Replica:
                 self._disown(entry.name)
                 stamps.append(record.stamp)
         self.index.save_if_long()
-        let_a_tick_pass(stamps)
+        let_a_tick_pass(stamps)  # Wait for the file system's clock, so that any write by a task changes these stamps.
         return failed
 
     def _store_directory(self, tree: Tree, entry: Entry) -> Record:
@@ -144,6 +148,7 @@ class Replica:
         if present is not None and present.is_file and tree.stamp_if_closed(name) is None:
             raise Refused(_OPEN)
         old = None if present is None else Old(present)
+        # The index notes the new version before the file appears, in case this process dies in between.
         announce = functools.partial(self.index.announce, name, script_stamp)
         if arrival is None:
             # It is a link, whose stamp also serves as its digest.
@@ -184,6 +189,7 @@ class Replica:
         record = self.index.records.get(name)
         if record is None or (is_early and self._is_of_running_task(name, stamp, record)):
             raise Refused(HELD)
+        # On a tmpfs, a file can change without a new stamp, so its content is compared.
         is_untouched = stamp == record.stamp and not tree.is_in_memory(name)
         if is_untouched or tree.digest(name, stamp) == record.digest:
             return stamp
@@ -210,6 +216,7 @@ class Replica:
                 with contextlib.suppress(OSError):
                     if records[name].stamp.is_link and tree.stamp(name) is OTHER:  # It leads out of this run's mirror.
                         tree.remove(name, Old(OTHER))
+                    # With the stamp `NEVER`, the script may not have flushed its copy, so the file is kept below.
                     elif records[name].stamp != NEVER and (stamp := self._replaceable(tree, name)) is not None:
                         tree.remove(name, Old(stamp))
                 with contextlib.suppress(OSError):

@@ -3,8 +3,11 @@
 The *script* is the user's program, and a *host* is another machine that runs its tasks on copies of its files. A *name*
 is the path of a file on the script's machine. A host needs a file if the file's *stamp*, a summary of its ``stat``,
 differs from the stamp in the host's *base*: the last version that the host has exchanged with the script. An *output*
-is a file that a task has written, and that has come back from its host. A *moment* is a number that orders submissions,
-results and transfers.
+is a file that a task has written, and that has come back from its host. The *ledger* records these outputs. A *moment*
+is a number that orders submissions, results and transfers.
+
+A sending has three steps. A *look* finds the files that may have changed (``feed.py``). Comparing them with the bases
+gives the *differences* of each host. :class:`_Transfer` then removes what the script no longer has, and sends the rest.
 
 The rules of this file:
 
@@ -45,6 +48,7 @@ Failures: TypeAlias = dict[Remote, dict[str, Failure]]
 _Differences: TypeAlias = dict[str, Stamp | None]
 """The script's stamp of each name in which a host differs; None for a name that the host must remove."""
 _FEW_NAMES = 100
+"""With fewer candidates for each host, :func:`_skip_births` is not worth a request."""
 _OTHERS = (
     "special files, and links that leave the mirror, do not travel; "
     "list such a link in mirror= to follow it, or leave these out with exclude="
@@ -79,6 +83,7 @@ class Sender:
         Like the other methods, this returns why some files have failed, and gives up when ``stop`` is set.
         """
         sight = self._look(remotes, scans=True)
+        # `OTHER` is the stamp of a special file, or of a link that leaves the mirror.
         if others := [self._project.shown(name) for name, stamp in sight.stamps.items() if stamp is OTHER]:
             raise OSError(_OTHERS + listed(others))
         self._ledger.begin_round(sight.stamps)
@@ -97,7 +102,7 @@ class Sender:
         """Send all files to a host that joins while the other hosts work. This may run beside the other methods."""
         with Tree(self._project) as tree:
             stamps = tree.scan(self._project.mirrored)
-            tree.renew(stamps, functools.partial(_digests, [remote]))
+            tree.renew(stamps, functools.partial(_digests, [remote]))  # finds changes that a tmpfs has not recorded
         sight = Sight({name: stamp for name, stamp in stamps.items() if stamp is not OTHER})
         differences = _differences(sight, remote.bases)
         remote.unchecked.update(differences)  # The next sending checks these names again, whatever happens here.
@@ -185,7 +190,7 @@ class _Transfer:
         """Make some names of a host equal to the script's. Return why some of them have failed."""
         failed = remote.remove(_removed(differences, remote.bases), is_early=self._is_early)
         if stamps := {name: stamp for name, stamp in sorted(differences.items()) if stamp is not None}:
-            let_a_tick_pass(stamps.values())
+            let_a_tick_pass(stamps.values())  # so that any write after the reading below changes the stamp
             with Tree(self._project) as tree:
                 if self._is_early:
                     stamps = self._send_ends(remote, tree, stamps)

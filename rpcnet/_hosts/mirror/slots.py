@@ -1,21 +1,21 @@
 """The *slots* in a host's cache: directories that keep the mirrored files between runs, to save sending them again.
 
 A *host* runs tasks for the user's *script*, and a *keeper* is the program that serves one script there. An *output* is
-a file that a task has written. Besides the mirrored files, a slot has a few small marker files.
+a file that a task has written. A slot has the mirrored files, and these small marker files:
 
-The rules of this file:
+* ``lock`` and ``owner`` say who uses the slot. The keeper locks the first, and puts the name of its machine into the
+  second, which is a link. Machines with a shared home directory may not share locks, so only that same machine takes
+  over a slot whose keeper has died.
+* ``used`` is touched by each keeper that takes the slot. A slot that was not used for 30 days is emptied.
+* ``unfetched`` exists until a keeper has seen that all outputs are back. Such slots are taken first, so that those
+  outputs are fetched.
+* ``delivering`` exists while the script gets each result together with its files. Suppose that the host is lost then,
+  and returns to the same script. Any file that is left belongs to a task that has failed or has run again, so it must
+  not count as an output. For any other run of the script, such a file is an output that must be fetched. So the marker
+  contains the modification time of ``used``, and expires when another keeper uses the slot.
 
-* A slot belongs to one project and one entry of ``hosts``, and is used by one keeper at a time. A second script gets
-  the slot with the next number.
-* The keeper locks the file ``lock``, and puts the name of its machine into the link ``owner``. Machines with a shared
-  home directory may not share locks, so only that same machine takes over a slot whose keeper has died.
-* A slot has the file ``unfetched`` until a keeper has seen that all its outputs are back. Such slots are taken first,
-  so that those outputs are fetched.
-* A slot is *delivering* while a script gets each result together with its files. If the host is lost then, and returns
-  to the same script, any file that is left belongs to a task that has failed or has run again. So such a file must not
-  count as an output. For any other run of the script, it is an output that must be fetched.
-* The file ``delivering`` marks that state. It contains the modification time of the file ``used``, which each keeper
-  touches, so the mark expires when another keeper uses the slot.
+A slot belongs to one project and one entry of ``hosts``, which together form its *key*. It is used by one keeper at a
+time, so a second script with the same key gets the slot with the next number.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class Slot(NamedTuple):
     was_released: bool
     """Whether its last keeper has ended in order, or there was none."""
     was_delivering: bool
-    """Whether the same script has had it before, and had fetched all that earlier runs had left."""
+    """Whether the same script has had the slot before, and its marker ``delivering`` is still valid."""
 
     def identity(self) -> str:
         """Return a text that differs from that of any other slot, also one with this path on a new machine."""
@@ -54,6 +54,7 @@ class Slot(NamedTuple):
         return path.read_bytes().hex()
 
     def mark_delivering(self, *, is_delivering: bool) -> None:
+        """Create or remove the marker ``delivering``."""
         path = self.directory / "delivering"
         # An error is harmless: a host that returns then hands over all its files, which loses nothing.
         with contextlib.suppress(OSError):
@@ -80,7 +81,10 @@ class Slot(NamedTuple):
 
 
 def take_slot(cache: Path, key: str, preferred: str) -> Slot:
-    """Take a free slot of a key: the preferred slot, or else a slot with unfetched outputs, or else any other."""
+    """Take a free slot of a key: the preferred slot, or else a slot with unfetched outputs, or else any other.
+
+    ``preferred`` is the slot that this script had before it lost the host; empty if there is none.
+    """
     names = [f"{key}-{number}" for number in range(_MAX_SLOTS)]
     names.sort(key=lambda name: (name != preferred, not (cache / name / "unfetched").exists()))
     for name in names:

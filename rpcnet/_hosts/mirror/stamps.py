@@ -1,5 +1,7 @@
 """The two descriptions of a file: its stamp, which is cheap, and its digest, which two machines can compare.
 
+The mirror uses them to keep files equal on the machine of the user's *script*, and on the *hosts* that run its tasks.
+
 A *stamp* is a summary of ``stat``. A *digest* is the XXH3-128 of a regular file in hexadecimal, ``DIRECTORY`` for a
 directory, or the stamp of anything else.
 
@@ -29,8 +31,8 @@ class Stamp(str):
     A mirror has up to 500,000 of them for each host, so a stamp stays in the compact form that a host's index stores:
 
     * ``"SIZE MODIFIED CHANGED INODE"`` for a regular file, with times in nanoseconds;
-    * ``"directory:MODE"``, or only ``"directory"`` in an index of 0.7.0;
-    * ``"link:TARGET"``, in hexadecimal, for a symbolic link that travels;
+    * ``"directory:MODE"``, or only ``"directory"`` if rpcnet 0.7.0 has written the index;
+    * ``"link:TARGET"``, in hexadecimal, for a symbolic link that is copied between machines;
     * ``OTHER`` and ``NEVER``.
     """
 

@@ -1,5 +1,8 @@
 """Keeps the symbolic links that come back from hosts from leading the script to a file that is not mirrored.
 
+The *script* is the user's program. *Hosts* run its tasks on copies of its files, and are not trusted. A *name* is a
+path on the script's machine.
+
 Checking each link alone is not enough. ``report -> s/secret`` leads nowhere, and ``s -> config`` to a mirrored
 directory, but together they reach the excluded ``config/secret``. They may come in any order, from different hosts and
 in different runs. So a new link is checked together with all links whose routes pass through its name.
@@ -23,7 +26,7 @@ _MAX_STEPS = 64
 
 
 class Symlinks:
-    """The links of the script's machine during one round. Any thread may use it."""
+    """The links of the script's machine, until its executor is idle again. Any thread may use this object."""
 
     def __init__(self, project: Project) -> None:
         self._project = project
@@ -34,7 +37,10 @@ class Symlinks:
 
     @contextlib.contextmanager
     def adding(self, tree: Tree, name: str, target: str, is_in_environment: Callable[[str], bool]) -> Iterator[None]:
-        """Check a new link, and let the block write it. Raise ``OSError`` if any link would then leave the mirror."""
+        """Check a new link, and let the block write it. Raise ``OSError`` if any link would then leave the mirror.
+
+        ``is_in_environment`` returns whether a path is in a virtual environment, which is never mirrored.
+        """
         project = self._project
         with self._lock:
             self._scan_once(tree)
@@ -47,6 +53,7 @@ class Symlinks:
             yield
 
     def _scan_once(self, tree: Tree) -> None:
+        """Record the routes of the links that exist already, unless that has been done."""
         if not self._has_scanned:
             for name, stamp in tree.scan(self._project.mirrored).items():
                 if stamp.is_link:

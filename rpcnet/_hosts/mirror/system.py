@@ -1,4 +1,7 @@
-"""What the mirror needs from the operating system besides reading and writing. Only Linux provides all of it."""
+"""What the mirror needs from the operating system besides reading and writing. Only Linux provides all of it.
+
+The mirror copies files between the user's *script* and the *hosts*, the machines that run its tasks.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +24,7 @@ def _file_system(device: int) -> str | None:
     if sys.platform == "linux":
         with contextlib.suppress(OSError):
             mounts = Path("/proc/self/mountinfo").read_text(encoding="ascii", errors="replace")
+            # A line is `ID PARENT MAJOR:MINOR ... - TYPE ...`; see proc(5).
             if match := re.search(rf"(?m)^\d+ \d+ {os.major(device)}:{os.minor(device)} .* - (\S+) ", mounts):
                 return match[1]
             return "btrfs"  # Its subvolumes are the usual devices without a mount.

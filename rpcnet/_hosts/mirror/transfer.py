@@ -1,6 +1,7 @@
-"""Streams the contents of files between the script and a host, in an order on which both sides have agreed.
+"""Streams the contents of files between the user's script and a host, which is a machine that runs its tasks.
 
-Each file is a series of records on the link (``link.py``)::
+Both sides have agreed on the order of the files, so no names are sent. Each file is a series of *records*, which are
+byte strings, on the connection (``link.py``). The *digest* is a hash of the content::
 
     permissions, block, block, ..., empty record, digest
 
@@ -20,6 +21,7 @@ from .stamps import Stamp
 from .tree import Tree
 
 _FAILED = "!"
+"""Begins a last record that describes a failure: ``!CAUSE text``."""
 Count = Callable[[int], object]
 """Gets the size of each block. It may raise ``OSError`` to give up the file. The default, ``bool``, does nothing."""
 
@@ -30,7 +32,11 @@ def is_digest(end: str) -> bool:
 
 
 def send_file(link: Link, tree: Tree, name: str, stamp: Stamp, count: Count = bool, *, may_grow: bool = True) -> str:
-    """Send a file, and return its last record: the digest, or a failure that the receiver will report."""
+    """Send a file, and return its last record: the digest, or a failure that the receiver will report.
+
+    The file fails if it no longer has ``stamp``, a summary of its ``stat``. With ``may_grow``, a file that was only
+    appended to is sent with its earlier length.
+    """
     records = tree.read(name, stamp, may_grow=may_grow)
     try:
         count(0)  # lets the caller give up before anything is read

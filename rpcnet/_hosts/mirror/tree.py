@@ -1,8 +1,12 @@
 """Reads and writes the mirrored files of one machine, safely against programs that change them at the same time.
 
-A *name* is the absolute path of a file on the script's machine. On a host, the file is at the same path below a
-*prefix*; on the script's machine, the prefix is empty. A *stamp* is a summary of a file's ``stat`` (``stamps.py``). If
-a file no longer has the stamp that the caller expects, a method raises ``Refused(CHANGED)``, which is an ``OSError``.
+The mirror keeps files equal on the machine of the user's *script*, and on the *hosts* that run its tasks. A *name* is
+the absolute path of a file on the script's machine. On a host, the file is at the same path below a *prefix*; on the
+script's machine, the prefix is empty.
+
+A *stamp* is a summary of a file's ``stat`` (``stamps.py``). The caller first takes the stamp of a name, decides what to
+do, and passes that stamp to the method that reads or writes. If the file no longer has the stamp, the method raises
+``Refused(CHANGED)``, which is an ``OSError``. A *digest* is a hash of a file's content.
 
 The rules of this file:
 
@@ -12,8 +16,8 @@ The rules of this file:
   is only changed if it still has the expected stamp.
 * A virtual environment is not mirrored, unless ``mirror=`` lists it.
 * If a file grows while it is read, like a log, only the length in its stamp is read.
-* A write through a memory map only changes the stamp if the page was clean. So an open file is flushed before it is
-  read. A tmpfs has no clean pages, so there the contents are compared, and the files that have changed are touched.
+* A write through a memory map only changes the stamp if the page was clean, that is, already on the disk. So an open
+  file is flushed before it is read. A tmpfs has no clean pages, so there :meth:`Tree.renew` compares the contents.
 """
 
 from __future__ import annotations
@@ -49,6 +53,7 @@ _LOCKED = Failure(
 NO_LINK: int = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)  # opening a FIFO would wait
 _AS_DIRECTORY: int = os.O_RDONLY | getattr(os, "O_DIRECTORY", 0)
 _BLOCKED = (errno.ENOTDIR, errno.ELOOP)
+"""The errors that mean that a parent of a name is a file or a link."""
 _replacing = threading.Lock()
 """Held from the check of a stamp to the change of that name, because each host's files arrive in their own thread."""
 
@@ -60,6 +65,7 @@ class Attributes(NamedTuple):
     """What a file gets beside its content."""
 
     modified: int
+    """The modification time, in nanoseconds."""
     mode: int
     is_mode_chosen: bool = True
     """Whether a user or a task has set the mode. If not, a new file obeys the umask, and an old file keeps its mode."""
@@ -105,7 +111,10 @@ class Tree:
         return self._prefix + name
 
     def _parent(self, name: str, *, creates: bool = False) -> tuple[int, str]:
-        """Return a descriptor of the directory that contains a name, and the last part of the name."""
+        """Return a descriptor of the directory that contains a name, and the last part of the name.
+
+        The descriptor stays open for the next call. With ``creates``, missing directories are created.
+        """
         parent, _, last = self.path_of(name).rpartition("/")
         if name in self.project.roots:
             parent = self.path_of(name)
@@ -449,6 +458,7 @@ class Tree:
             with contextlib.suppress(OSError):
                 draft.take_free_name(parent, last)
                 return
+            # The name is taken, or the file system has no hard links. The check below tells which.
         with _replacing:
             self._give_up(name, old)
             draft.replace(parent, last)
