@@ -11,8 +11,8 @@ The rules of this file:
 * Any other program may open a node anywhere, even while it serves a request. Handlers then only get the settings of
   ``decimal`` and numpy, because these affect results.
 * The context of ``decimal`` is mutable, so each call gets a copy. That costs nothing as long as it is the default.
-* Sentry's scopes are mutable too, so each call, batch and load gets forks of them, with a trace of its own. That costs
-  nothing in a program that does not import Sentry.
+* The scopes of Sentry, the error reporter, are mutable too. So each call gets *forks* of them, which are copies, with a
+  trace of its own. So does each run of a ``@batched`` or ``@loaded`` method. That costs nothing without Sentry.
 """
 
 from __future__ import annotations
@@ -98,6 +98,7 @@ def _sentry() -> Any:
 
 
 def _fork_sentry_scopes() -> None:
+    """Give the current context its own copies of Sentry's scopes."""
     if (sentry := _sentry()) is not None and sentry.is_initialized():
         # Create missing scopes now. Created in a handler's thread, they would be unknown where its error is logged.
         sentry.Scope.get_isolation_scope()
@@ -124,5 +125,6 @@ def _fork_with_new_trace(scope: Any) -> object:
 
 
 def _settings(context: decimal.Context) -> tuple[object, ...]:
+    """Return the settings of a ``decimal`` context, without the flags that calculations set."""
     traps = dict(context.traps)
     return context.prec, context.rounding, context.Emin, context.Emax, context.capitals, context.clamp, traps

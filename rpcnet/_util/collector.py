@@ -4,7 +4,8 @@ An import creates about 100,000 objects that live as long as the process. The co
 every generation, and again at every full collection, which adds up to a tenth of the import's time.
 
 Only the first examination finds garbage: attrs replaces each class by a copy with slots, and the original class is a
-reference cycle. Disabling the collector would be a little quicker, but the process would keep 4 MB of these classes.
+reference cycle. So the youngest generation is still collected, and only the older ones pause. Disabling the collector
+would be a little quicker, but the process would keep 4 MB of these classes.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ def importing() -> Iterator[None]:
         yield
     finally:
         _, young_collections, _ = gc.get_count()
+        # With the usual threshold, the next collection would examine all that the import has left. Skip that.
         survivors_are_due = young_collections > middle
         if survivors_are_due:
             _promote_survivors()

@@ -47,6 +47,7 @@ class ServingRun(NamedTuple):
     now: Callable[[], float]
     """Returns the time of the run's clock. Any thread may call it."""
     thread: int
+    """The id of the thread of the run's event loop."""
     pid: int
     has_real_threads: bool
     """False in a simulation."""

@@ -7,8 +7,8 @@ the application's own call of that function would have no effect. If rpcnet wait
 Therefore ``basicConfig`` is wrapped: without arguments it adds the default handler, and with arguments it replaces the
 default handler. It also adds ``LogFields`` to the handlers, so that their formats can use the fields of a call.
 
-A handler that was there before the command, such as OpenTelemetry's, is called an *exporter*. It does not count as the
-application's configuration, unless it writes to the console.
+A root handler that was there before rpcnet's command started, such as OpenTelemetry's, is called an *exporter*. It does
+not count as the application's configuration, unless it writes to the console.
 """
 
 from __future__ import annotations
@@ -30,6 +30,8 @@ exporters: list[logging.Handler] = []
 
 
 class _Formatter(logging.Formatter):
+    """The format of the default handler."""
+
     def format(self, record: logging.LogRecord) -> str:
         """Add the fields of a request. Further lines are indented, because an error may quote a caller's text."""
         first, *rest = super().format(record).split("\n")
@@ -80,6 +82,7 @@ def set_default_log(handler: logging.Handler) -> Callable[[], None]:
 
     @functools.wraps(configure)
     def configure_or_default(**settings: Any) -> None:
+        """Take the place of ``logging.basicConfig``."""
         kept = [other_handler for other_handler in logging.root.handlers if other_handler in exporters]
         if settings:
             # Remove these handlers for the call, or `basicConfig` would do nothing.
@@ -91,6 +94,7 @@ def set_default_log(handler: logging.Handler) -> Callable[[], None]:
                 logging.root.handlers += kept
         elif kept == logging.root.handlers:  # the application has added no handler
             logging.root.addHandler(handler)
+        # Give all handlers the fields of calls, and make plain formats safe against forged lines.
         for other_handler in logging.root.handlers:
             other_handler.addFilter(_FIELDS)
             if other_handler.formatter is not None and type(other_handler.formatter) is logging.Formatter:

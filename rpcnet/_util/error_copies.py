@@ -17,6 +17,7 @@ def copy_of_error(error: BaseException, traceback: TracebackType | None) -> Base
     """
     kind = type(error)
     builtin: type[BaseException] = next(base for base in kind.__mro__ if base.__module__ == "builtins")
+    # Create the object without running any constructor of the application.
     try:
         copied = builtin.__new__(kind, *error.args)
     except (TypeError, ValueError):

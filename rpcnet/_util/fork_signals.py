@@ -22,6 +22,7 @@ from typing import Any
 _handlers: dict[int, tuple[object, Any]] = {}
 """By signal: rpcnet's handler, and the usual handler that forks get instead."""
 _forking = threading.local()
+"""Has the signal mask that the forking thread had before the fork."""
 
 
 def handle_except_in_forks(number: int, handler: Callable[[int, Any], object], usual: Any = None) -> Any:

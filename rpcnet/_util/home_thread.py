@@ -30,6 +30,7 @@ class HomeThread:
     def __init__(self, *, is_main: bool = False) -> None:
         self.is_main = is_main
         self._queue: SimpleQueue[tuple[Callable[[], object], Callable[[], object]] | None] = SimpleQueue()
+        """Each function with the callback that reports its end. None stops the thread."""
         # Each of these counts is only written by one thread, so they need no lock.
         self._submitted = 0
         self._finished = 0
@@ -66,7 +67,7 @@ class HomeThread:
 
     async def run(self, function: Callable[..., T], *args: Any) -> T:
         """Call a function, even if the task is cancelled, and return its result."""
-        wait = ThreadWait()
+        wait = ThreadWait()  # makes `trio.from_thread` work in the thread
         context = copy_context()
         outcomes: list[Outcome[T]] = []
 
@@ -92,7 +93,7 @@ class HomeThread:
         context = copy_context()
         ended = threading.Event()
         outcomes: list[Outcome[T]] = []
-        call = partial(lend_task(), partial(context.run, function))
+        call = partial(lend_task(), partial(context.run, function))  # `lend_task` makes `current_task()` work there
         self.submit(lambda: outcomes.append(capture(call)), ended.set)
         ended.wait()
         for variable, value in context.items():

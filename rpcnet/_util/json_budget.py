@@ -14,9 +14,11 @@ from rpcnet.errors import ResourceExhausted
 VALUE_BYTES = 64
 """The cost of a value besides its text: about the memory of an empty list."""
 TOO_REPETITIVE = "the result has too many repeated labels or values without space for JSON"
+# The budget of a message is `_BASE_BYTES`, plus `_BYTES_PER_BYTE` for each byte of its encoded size, up to `most`.
 _BASE_BYTES = 16 << 20
 _BYTES_PER_BYTE = 256
 _DEFAULT_BYTES = 128 << 20
+"""Stands in for a size or a limit that the caller does not give."""
 _current: ContextVar[JsonBudget | None] = ContextVar("json_budget", default=None)
 
 

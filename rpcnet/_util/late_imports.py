@@ -13,5 +13,8 @@ def import_late(path: str) -> Any:
 
 
 def late_types(*paths: str) -> dict[str, Any]:
-    """Return globals for types that a file imports for type checkers only, so that ``get_type_hints()`` finds them."""
+    """Return globals for types that a file imports for type checkers only, so that ``get_type_hints()`` finds them.
+
+    Each value is a forward reference, which only imports its type when the annotation is evaluated.
+    """
     return {path.rpartition(".")[2]: ForwardRef(f"import_late({path!r})") for path in paths}

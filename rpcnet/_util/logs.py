@@ -123,6 +123,8 @@ class LogFields(logging.Filter):
 
 
 class _OwnFields(LogFields):
+    """The filter of rpcnet's own loggers."""
+
     def filter(self, record: logging.LogRecord) -> bool:
         """Also escape the name of the peer, which a caller with the shared secret chooses freely."""
         peer = vars(record).get("peer")

@@ -1,5 +1,8 @@
 """The points at which a simulation watches nodes and calls. Real nodes have no observer.
 
+A simulation runs all its nodes in one run of Trio. A *process* here is a simulated process, which can be paused or
+killed. An *endpoint* is the part of a node or a client that makes and serves calls.
+
 The objects that pass through here belong to higher layers, so only the implementations in ``rpcnet.testing`` name their
 types. An observer must not raise.
 """
@@ -17,10 +20,13 @@ class CallObserver(Protocol):
     """Watches the calls that one endpoint makes and serves."""
 
     def on_attempt(self, attempt: Any, *, is_first: bool) -> None:
-        """Note an ``Attempt`` before it is sent; it may have found no peer."""
+        """Note an ``Attempt`` of a call before it is sent. The attempt may have found no peer."""
 
     def add_expiry(self, at: float, expire: Callable[[], None]) -> Any:
-        """Call ``Expiries.add`` on a timer of the calling process: a scenario may call through a paused node."""
+        """Call ``expire`` at a time, like ``Expiries.add``, but with a timer of the calling process.
+
+        The endpoint's own timer would not do, because a scenario may make calls through a node that is paused.
+        """
 
     def on_start(self, call: Any, method: Any) -> None:
         """Note that the handler of an ``IncomingCall`` is about to start, given its ``MethodDefinition``."""

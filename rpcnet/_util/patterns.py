@@ -2,6 +2,9 @@
 
 ``re`` backtracks, and may try every way to split a text, which can take exponential time.
 
+This file builds an automaton instead, and keeps the set of all states in which the text so far can end. For ``a*ab``
+and the text ``aa``, that set has both "still in ``a*``" and "before ``b``", so nothing needs to be tried twice.
+
 The rules of this file:
 
 * The syntax is that of ``re``, without the features that cannot be decided in a single pass: backreferences, lookahead

@@ -14,6 +14,7 @@ from typing import Any
 
 _CHARS_PER_PART = 64
 _SAMPLE = 200
+"""How many objects are measured at each depth."""
 _MAX_DEPTH = 16
 _SHARED = type, ModuleType, FunctionType
 """Values do not own objects of these types, so their memory is not counted."""
@@ -58,6 +59,7 @@ def _contents(value: Any) -> Iterable[object]:
 
 
 def _own_bytes(value: Any) -> int:
+    """Return the size of an object without its elements. An array reports its data as ``nbytes``."""
     with suppress(Exception):  # both may run code of the application
         return int(value.nbytes) if hasattr(type(value), "nbytes") else sys.getsizeof(value)
     return 0

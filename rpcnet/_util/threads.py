@@ -2,6 +2,9 @@
 
 A function in a thread can get a :class:`Portal`, through which it runs code in the Trio task that waits for it.
 
+The file has three parts: running functions (:func:`run_in_thread`, :func:`run_with_portal`), the hooks with which a
+simulation replaces real threads (:class:`Turn` and the ``set_...`` functions), and the checks (:func:`check_run`).
+
 The rules of this file:
 
 * A simulation can replace the way in which this file runs functions, for its whole run of Trio. In that case, a
@@ -36,6 +39,7 @@ ThreadRunner = Callable[..., Awaitable[Any]]
 ThreadSource = trio.CapacityLimiter | HomeThread
 """Where a function gets its thread: from Trio's pool under a limiter, or one particular thread (``home_thread.py``)."""
 _runner: trio.lowlevel.RunVar[ThreadRunner] = trio.lowlevel.RunVar("rpcnet threads", trio.to_thread.run_sync)
+"""Runs the functions of :func:`run_in_thread`. A simulation replaces it."""
 _modules = sys.modules
 _SIMULATED_LOOP = "rpcnet.testing._asyncio_loop"
 
@@ -100,7 +104,7 @@ async def run_without_cycles(runner: ThreadRunner, function: Callable[..., T], *
 
 
 def uses_trio_threads() -> bool:
-    """Return whether :func:`run_in_thread` uses Trio's threads, because no environment has replaced them."""
+    """Return whether :func:`run_in_thread` uses Trio's threads, because nothing has called ``set_thread_runner``."""
     return _runner.get() is trio.to_thread.run_sync
 
 
@@ -261,7 +265,7 @@ def in_asyncio_task() -> bool:
 def in_event_loop() -> bool:
     """Whether the current code belongs to Trio or asyncio, so that it must not block."""
     if trio.lowlevel.in_trio_run() and current_turn() is None:
-        return not runs_inline()
+        return not runs_inline()  # A simulation runs some functions of `to_thread` in the Trio thread itself.
     running_loop = getattr(_modules.get("asyncio"), "_get_running_loop", None)
     return running_loop is not None and running_loop() is not None
 
