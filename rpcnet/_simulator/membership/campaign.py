@@ -65,7 +65,7 @@ class Report:
     core_seconds: float
     """The total CPU time of the runs, in seconds of one core."""
     recorded: SimulationResult | None = None
-    """The result of the first run, for a plot; None unless it was requested and that run broke no invariant."""
+    """The first run that broke no invariant and has recorded its states, for a plot; None if there is no such run."""
 
     def value(self, name: str) -> float:
         """Return a statistic of a measure over all runs; NaN without samples."""
@@ -105,6 +105,7 @@ def compare(reports: Sequence[Report], comparisons: Iterable[Comparison] = COMPA
 
 
 def _run_one(scenario: Scenario, seed: int, *, is_recorded: bool) -> SimulationResult | Breach:
+    """Run a scenario with one seed. ``is_recorded`` says whether to keep how the nodes saw each other, for a plot."""
     try:
         return simulate(scenario, seed=seed, keeps_beliefs=is_recorded)
     except InvariantBroken as error:

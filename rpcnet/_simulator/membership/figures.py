@@ -23,8 +23,8 @@ of all runs are pooled before a *statistic* is computed. A *figure* names a meas
 ``degraded``          per busy loop: 1 if the node reported itself as degraded, 0 if not
 ===================== =================================================================================================
 
-Events that did not happen during the run count as infinite. The statistics are ``p50``, ``p95``, ``p99``, ``p9999``,
-``mean``, ``max``, ``min`` and ``sum``.
+A node's *boot id* counts its starts. Events that did not happen during the run count as infinite. The statistics are
+``p50``, ``p95``, ``p99``, ``p9999``, ``mean``, ``max``, ``min`` and ``sum``.
 """
 
 from __future__ import annotations

@@ -1,8 +1,11 @@
 """The invariants of the membership protocol, which are checked at every step of every simulated run.
 
-An *update* is a piece of gossip about one node, its *subject*. The *position* of a node's record is its (boot id,
-incarnation, metadata version): a restart increases the boot id, a refutation of a suspicion the incarnation, and a
-change of tags the metadata version.
+Nodes learn about each other by gossip (SWIM). Each node keeps a *roster* with a *record* for every member. An *update*
+is a changed record on its way through the cluster, and the node that it describes is its *subject*. A *refresh* is a
+short report that a node is still alive.
+
+Three counters say how new a record is, and together they are its *position*. The *boot id* grows when the subject
+restarts, the *incarnation* when the subject refutes a suspicion, and the *metadata version* when its tags change.
 
 The invariants:
 
@@ -11,7 +14,7 @@ The invariants:
   update per subject.
 * The events that a node reports about one subject are in order. ``NodeJoined`` comes before all others, and the
   position of the subject never goes back.
-* In a cluster of N nodes, no member waits longer than ``2N - 1`` periods for a probe from another member.
+* In a cluster of N nodes, no member waits longer than ``2N - 1`` probe intervals for a probe from another member.
 
 A broken invariant ends the run with :class:`InvariantBroken`, whose message names the invariant, the node and the time.
 The checks read private parts of the state machines, which no other code may do. Each check takes constant time, so that
@@ -50,9 +53,9 @@ _ROUNDING = 1.02
 _REFRESH_LIMIT = 6
 """How often one refresh may be sent."""
 _MAX_COUNTED = 4096
-"""For how many refreshes the count is kept."""
+"""For how many refreshes the number of transmissions is remembered. Beyond that, the older half is forgotten."""
 _ID_BYTES = 16
-"""The length of the subject's id, which follows the age at the beginning of an encoded update."""
+"""The length of the subject's id. An encoded update begins with its age, in ``AGE_BYTES`` bytes, and then this id."""
 
 
 class InvariantBroken(AssertionError):
@@ -143,7 +146,7 @@ def _watch_refreshes(queue: RefreshQueue) -> None:
     def checked_take(budget_bytes: int, now: float) -> list[bytes]:
         taken = take(budget_bytes, now)
         for sent in taken:
-            refresh = sent[AGE_BYTES:]  # The age differs each time.
+            refresh = sent[AGE_BYTES:]  # Cut off the age, which differs in each transmission of the same refresh.
             counts[refresh] = counts.get(refresh, 0) + 1
             if counts[refresh] > _REFRESH_LIMIT:
                 raise InvariantBroken(f"a refresh was sent more than {_REFRESH_LIMIT} times at {now}")
@@ -161,7 +164,7 @@ def _count(taken: Sequence[bytes], counts: dict[str, int], deaths: dict[str, boo
     subjects = [update[AGE_BYTES : AGE_BYTES + _ID_BYTES].hex() for update in taken]
     for subject in subjects:
         counts[subject] = counts.get(subject, 0) + 1
-        most = limit * (DEATH_FACTOR if deaths.get(subject) else 1)
+        most = limit * (DEATH_FACTOR if deaths.get(subject) else 1)  # News of a death may be sent more often.
         if counts[subject] > most:
             raise InvariantBroken(f"an update about {subject} was sent more than {most} times")
     if len(set(subjects)) < len(subjects):
@@ -192,12 +195,14 @@ class Order:
         before = self._latest[node.id] if node.id in self._latest else self._known.get(node.id)
         position = (node.boot_id, node.incarnation, node.meta_version)
         if before is None:
-            is_right = isinstance(event, NodeJoined)
+            is_right = isinstance(event, NodeJoined)  # An unknown node must join first.
         else:
+            # The position of a known node must not go back.
             boot_id, incarnation, meta_version = before
             is_right = (node.boot_id, node.incarnation) >= (boot_id, incarnation)
             if not isinstance(event, NodeJoined) and node.boot_id == boot_id:  # A restart resets the metadata version.
                 is_right = is_right and node.meta_version >= meta_version
+        # The class of the event must agree with the node that it carries.
         if isinstance(event, NodeReplaced):
             is_right = is_right and node.boot_id > event.previous.boot_id
         if isinstance(event, (NodeFailed, NodeLeft)):
@@ -205,7 +210,7 @@ class Order:
             is_right = is_right and node.state is expected
         if not is_right:
             raise InvariantBroken(f"{type(event).__name__} out of order at {event.at}: {node}, after {before}")
-        self._latest[node.id] = None if isinstance(event, NodeReaped) else position
+        self._latest[node.id] = None if isinstance(event, NodeReaped) else position  # A reaped node is forgotten.
 
 
 class ProbeGaps:

@@ -4,6 +4,9 @@ In a real node, each state machine runs in a task, and the tasks exchange events
 same state machines without tasks. Its methods take an input and the time, and return *outcomes*: effects such as a
 datagram to send, and events. ``world.py`` performs the effects, and passes each event back to :meth:`Machines.route`.
 
+For example, the membership machine receives the answer to a probe, and returns the event ``ProbeAnswered``. ``route``
+gives that event to the failure detector, which may return further outcomes.
+
 The rules of this file:
 
 * The table in ``docs/architecture.md`` lists the sender and the receivers of each event. Here an event is delivered
@@ -50,8 +53,11 @@ _TICKS_AFTER_STALL = 300.0
 
 
 def _sync_scale(swim: SwimMachine) -> int:
-    """Return the factor by which the interval of anti-entropy grows: 1 up to 32 nodes, and 1 more per doubling."""
-    return max(1, (len(swim.records()) - 1).bit_length() - 4)
+    """Return the factor by which the interval of anti-entropy grows: 1 up to 32 nodes, and 1 more per doubling.
+
+    In *anti-entropy*, or a *sync*, two nodes periodically compare all their member records and repair the differences.
+    """
+    return max(1, (len(swim.records()) - 1).bit_length() - 4)  # For 17 to 32 records, `bit_length` is 5.
 
 
 class Machines:
@@ -62,10 +68,10 @@ class Machines:
         config: its settings.
         rng: its random generator.
         now: the time.
-        seeds: addresses that it keeps trying.
+        seeds: the addresses through which the node keeps trying to join.
         known: records of all nodes, if the node starts with complete knowledge.
-        nodes: the same nodes in the form that users see.
-        hashes: the hashes of the records.
+        nodes: the same records as ``NodeInfo``, the form that users see.
+        hashes: the summary of these records that nodes compare in anti-entropy, if it was computed already.
     """
 
     def __init__(
@@ -89,6 +95,9 @@ class Machines:
             local_id=local.id, config=config.detector, gossip=config.gossip, rng=rng, now=now
         )
         self.detector.reset(nodes, now)
+        # Partition detection counts how many *voters*, the nodes that count towards a quorum, this node reaches.
+        # `renews` tells whether another node's release can take part in replacing the list of voters. The prover
+        # collects the confirmations that this node reaches its quorum.
         self.partition = PartitionMachine(
             local=local.info(),
             config=config.partition,
@@ -125,10 +134,11 @@ class Machines:
         return self.swim.handle_datagram(payload, source, now)
 
     def deliver(self, strings: Sequence[bytes], source: str, now: float) -> list[Outcome]:
-        """Handle the messages for other features that a membership datagram carries in its user section.
+        """Handle the messages for other state machines that were piggybacked on a membership datagram.
 
-        Only the messages of partition detection are simulated. With *standings*, nodes compare whose list of voters is
-        newer. With *proofs*, a node confirms that it reaches its quorum.
+        ``strings`` are the encoded messages, and the first byte of each says its kind. Only the messages of partition
+        detection are simulated. With *standings*, nodes compare whose list of voters is newer. With *proofs*, a node
+        confirms that it reaches its quorum.
         """
         messages = [decode_standing(text) for text in strings if text[:1] in STANDING_KINDS]
         events = [event for message in messages for event in self.partition.hear(message, now)]
@@ -157,6 +167,7 @@ class Machines:
         """Return the methods of the state machines that receive this class of events."""
         route = membership_routes(self.swim).get(type(event))
         listeners: list[Listener] = [] if route is None else [route]
+        # These two constants list the classes of events that the same state machines get in a real node.
         if isinstance(event, DETECTOR_EVENTS):
             listeners.append(self.detector.handle)
         if isinstance(event, PARTITION_EVENTS):

@@ -1,8 +1,15 @@
 """Computes what the membership simulator measures, from the records of a finished run.
 
-``figures.py`` defines the *measures*, such as ``all_know``. A run yields a list of *samples* for each measure. Most are
-the seconds from a fault until the nodes have reacted to it, and are infinite if that never happened. They come from
-``world.log``, which has every change of the state in which one node, the *observer*, sees another, the *subject*.
+``figures.py`` defines the *measures*. For example, ``all_know`` is the time until every node knows that some node has
+ended. A run yields a list of *samples* for each measure. Most samples are the seconds from a fault until the nodes have
+reacted to it, and are infinite if that never happened.
+
+The ``World`` of the run has three records. In all three, the *observer* is the node that sees or reports something, and
+the *subject* is the node that this is about:
+
+* ``world.log`` has every change of the state, such as alive or failed, in which an observer sees a subject.
+* ``world.updates`` says when an observer has learned a subject's new tags.
+* ``world.notes`` has the other events that nodes have reported, such as a detected partition.
 """
 
 from __future__ import annotations
@@ -116,7 +123,10 @@ def _seconds_until(moment: float | None, start: float) -> float:
 
 
 def _until_complete(world: World, start: float) -> float:
-    """Return the seconds from ``start`` until all running nodes see each other as alive, with their latest boot ids."""
+    """Return the seconds from ``start`` until all running nodes see each other as alive, with their latest boot ids.
+
+    A node's boot id grows with each start. So an observer does not count while it only knows the node's previous life.
+    """
     boots = [world.hosts[number].local.boot_id if number in world.hosts else 0 for number in range(world.n_nodes)]
     live = [number in world.hosts and world.hosts[number].is_up for number in range(world.n_nodes)]
 

@@ -24,7 +24,9 @@ import attrs
 from .scenario import Latency
 
 DATAGRAM_OVERHEAD = 36 + 28
+"""The bytes that encryption, and IPv4 with UDP, add to each datagram."""
 _PACKET_BYTES = 1200
+"""How many bytes of a stream one packet carries."""
 _PACKET_OVERHEAD = 28 + 12 + 16 + 4
 """The estimated bytes of IPv4 with UDP, of a QUIC header, of the authentication tag, and of the header of a frame."""
 _ACKNOWLEDGEMENT_BYTES = 28 + 12 + 16 + 6
@@ -106,7 +108,7 @@ class Network:
 
     def reaches(self, source: int, destination: int) -> bool:
         """Return whether traffic passes in this direction."""
-        sides = self._sides
+        sides = self._sides  # All hosts that are in no group get the side -1.
         return sides.get(source, -1) == sides.get(destination, -1) and (source, destination) not in self._blocked
 
     # --- datagrams

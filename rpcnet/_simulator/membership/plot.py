@@ -147,6 +147,7 @@ def plot(result: SimulationResult) -> str:
     """
     if result.beliefs is None:
         raise ValueError("the run did not record how nodes see each other: run it with keeps_beliefs=True")
+    # Choose the rows, and the subtitle that says what they show. `beliefs` is the `StateLog` of the run.
     log = result.beliefs
     rows = _chosen(_rows(log))
     n_quiet = log.n_nodes - len(rows)

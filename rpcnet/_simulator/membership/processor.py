@@ -88,6 +88,7 @@ class Processor(Generic[P]):
         self._busy[host] = None
         waiting = list(islice(self._inboxes.get(host, ()), _MOST_DATAGRAMS))
         needed = _TURN + sum(seconds for seconds, _ in waiting)
+        # The random factor is exponentially distributed, with a mean of 1.
         seconds = needed / self._shares[host.number] * self._rng.expovariate(1.0)
         self._after(seconds, lambda: self._end_turn(host, len(waiting)))
 

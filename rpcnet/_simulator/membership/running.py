@@ -1,7 +1,10 @@
 """``simulate``, which runs one ``Scenario`` of the membership simulator with one seed.
 
-It creates a ``World`` of nodes, lets it settle, schedules the faults of the scenario, runs it to the end, and computes
-the measurements. The ``_plan*`` functions do not apply a fault; they schedule its steps with ``World.at``.
+It creates a ``World``, which holds the simulated nodes, their network and the clock. It lets the cluster settle,
+schedules the faults of the scenario, runs the world to the end, and computes the measurements. Each *measure*, such as
+the time until all nodes know of a failure, gets a list of *samples* (``figures.py``).
+
+The ``_plan*`` functions do not apply a fault. They schedule its steps with ``world.at(time, action)``.
 """
 
 from __future__ import annotations
@@ -103,6 +106,7 @@ def simulate(
         world.suspicions.clear()
         traffic_before = attrs.evolve(world.network.traffic)  # This makes a copy.
 
+        # Each change of tags will note its version here, so that `measure` can tell when that change has arrived.
         versions: dict[int, int] = {}
         for index, fault in enumerate(scenario.faults):
             _plan(world, index, fault, versions)
@@ -175,7 +179,7 @@ def _plan_busy_loop(world: World, fault: BusyLoop) -> None:
     """Schedule the first of a series of pauses. Each pause schedules the next."""
 
     def hold() -> None:
-        world.pause(fault.node, fault.hold, handler="busy")
+        world.pause(fault.node, fault.hold, handler="busy")  # The node blames an RPC handler of this name.
         following = world.now + fault.hold + fault.rest
         if following < fault.at + fault.seconds:
             world.at(following, hold)

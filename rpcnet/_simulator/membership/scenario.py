@@ -123,7 +123,7 @@ class Partition:
 
 @attrs.frozen
 class Restart:
-    """All nodes are restarted, one after the other, within ``within`` seconds: same names, new boot ids."""
+    """All nodes are restarted under their old names, one after the other, within ``within`` seconds."""
 
     at: float
     within: float
@@ -195,7 +195,10 @@ _RANGES = {
     "probability": (0.0, 1.0),
     "rate": (-0.5, 0.5),
 }
-"""The lowest and the highest value for the numeric fields of all faults, by the name of the field."""
+"""The lowest and the highest value for the numeric fields of all faults, by the name of the field.
+
+Some of these fields, such as ``lag`` and ``rate``, belong to the further faults that ``rpcnet.testing`` defines.
+"""
 
 
 def _check_order(where: str, order: Any, nodes: int) -> None:
@@ -230,7 +233,7 @@ def check_fault(what: str, fault: Any, nodes: int) -> None:
                 raise ConfigError(f"{where} = {value}: must be sizes that add up to {nodes} nodes")
         elif field.name == "order":
             _check_order(where, value, nodes)
-        elif not isinstance(value, bool):
+        elif not isinstance(value, bool):  # Every remaining field is a flag.
             raise ConfigError(f"{where} = {value!r}: must be True or False")
     if hasattr(fault, "source") and fault.source == fault.destination:
         raise ConfigError(f"{what}.destination = {fault.destination}: must be another node than the source")
@@ -315,6 +318,7 @@ def _scaled(fault: Fault, old: int, new: int) -> Fault:
         if new < len(fault.groups):
             raise ConfigError(f"{len(fault.groups)} groups need as many nodes, {new} are too few")
         # Scale the boundaries between the groups instead of their sizes, so that the sizes add up despite rounding.
+        # For example, (60, 40) of 100 nodes end at 60 and 100. With 10 nodes they end at 6 and 10, which gives (6, 4).
         ends = [max(count, round(old_end * new / old)) for count, old_end in enumerate(accumulate(fault.groups), 1)]
         groups = tuple(end - start for start, end in pairwise([0, *ends]))
         order = tuple(dict.fromkeys(node * new // old for node in fault.order))

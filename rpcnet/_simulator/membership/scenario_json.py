@@ -3,9 +3,11 @@
 A file holds one object with the fields of the class. Omitted fields have their defaults. A fault is an object with the
 name of its class under ``"kind"``, as in ``{"kind": "HostGone", "at": 5, "node": 3}``.
 
-The annotations of the attrs classes drive the conversion. In this file, a parameter ``kind`` is such an annotation, and
-a union always means the classes of faults. Users write these files by hand, so reading does not stop at the first
-mistake: it collects all ``problems``, each with its ``place``, a path such as ``faults[0].at``.
+The annotations of the attrs classes drive the conversion. In this file, a parameter ``kind`` is such an annotation, for
+example ``tuple[Fault, ...]``. The only unions among these annotations are unions of the classes of faults.
+
+Users write these files by hand, so reading does not stop at the first mistake. It collects all mistakes in the list
+``problems``, each with its ``place``, a path such as ``faults[0].at``.
 """
 
 from __future__ import annotations
@@ -75,7 +77,7 @@ def to_json(value: object) -> str:
 
 @cache
 def _types_of(cls: type) -> dict[str, Any]:
-    """Return the type of each field of an attrs class."""
+    """Return the type of each field of an attrs class. Annotations that are still strings are evaluated."""
     hints = get_type_hints(cls) if any(isinstance(field.type, str) for field in attrs.fields(cls)) else {}
     return {field.name: hints.get(field.name, field.type) for field in attrs.fields(cls)}
 

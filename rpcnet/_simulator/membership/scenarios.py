@@ -1,7 +1,10 @@
 """The scenarios that come with rpcnet, which ``rpcnet sim`` runs. Their requirements are the guarantees of membership.
 
 Every number of nodes, rate of loss and time limit here is taken from one of these guarantees. All scenarios use the LAN
-profile with a latency of 1 ms. ``figures.py`` explains names such as ``"all_know.p95"``.
+profile with a latency of 1 ms.
+
+A requirement names a measure and a statistic over all runs; ``figures.py`` lists them. For example,
+``_upto("all_know.p95", 12)`` says that in 95 % of the runs, all nodes know within 12 seconds that a node has ended.
 """
 
 from __future__ import annotations
@@ -62,6 +65,7 @@ def _pause(nodes: int) -> Scenario:
 
 def _spread(name: str, nodes: int, bound: float, loss: float = 0.0) -> Scenario:
     """Return a scenario in which six nodes change their tags, and the news must spread within ``bound`` seconds."""
+    # The changes are four seconds apart, each on another node.
     changes = tuple(UpdateTags(at=5.0 + 4.0 * i, node=(7 * i + 1) % nodes) for i in range(6))
     return Scenario(
         name=name,

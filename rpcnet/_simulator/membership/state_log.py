@@ -35,7 +35,7 @@ class Change:
     state: int
     """One of ``UNKNOWN``, ``ALIVE``, ``SUSPECT``, ``FAILED`` and ``LEFT``, unless :attr:`forgets` is true."""
     boot_id: int
-    """The boot id with which the observer knows the subject."""
+    """The boot id with which the observer knows the subject. A node's boot id grows with each of its starts."""
 
     @property
     def forgets(self) -> bool:
@@ -54,6 +54,7 @@ class StateLog:
     def __init__(self, n_nodes: int, *, converged: bool) -> None:
         self.n_nodes = n_nodes
         self.converged = converged
+        # Each array is a column of the log, with one field of `Change`.
         self._at = array("d")
         self._observers = array("l")
         self._subjects = array("l")
@@ -118,10 +119,11 @@ class StateLog:
         )
         holding = bytearray(relevant) if initially else bytearray(n * n)
         missing = 0 if initially else sum(relevant)  # The relevant pairs for which the condition does not hold.
+        # Replay the log, and keep `missing` up to date.
         for change in self.changes():
             if change.at > after and not missing:
                 return after  # The condition already held at that time.
-            if change.forgets:
+            if change.forgets:  # The observer has restarted, so the condition holds for none of its pairs.
                 pairs_of_observer = slice(change.observer * n, (change.observer + 1) * n)
                 missing += sum(holding[pairs_of_observer])
                 holding[pairs_of_observer] = bytes(n)

@@ -9,7 +9,11 @@ The main loop has two steps:
    to the heap. It also checks and records what the node reports, such as "n3 has failed".
 
 In such a report, the reporting node is the *observer*, and the node that the report is about is the *subject*. A node's
-*boot id* counts its starts, and its *incarnation* grows whenever the node refutes a suspicion.
+*record* is what gossip says about that node. In the record, the *boot id* counts the node's starts, and the
+*incarnation* grows whenever the node refutes a suspicion.
+
+One thing that is measured is a *false death*: a node is declared failed although it is running. A long pause or a
+partition makes that unavoidable, so each of them *excuses* such declarations for a while.
 
 The rules of this file:
 
@@ -62,17 +66,17 @@ _BACKLOG = 256
 _OVER_STREAMS = frozenset({OpenSync, FetchMetadata, AskOverStream})
 """The effects that open a stream."""
 _HINDSIGHT = 30.0
-"""For this many seconds after a long pause or a partition, declaring a live node dead does not count as a mistake."""
+"""For this many seconds after a long pause or a partition, false deaths are still excused."""
 _MAX_STREAMS = 8
 """How many streams one node may have open at a time."""
 _TIMEOUT = 10.0
-"""The seconds after which an exchange is abandoned."""
+"""The seconds after which an exchange over a stream is abandoned."""
 _FIRST_PAUSE = 0.1
 _LONGEST_PAUSE = 2.0
 """The range of the backoff between two attempts to reach a seed, in seconds."""
 
 Take = Callable[[bytes, float], bytes | None]
-"""Handles a reply, given the time. It returns the next request, or None if the exchange is complete."""
+"""Handles a reply on a stream, given the time. It returns the next request, or None if the exchange is complete."""
 
 
 def id_of(name: str) -> str:
@@ -157,7 +161,9 @@ class World:
         self.config = config or NodeConfig()
         self.network = Network(random.Random(self.rng.random()), latency or Latency(), loss, duplication)
         self.hosts: dict[int, Host] = {}
+        """The latest life of each node that was ever started, by number."""
         self.log = state_log.StateLog(n_nodes, converged=converged)
+        """Every change of the state, such as alive or failed, in which an observer sees a subject."""
         self.notes: list[Note] = []
         self.updates: list[tuple[float, int, int, int]] = []
         """Each ``NodeUpdated`` as (time, observer, subject, metadata version)."""
@@ -169,6 +175,7 @@ class World:
         """If set, it is called with the number of a node and each event of that node. Tests use this."""
         self._zones = zones
         self._numbers = {id_of(self.name(i)): i for i in range(n_nodes)}
+        """The number of each node, by its id."""
         self._by_address: dict[str, Host] = {}
         self._starts = [0] * n_nodes
         """How often each node has started, which is its boot id."""
@@ -493,7 +500,7 @@ class World:
             return
         host.is_paused = False
         host.armed = math.inf
-        host.gaps.excuse(self.now)
+        host.gaps.excuse(self.now)  # Probes that the pause has delayed do not break an invariant.
         self.perform(host, host.machines.on_timer(self.now))
         self.perform(host, host.machines.stalled(self.now - host.stalled_at, self.now, handler))
         backlog = host.backlog
@@ -710,7 +717,7 @@ class Streams:
                     fetched(None)
             case AskOverStream(node_id=node_id, address=address):
                 # The node only wants a sign of life. So the request is empty, and any reply will do.
-                request = AskerExchange.show(swim, ()).start(world.now)
+                request = AskerExchange.show(swim, ()).start(world.now)  # This shows the peer no records.
 
                 def heard(_reply: bytes, now: float) -> None:
                     world.perform(host, [PeerHeard(node_id, at=now)])
@@ -720,7 +727,7 @@ class Streams:
     def _sync(self, host: Host, address: str) -> None:
         """Start an anti-entropy exchange with the node at an address."""
         swim = host.machines.swim
-        exchange = swim.exchange()
+        exchange = swim.exchange()  # The asking side of the protocol: it turns each reply into the next request.
         is_recognized = False
 
         def take(reply: bytes, now: float) -> bytes | None:
@@ -752,6 +759,7 @@ class Streams:
             return
         world = self._world
         swim = host.machines.swim
+        # `listing` reads all records of the seed. With the empty view, it shows the seed no records in return.
         listing = AskerExchange.listen(EmptyView(), max_records=host.machines.config.gossip.max_members)
         heard: list[ReceivedRecord] = []
 
@@ -786,7 +794,9 @@ class Streams:
         take: Take,
         fail: Callable[[], None] = _nothing,
     ) -> bool:
-        """Open a stream from ``host`` to ``address``, and send its first request. See ``_StreamExchange`` for the rest.
+        """Open a stream from ``host`` to ``address``, and send its first request.
+
+        ``key``, ``take`` and ``fail`` become the fields of ``_StreamExchange`` that have these names.
 
         Returns:
             False if no node has ever had the address, or the host may not open the stream. ``fail`` is not called then.
@@ -833,6 +843,7 @@ class Streams:
         exchange.host.streams.pop(exchange.key, None)
 
     def _give_up(self, exchange: _StreamExchange) -> None:
+        """End an exchange that has timed out or was refused, and tell its host, unless the exchange is already over."""
         if not exchange.is_over:
             self._end(exchange)
             if exchange.host.is_up:

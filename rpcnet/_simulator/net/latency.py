@@ -47,6 +47,7 @@ class Latency:
             raise ConfigError(
                 f"latency between {low!r} and {high!r}: must be numbers, 0 <= low <= high <= {MAX_LATENCY:g}"
             )
+        # The median is the middle of the range, and the spread is half of the range divided by the median.
         return cls((low + high) / 2, (high - low) / (high + low) if low < high else 0.0)
 
     def draw(self, rng: Random) -> float:

@@ -118,7 +118,7 @@ class SimulatedEnvironment:
     is_simulated: bool = True
     """Tells a node that it has no real processes or signals."""
     usual_engine: str = "aioquic"
-    """Always available, so that a seed gives the same run on every machine."""
+    """The default implementation of QUIC. This one is always available, so a seed gives the same run everywhere."""
 
     def __init__(self, network: MemoryNetwork, seed: int, names: dict[str, list[str]] | None = None) -> None:
         self.network = network
@@ -254,7 +254,10 @@ class SimulatedEnvironment:
     async def run_with_portal(
         self, function: Callable[[Portal], T], *, limiter: trio.CapacityLimiter | None = None
     ) -> T:
-        """Run a function in a simulated thread, from which it can call Trio, with a delay each time. A checkpoint."""
+        """Run a function in a simulated thread, and return its result. A checkpoint.
+
+        The function gets a *portal*, an object through which it can call into Trio. Each such call adds a seeded delay.
+        """
         return await run_in_turns(function, seconds=self.draw_thread_time, limiter=limiter)
 
     def draw_thread_time(self) -> float:

@@ -48,7 +48,7 @@ _HEADER_BYTES = 28  # IPv4 and UDP
 
 @attrs.define(eq=False)
 class Bottleneck:
-    """A line with a bandwidth and a drop-tail queue, which several links may share."""
+    """A line with a limited bandwidth, which several links may share. If its queue is full, new datagrams are lost."""
 
     bits_per_second: float
     queue: float
@@ -135,7 +135,7 @@ class Link:
 
 @attrs.define(eq=False)
 class LinkState(Generic[T]):
-    """The mutable state of a link. The counters are those of :class:`Link`."""
+    """The mutable state of a link. The counters are those of :class:`Link`, and ``T`` is the type of a datagram."""
 
     settings: LinkSettings
     fixed: float | None = None
@@ -243,6 +243,7 @@ class LinkTable(Generic[T]):
         """
         names = {host: name_of(host) for host in hosts}
         rank = {host: index for index, host in enumerate(names)}
+        # Show every link between two complete hosts, and every other link that exists already.
         complete = [host for host in names if is_complete(host)]
         shown = {(source, destination): None for source in complete for destination in complete}
         for source, destination in self._links:

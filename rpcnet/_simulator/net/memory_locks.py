@@ -11,8 +11,9 @@ The rules of this file:
   built-in lock types are replaced, through the C API because Python has no other way. Semaphores, conditions and queues
   are built on these locks, so they are covered too.
 * If no other simulated thread can hold the lock, the thread really waits.
-* An explicit ``acquire()`` may be waiting for a real thread instead, as in ``Future.result``. That thread needs real
-  time, so each try also blocks for a moment of real time. The tries of ``with lock:`` do not block.
+* An explicit ``acquire()`` may be waiting for an ordinary thread outside the simulation, as in ``Future.result``. That
+  thread needs real time to make progress, so each try of ``acquire()`` also blocks for a moment of real time. The tries
+  of ``with lock:`` do not block.
 """
 
 from __future__ import annotations
@@ -77,6 +78,7 @@ def _polling(real: Callable[..., bool], give_way: Callable[[float], bool], real_
 
 def _set_methods(builtin_type: type, methods: Mapping[str, Any]) -> None:
     """Replace methods of a built-in type, for which ``setattr`` raises TypeError."""
+    # Call the C function `PyObject_GenericGetDict(object, context)`.
     signature = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.py_object, ctypes.c_void_p)
     get_dict = signature(("PyObject_GenericGetDict", ctypes.pythonapi))
     get_dict(builtin_type, None).update(methods)  # This is the real dict behind the read-only `__dict__`.

@@ -14,11 +14,7 @@ The rules of this file:
   datagram. A host that is down does not answer.
 * Datagrams that are due at the same moment arrive in the order in which they were sent.
 * A link carries a limited number of datagrams at a time, and drops the rest.
-* A test can make a link *hold* its datagrams, up to a limit. When they are released, they are all sent at once and
-  arrive in order, after the latency of a single datagram, unless a partition has begun in the meantime.
-* A datagram that is too large for a link is dropped silently, as by a router whose ICMP messages are filtered, which is
-  the worst case in real networks. A link can also act as the first hop, whose limit the sender's kernel knows: then the
-  datagram is refused, like EMSGSIZE.
+* A test can make a link *hold* its datagrams, up to a limit: they wait at the link until the test releases them.
 """
 
 from __future__ import annotations
@@ -142,6 +138,7 @@ class MemoryNetwork:
         """Return an address on a new host, ``10.0.0.N:7946``."""
         while True:
             self._n_addresses += 1
+            # The addresses count up in base 250: 10.0.0.1 to 10.0.0.249, then 10.0.1.1, and so on.
             subnet, last_byte = divmod(self._n_addresses, 250)
             if subnet > 0:
                 last_byte += 1  # No address ends in 0.
@@ -249,6 +246,7 @@ class MemoryNetwork:
         """Send a datagram from a port. Return False if the link refuses it to the sender because it is too large."""
         source = port.address
         link = self._links.find(source[0], destination[0])
+        # With `refuses_larger`, the link acts as the first hop, whose limit the sender's kernel knows (EMSGSIZE).
         if len(data) > link.settings.mtu and link.settings.refuses_larger:
             self.note_refused(port, data, destination, "too large")
             return False
@@ -273,7 +271,7 @@ class MemoryNetwork:
         """Send a datagram or a refusal, subject to the settings of its link."""
         link = flight.link
         settings = link.settings
-        if link.is_plain:
+        if link.is_plain:  # This is the fast path, for a link without faults.
             self._transmit(flight, self._draw_latency(link))
             return
         if settings.is_blocked:
@@ -281,6 +279,7 @@ class MemoryNetwork:
         elif settings.loss and self._rng.random() < settings.loss:
             self._lose(flight, "chance")
         elif flight.data is not None and len(flight.data) > settings.mtu:
+            # Drop it silently, as a router does whose ICMP messages are filtered. That is the worst real case.
             self._lose(flight, "too large")
         elif not settings.is_held:
             self._transmit_with_faults(flight, settings)
@@ -304,7 +303,10 @@ class MemoryNetwork:
             self._transmit(flight, self._draw_latency(link))
 
     def _release_held(self, link: LinkState[_Flight]) -> None:
-        """Transmit the datagrams that a link has held back. They all get the same latency, so they keep their order."""
+        """Transmit all datagrams that a link has held back, unless a partition has begun in the meantime.
+
+        They all get the same latency, so they keep their order.
+        """
         waiting = link.waiting
         link.waiting = deque()
         seconds = self._draw_latency(link)
@@ -342,6 +344,7 @@ class MemoryNetwork:
             self._observe("lost", flight, reason)
 
     def _block(self, flight: _Flight) -> None:
+        """Count a datagram as lost to a partition. Refusals are not counted."""
         if flight.data is not None:
             self._blocked += 1
             flight.link.blocked += 1

@@ -21,7 +21,7 @@ The file has three parts:
 
 The rules of this file:
 
-* Because the event loop stands still during a turn, the thread may use the Trio run, for example to read
+* Because the event loop stands still during a turn, the thread may safely read Trio's state, for example with
   ``trio.current_time()``.
 * A turn ends when the thread calls ``time.sleep``, waits for a lock (``memory_locks.py``), or needs Trio, for example
   to make a call. The seeded delay comes before the first turn, and after each use of Trio.
@@ -79,6 +79,8 @@ class SimulatedThreads:
     def installed(self) -> Iterator[None]:
         """Inside the block, let sleeps, locks and ``trio.from_thread`` end the turn of a simulated thread."""
         with (
+            # `replaced` calls its last argument if `current_turn()` finds that the caller is a simulated thread, and
+            # passes that thread's `_Turns` first. All other callers get the real function.
             self._patches,
             replaced(time, "sleep", current_turn, lambda turn, seconds: turn.sleep(seconds)),
             replaced(trio.from_thread, "run", current_turn, _run_from_thread),
@@ -115,7 +117,8 @@ class SimulatedThreads:
         returns True. False means that giving way cannot help, so that the caller should really wait.
         """
         if (turn := current_turn()) is not None:
-            # The caller is a simulated thread. Sleeping only helps if another thread or a loop may release the lock.
+            # The caller is a simulated thread. Sleeping only helps if the lock may be released by another simulated
+            # thread, or by an asyncio loop to which the caller has given work.
             if not any(turns is not turn or turns.waits_for_loop for turns in self.unfinished):
                 return False
             turn.sleep(seconds)
@@ -129,6 +132,7 @@ class SimulatedThreads:
 
 
 threads_of_run: trio.lowlevel.RunVar[SimulatedThreads | None] = trio.lowlevel.RunVar("rpcnet simulated threads", None)
+"""The ``SimulatedThreads`` of the current Trio run; None outside ``rpcnet.testing.run``."""
 
 
 def let_thread_wait() -> None:
@@ -164,7 +168,8 @@ def no_threads(seconds: Callable[[], float | None], takes_turns: Callable[[], bo
 
     After a delay, the function runs in one of two ways:
 
-    * It gets a simulated thread in a program from ``SimulatedCluster.spawn``, and with ``run(strict=True)``.
+    * With ``run(strict=True)``, and in a program that ``SimulatedCluster.spawn`` has started, it gets a simulated
+      thread.
     * Otherwise it runs *inline*, directly on the event loop, because tests written for earlier releases expect that.
       ``trio.from_thread.run`` raises RuntimeError in such a function.
 
@@ -175,6 +180,7 @@ def no_threads(seconds: Callable[[], float | None], takes_turns: Callable[[], bo
     """
 
     def start(function: Callable[[], T], deliver: Callable[[Outcome[T]], object], name: str | None = None) -> None:
+        """Replace ``start_thread_soon``, with which Trio runs a function and passes its outcome to ``deliver``."""
         delay = seconds()
         nursery = trio.lowlevel.current_task().parent_nursery
         if delay is None or nursery is None:
@@ -235,7 +241,7 @@ async def run_in_turns(
     """
     await trio.lowlevel.checkpoint_if_cancelled()
     limiter = limiter or trio.to_thread.current_default_thread_limiter()
-    borrower = object()
+    borrower = object()  # This object holds the limiter's token, instead of the calling task.
     context = contextvars.copy_context()
     await limiter.acquire_on_behalf_of(borrower)
     try:

@@ -13,10 +13,11 @@ The rules of this file:
 * Records are plain tuples, because there are many and most traces are never read.
 * Each queue keeps only its latest records, up to the same limit. So a flood of datagrams never displaces events. Where
   older records are missing, the trace has an entry of the kind ``"gap"``.
-* Details are always in the complete trace, which is saved after a failure. The trace that the test sees only has the
-  details of *strict* processes, whose clocks and randomness are simulated. The others are *hidden*, because their
-  values may differ between two runs with one seed.
-* When two recordings are compared, discarded records still count, through a hash. The log and hidden calls do not.
+* Calls and log messages may contain times and random values. These are only reproducible in a *strict* process, whose
+  clocks and randomness are simulated. So the details of all other processes are *hidden* from the trace that the test
+  sees. They are still in the complete trace, which is saved after a failure.
+* A check of determinism compares the recordings of two runs. Discarded records still count there, through a hash. The
+  log and the hidden calls are not compared.
 * Of the content of a datagram, only its size and its purpose are kept. The rest is encrypted with random keys.
 * Addresses are converted to node names only when the trace is created, because a datagram may be recorded before its
   node is known.
@@ -38,6 +39,7 @@ from .trace import EntryKind, Message, Trace, TraceEntry
 MAX_ENTRIES = 100_000
 """The default limit on events and faults in a trace, and on messages."""
 _MAX_SCHEDULES = 6
+"""How many faults of fault schedules are kept for the report of a failure."""
 _DETAILS = "calls and lines of the log"
 """The name of the details in the text of a gap."""
 
@@ -69,6 +71,7 @@ def _purpose(first_byte: int) -> str:
 
 
 _PURPOSES = tuple(map(_purpose, range(256)))
+"""The purpose of a datagram, indexed by its first byte."""
 
 
 class Recorder:
@@ -106,7 +109,9 @@ class Recorder:
         self._fingerprint = 0
         """A hash of all discarded notes and messages."""
         self._nodes: dict[str, None] = {}
+        """The names of all nodes so far, as an ordered set."""
         self._names: dict[Address, str] = {}
+        """The name of the node at each address."""
         self._cached_trace: Trace | None = None
         self._cached_count = 0
         """The latest sequence number in the cached trace."""
@@ -163,6 +168,7 @@ class Recorder:
         self._widen_gap(queue_name, oldest)
 
     def _widen_gap(self, queue_name: str, discarded: _NoteRecord | _MessageRecord) -> None:
+        """Add a discarded record to the gap of its queue. Every record begins with its sequence number and its time."""
         gap = self._gaps.get(queue_name)
         n_discarded = 1 if gap is None else gap.n_discarded + 1
         self._gaps[queue_name] = _Gap(sequence=discarded[0], at=discarded[1], n_discarded=n_discarded)

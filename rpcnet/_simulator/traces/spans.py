@@ -102,7 +102,7 @@ def cuts(faults: Iterable[TraceEntry], nodes: list[str]) -> Iterator[tuple[float
         # Yield the period that ends with this fault, and then apply the fault.
         if fault.at > since:
             for node in nodes:
-                unreachable = [other for other in nodes if other != node and (node, other) in blocked]
+                unreachable = [peer for peer in nodes if peer != node and (node, peer) in blocked]
                 if unreachable:
                     yield since, fault.at, node, unreachable
         since = fault.at

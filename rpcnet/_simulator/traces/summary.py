@@ -31,6 +31,7 @@ _WORD = re.compile(r"\w+(?:[-/]\w+)*")
 _NOISE = re.compile(r" boot=\d+ inc=\d+ \w+")
 """The part of a membership event that the summary leaves out."""
 _TELLING_EVENTS = ("NodeFailed", "NodeLeft", "NodeReplaced", "NodeRecovered", "PartitionDetected")
+"""The membership events that are worth a line in the summary."""
 
 
 def summary(trace: Iterable[TraceEntry], message: str) -> list[str]:
@@ -125,20 +126,22 @@ def _races(entries: Sequence[TraceEntry], calls: Iterable[list[int]], message: s
     # Go through the handlers in the order in which they started. `newest` has the steps of the most recently sent call
     # that was served so far, by identifier and then by method.
     newest: dict[str, dict[str, list[int]]] = {identifier: {} for identifier in identifiers}
-    races = []
+    races = []  # Pairs of a sort key and a group.
     # Indices follow the order of time, so `steps[0]`, the entry "calls", says when a call was sent.
     for index, steps in sorted(handler_starts):
         method, _, arguments = entries[index].what.partition("(")
+        # The keys are the identifiers of the message among the arguments of this call.
         words = _WORD.findall(arguments)
         keys = [word for word in words if word in identifiers and not word.isdigit()]
         if not keys and words and words[0] in identifiers:
             keys = words[:1]  # Numbers often agree by chance, so a number only counts as the first argument.
+        # The call was overtaken if a call with the same key was sent later, but has been served already.
         for key in keys:
             sent_later = [other_steps for other_steps in newest[key].values() if other_steps[0] > steps[0]]
             if sent_later:
                 n_shared = len(identifiers.intersection(words))
                 races.append((-n_shared, [*steps, *chain(*sent_later[:2])]))  # The minus sorts the best race first.
-            newest[key][method] = max(steps, newest[key].get(method, steps))
+            newest[key][method] = max(steps, newest[key].get(method, steps))  # Keep the call that was sent last.
     return [group for _, group in sorted(races)]
 
 

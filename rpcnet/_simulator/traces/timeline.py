@@ -39,7 +39,11 @@ class Selection:
     end: float = math.inf
     """The last virtual second to include."""
     kinds: frozenset[str] = frozenset()
-    """Only the entries whose kind, first word or ``Message.sort`` is among these lower-case names; empty for all."""
+    """Lower-case names, of which an entry must match one; empty for all entries.
+
+    A name may be the entry's kind (``fault``), its first word (``lost``), or the purpose of its datagram
+    (``handshake``).
+    """
     has_messages: bool = True
     """Whether datagrams are included if no kinds are named."""
 
@@ -146,7 +150,7 @@ class Timeline:
             self.messages += 1
         if entry.what in LOST_WORDS:
             self._lost.append(entry)
-        elif entry.cause % self.kept_share == 0:
+        elif entry.cause % self.kept_share == 0:  # Keep only the messages whose number is a multiple of `kept_share`.
             self._carried.append(entry)
             if len(self._carried) > self._max:
                 self.kept_share *= 2

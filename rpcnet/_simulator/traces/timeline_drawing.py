@@ -57,6 +57,7 @@ _STUB = 0.4
 """The length of the line for a lost message, relative to the height of a row."""
 _NO_NODES = ("network", "cluster", "trace")
 """Subjects of trace entries that are not nodes."""
+# The colours of what arrives or succeeds, of what is lost or fails, and of lifelines.
 _ARRIVES = "#4a78a8"
 _LOST = "#c8402f"
 _QUIET = "#9aa3ad"
@@ -72,13 +73,14 @@ _CHANGES = {
     **dict.fromkeys(("is paused", "stands still"), "paused"),  # Older files say "stands still" and "goes on".
     **dict.fromkeys(("starts", "resumes", "goes on"), "running"),
 }
-"""The state that follows a fault, by its first words."""
+"""The state of a node after a fault, by the first words of the fault's entry."""
 _BARS: dict[str, dict[str, Any]] = {
     "result": {"fill": _ARRIVES},
     "error": {"fill": _LOST, "stroke": INK, "stroke_width": 0.6},
     "unfinished": {"fill": "white", "stroke": _LOST},
 }
 """The look of an attempt or a handler, by its outcome."""
+# The colours of the bands behind a node that is down or paused, and behind a node that is cut off.
 _DOWN = "#e4e6e9"
 _CUT = "#fbe9c6"
 _LETTER_WIDTH = 5.8
@@ -92,7 +94,7 @@ _MARKS: dict[str, dict[str, Any]] = {
     "NodeLeft": {"d": "M-4.5 -4.5h9v9h-9z", "fill": "#5b7db1", "stroke": INK},
     "other events": {"d": "M0 -3L3 0L0 3L-3 0z", "fill": "#8d96a0"},
 }
-"""The marks of events, by their class."""
+"""The marks of events, by their class, as attributes of an SVG path."""
 
 
 @attrs.frozen
@@ -117,16 +119,19 @@ def draw_timeline(timeline: Timeline, *, nodes: Sequence[str] = (), title: str =
         nodes: the nodes with a row, in order; rows for other nodes follow below.
         title: the title of the picture.
     """
+    # Choose the nodes that get a row, and lay out the rows.
     flights = timeline.flights()
     all_nodes = _all_nodes(nodes, timeline, flights)
     chosen = _chosen(all_nodes, timeline.notes)
     spans = [span for span in call_spans(timeline.notes) if span.entries[0].node in chosen]
     picture = _lay_out(timeline, chosen, has_calls=bool(spans))
 
+    # Choose the messages to draw, and group the faults by their time.
     drawn = [flight for flight in flights if {flight.message.source, flight.message.destination} & picture.rows.keys()]
     arrows, strides = _bundled(drawn, picture.scale)
     faults = _grouped((note for note in timeline.notes if note.kind == "fault"), lambda note: note.at)
 
+    # The subtitle says what was left out.
     about = f"{len(chosen)} nodes" if chosen == all_nodes else f"the busiest {len(chosen)} of {len(all_nodes)} nodes"
     if len(spans) > _MAX_ARROWS:
         about += f"; {_MAX_ARROWS} of {len(spans)} attempts and handlers, the unusual ones first"
@@ -208,6 +213,7 @@ def _bundled(flights: Iterable[Flight], scale: Scale) -> tuple[list[list[Flight]
     """
 
     def arrow_of(flight: Flight) -> Hashable:
+        """Return a key that is equal for messages whose arrows would coincide."""
         columns = [None if at is None else scale(at) // _COLUMN for at in (flight.sent, flight.ended)]
         return (*columns, flight.message.source, flight.message.destination, flight.fate)
 
@@ -298,7 +304,7 @@ def _draw_calls(spans: Sequence[CallSpan], picture: _Picture) -> Iterator[str]:
         first = span.entries[0]
         is_unusual = span.is_repeated or (span.outcome != "result" and span.end < math.inf)
         x = scale(first.at)
-        y = picture.rows[first.node] + (7 if span.is_handler else -12)
+        y = picture.rows[first.node] + (7 if span.is_handler else -12)  # Below or above the lifeline.
         if span.caller is not None and span.caller.node in picture.rows:
             origin = scale(span.caller.at), picture.rows[span.caller.node] - 7
             yield line(origin, (x, y), stroke=_ARRIVES, stroke_opacity=0.9 if is_unusual else 0.2)
