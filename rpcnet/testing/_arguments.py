@@ -6,7 +6,8 @@ message begins.
 The rules of this file:
 
 * An invalid argument raises a ConfigError that names the argument, its value and the rule.
-* A set of hosts is sorted. Its own order depends on memory addresses, and would make two runs with one seed differ.
+* If a test passes hosts as a ``set``, they are sorted. The order of a set depends on memory addresses, and would make
+  two runs with one seed differ.
 * An iterable is read only once, so it may be an iterator.
 """
 

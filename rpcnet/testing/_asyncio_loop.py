@@ -119,7 +119,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         return self._clock.current_time()
 
     def is_running(self) -> bool:
-        return self in self._process.loops
+        return self in self._process.loops  # The loop counts as running from `open_loop` until `unwind`.
 
     def call_soon(self, callback: Any, *args: Any, context: Context | None = None) -> asyncio.Handle:  # type: ignore[override]
         handle = asyncio.Handle(callback, args, self, context)
@@ -134,13 +134,16 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         return timer
 
     def call_soon_threadsafe(self, callback: Any, *args: Any, context: Context | None = None) -> asyncio.Handle:  # type: ignore[override]
-        let_thread_wait()  # The calling thread may now block until the callback has run.
+        # The caller may be a simulated thread, which may now block until the callback has run. Tell the simulation, so
+        # that it lets this loop run during that wait.
+        let_thread_wait()
         handle = asyncio.Handle(callback, args, self, context)
         self._soon.append(handle)
         self._token.run_sync_soon(self._idle.unpark_all)
         return handle
 
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
+        """Create a task with a reproducible hash, unless the user has set a task factory, and keep a reference."""
         if self.get_task_factory() is None and not self.is_closed():
             task: asyncio.Task[Any] = _Task(next(self._numbers), coro, loop=self, **options)
         else:
@@ -202,6 +205,8 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             task.forget()
 
         future = self.create_future()
+        # A `BridgedTask` runs a Trio function for asyncio code, here without a deadline. When it has ended, it has an
+        # `outcome` and perhaps a `failure`, and calls `on_done`.
         task = BridgedTask(lambda _: function(*args), math.inf)
         task.on_done = deliver
         future.add_done_callback(lambda _: task.cancel())
@@ -211,6 +216,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
     run_trio_task = trio_as_future
 
     async def run_aio_coroutine(self, coroutine: Awaitable[Any]) -> Any:
+        """Run an asyncio coroutine in this loop, and wait for its result in Trio."""
         return await run_in_host(self.bridge, lambda: coroutine)
 
     run_aio_future = run_aio_coroutine
@@ -341,6 +347,7 @@ class _Bridge(AsyncioBridge):
         self._nursery = nursery
 
     def make_current(self) -> None:
+        """Make this bridge the one that the running code finds, also through the library trio-asyncio."""
         super().make_current()
         # trio-asyncio replaces `asyncio.get_running_loop` with a function that reads its own variable.
         if (trio_asyncio := sys.modules.get("trio_asyncio")) is not None:
@@ -364,6 +371,7 @@ class _Bridge(AsyncioBridge):
         await run_in_host(self, main)
 
     def _spawn(self, guest_task: BridgedTask[Any], name: str) -> None:
+        """Start the Trio task for a Trio function that asyncio code has called."""
         self._nursery.start_soon(guest_task.run_or_cancel, name=name)
 
 
@@ -407,6 +415,7 @@ async def open_loop(process: Process, report: Report, cleanup_timeout: float) ->
                     running.start_soon(loop.run, outer, name="asyncio loop")
                     task_status.started(loop.bridge)
                     try:
+                        # When the caller's block has ended, end the asyncio tasks in the way that `asyncio.run` does.
                         await block_ended.wait()
                         with trio.move_on_after(cleanup_timeout):
                             await run_in_host(loop.bridge, loop.end_tasks)

@@ -87,6 +87,7 @@ async def call_and_cancel(function: Callable[[], Awaitable[object]], *, within: 
 
     async with trio.open_nursery() as nursery:
         scope, task = await nursery.start(call)
+        # Let the function reach a wait, cancel it, and give it `within` seconds to end.
         for _ in range(_TURNS):
             await trio.lowlevel.checkpoint()
         scope.cancel(reason="a conformance check cancels it")
@@ -104,7 +105,11 @@ async def call_and_cancel(function: Callable[[], Awaitable[object]], *, within: 
 async def must_end(
     where: str, function: Callable[[], Awaitable[object]], within: float, *, at_once: bool = True
 ) -> None:
-    """Require that a function raises ``trio.Cancelled`` when it is cancelled; see :func:`call_and_cancel`."""
+    """Require that a function raises ``trio.Cancelled`` when it is cancelled; see :func:`call_and_cancel`.
+
+    ``where`` names the call in error messages. ``require(condition, where, observation, rule)`` raises the
+    AssertionError for a broken rule.
+    """
     cancellation = await call_and_cancel(function, within=within, at_once=at_once)
     where = f"{where}, cancelled"
     require(not cancellation.is_late, where, f"did not end within {within:g} s", "cancelling ends it")

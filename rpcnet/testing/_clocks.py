@@ -74,8 +74,11 @@ class NodeClocks:
         clock: Any = trio.lowlevel.current_clock()
         self._true: Callable[[], float] = clock.current_time
         self._read: Any = partial(self._true)
-        """Replaces ``current_time`` of Trio's clock. Nodes keep references to that method, so it cannot be replaced
-        again at the first drift. But a ``partial`` can be redirected in place, which ``_update_deadlines`` does.
+        """Replaces the method ``current_time`` of Trio's clock. It returns true time until the first clock drifts, and
+        local time from then on.
+
+        The method cannot simply be replaced at the first drift, because nodes keep references to it. But the function
+        inside a ``partial`` can be changed in place, which ``_update_deadlines`` does.
         """
         clock.current_time = self._read
         self._clocks: dict[Task, NodeClock] = {}
@@ -109,7 +112,8 @@ class NodeClocks:
         """Convert all deadlines again after a clock has changed. The first call also switches to local times."""
         if self._deadlines is None:
             self._deadlines = ConvertedDeadlines(self._true_deadline)
-            self._read.__setstate__((self._current_time, (), None, None))  # Redirect the `partial`; see `__init__`.
+            # Make the `partial` call `_current_time`. Its state is (function, arguments, keywords, attributes).
+            self._read.__setstate__((self._current_time, (), None, None))
         self._deadlines.map_again()
 
     def _current_time(self) -> float:

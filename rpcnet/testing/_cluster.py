@@ -13,9 +13,13 @@ The rules for nodes:
 * A host outlives its node: name, address, disk, clock and lag are kept when the node restarts.
 * A host has its address before its node starts, so that faults can hit the node while it joins. If a node fails to
   start, its host is treated like a host whose node has ended.
-* A new node uses running nodes as its seeds. If no node is running yet, it uses the nodes that began to start before
-  it. So if several nodes start concurrently, the first one founds the cluster.
+* A node joins the cluster through other nodes, its *seeds*. A new node uses running nodes as its seeds. If no node is
+  running yet, it uses the nodes that began to start before it. So if several nodes start concurrently, the first one
+  founds the cluster.
 * After the run, operations raise RuntimeError. The recorded state can still be read.
+
+A *member* is a running host that has a node in the cluster. For a handle ``node``, ``node.node`` is its ``Node``, and
+``node.environment.process`` is its current ``Process`` (``_nodes.py``).
 
 The second half of the file applies a ``FaultSchedule``: a list of faults, each with its time. ``_Player`` begins and
 ends each fault, and ``ActiveFaults`` combines the faults that overlap. Each of the two classes states its rules.
@@ -83,7 +87,9 @@ __all__ = ["SimulatedCluster", "SimulatedNode"]
 
 T = TypeVar("T")
 _MAX_START = 10_000
+"""How many nodes one call of ``start`` may start."""
 _MAX_WAIT = 1e9
+"""The longest timeout of ``converged``, in seconds."""
 _HOST_NAME = re.compile(r"[A-Za-z][\w.-]{0,62}")
 _MAX_SEEDS = 3
 _JITTER = 0.2
@@ -223,11 +229,11 @@ class SimulatedCluster(Processes, NetworkFaults):
             raise ConfigError(f"spawn: name = {name!r}: another host has this name")
         checked("spawn: asyncio", asyncio, bool)
 
-        self._make_virtual()
+        self._make_virtual()  # Programs get the time and the randomness of the standard library from the simulation.
         address = self._network.next_host()
         self._network.set_name(name, [address[0]])
         environment = ProgramEnvironment(self._environment, name, address, partial(self._on_bind, name))
-        node = cast("Node", NodeToCome())
+        node = cast("Node", NodeToCome())  # This placeholder stays until the program opens a node.
         main = partial(program, *args)
         return await self._add(
             SimulatedNode(name, format_address(address), node, environment, program=main, is_asyncio=asyncio)
@@ -294,6 +300,7 @@ class SimulatedCluster(Processes, NetworkFaults):
         self._note_fault(node.name, "starts again with an empty disk" if wipe else "starts again")
         if wipe:
             node.disk.files.clear()
+        # Reset the handle for the new process.
         node.node = next_node
         node.task = None
         node.scope = trio.CancelScope()
@@ -343,7 +350,7 @@ class SimulatedCluster(Processes, NetworkFaults):
             raise trio.BrokenResourceError(f"{node.name} does not run")
         job = Job(function, args)
         node.tasks.start_soon(job.run, node.environment, name=f"{node.name}: {function!r}")
-        jobs = node.environment.process.jobs
+        jobs = node.environment.process.jobs  # The end of the process sets these events, which ends the wait below.
         jobs[job.over] = None
         try:
             return await job.result(node.name)
@@ -364,7 +371,7 @@ class SimulatedCluster(Processes, NetworkFaults):
             JoinError: a restarting node reached no seed, although all faults were over.
         """
         self._check_goes_on()
-        self._recorder.schedules.extend(getattr(schedule, "faults", ()))
+        self._recorder.schedules.extend(getattr(schedule, "faults", ()))  # The report of a failure shows these faults.
         self._n_schedules += 1
         try:
             await play(self, self._active_faults, schedule)
@@ -377,8 +384,11 @@ class SimulatedCluster(Processes, NetworkFaults):
         """Wait until every running node sees exactly the running nodes as alive. A checkpoint.
 
         A program takes part with its first node, among the nodes with the same cluster name. A program that has opened
-        no port yet might still open a node, so this waits for it, but only in one call. With ``StaticQuorum`` or
-        ``LeaseQuorum``, nodes then get up to two seconds for the answers that make them writable.
+        no port yet might still open a node, so this waits for that program. If it opens no port in time, it counts as
+        no member, and later calls do not wait for it again.
+
+        With ``StaticQuorum`` or ``LeaseQuorum``, nodes then get up to two seconds for the answers that make them
+        writable.
 
         Raises:
             AssertionError: the nodes do not agree within that many virtual seconds; the message shows each differing
@@ -424,6 +434,7 @@ class SimulatedCluster(Processes, NetworkFaults):
         joining = []
         for node in self.running:
             process = node.environment.process
+            # `member` is the first node once it has joined. `owes_node` says that the previous process had a node.
             if node.program and process.member is None and (process.nodes or process.owes_node):
                 joining.append(node)
         return joining
@@ -446,7 +457,8 @@ class SimulatedCluster(Processes, NetworkFaults):
     def _expected(self) -> dict[SimulatedNode, dict[str, str]]:
         """Return for each member the nodes that it should see as alive, as a mapping from id to name."""
         members = [node for node in self.running if node.program is None or node.environment.process.member]
-        # Programs may form several clusters. All members of one cluster share one dict, which the loop fills.
+        # Programs may form several clusters, which differ in the cluster name of their security settings. All members
+        # of one cluster share one dict of expected nodes, which the loop fills.
         has_programs = any(node.program for node in members)
         clusters: dict[str, dict[str, str]] = {}
         expected = {}
@@ -534,7 +546,10 @@ class ActiveFaults:
         """The links that :meth:`cut` will cut (under True) and repair (under False): destinations by source."""
 
     def begin(self, fault: Pause | BusyLoop | Lag | ClockDrift, node: SimulatedNode) -> End:
-        """Begin a fault of a node, and return the function that ends it."""
+        """Begin a fault of a node, and return the function that ends it.
+
+        Each case gives ``_begin`` a key for the setting, a function that reads it, and a function that writes it.
+        """
         cluster = self._cluster
         match fault:
             case Pause() | BusyLoop():
@@ -722,7 +737,7 @@ class _Player:
                 at, _, _, _, step = heapq.heappop(self._steps)
                 await trio.sleep_until(self._begun + at)
                 await step()
-                self._active.cut()
+                self._active.cut()  # Apply the cuts and repairs of links that the step has collected.
             await trio.sleep_until(self._begun + self._schedule.end)
         finally:
             for index in list(self._lasting):
@@ -732,7 +747,7 @@ class _Player:
     def _plan(self, at: float, index: int, step: Step, *, is_end: bool = False) -> None:
         """Schedule a step of a fault."""
         self._n_steps += 1
-        heapq.heappush(self._steps, (at, not is_end, index, self._n_steps, step))
+        heapq.heappush(self._steps, (at, not is_end, index, self._n_steps, step))  # False sorts first, so ends do.
 
     def _plan_end(self, index: int, at: float, ends: list[End]) -> None:
         """Schedule the end of a fault that has just begun."""
@@ -740,6 +755,7 @@ class _Player:
         self._plan(at, index, partial(self._end, index), is_end=True)
 
     async def _end(self, index: int) -> None:
+        """End a fault. This is async only because every step is."""
         self._end_now(index)
 
     def _end_now(self, index: int) -> None:
@@ -801,7 +817,10 @@ class _Player:
     async def _change_node(
         self, node: SimulatedNode, fault: HostGone | ProcessKilled | Leave | Bounce | UpdateTags
     ) -> None:
-        """Apply a fault that happens to a node at one moment. Waits get tasks, so that they delay no other step."""
+        """Apply a fault that happens to a node at one moment.
+
+        Anything that has to wait, such as a graceful stop, runs in a task of its own, so that it delays no other step.
+        """
         if isinstance(fault, HostGone):
             self._gone[node] = None
         if self._is_down(node, fault):
@@ -863,6 +882,7 @@ class _Player:
                 return
 
     async def _start(self, node: SimulatedNode, *, wipe: bool) -> None:
+        """Make one attempt to restart a node."""
         async with self._founding:
             if not self._cluster.running:
                 # This node founds the cluster again. Other restarts wait for the lock, and then use it as their seed.

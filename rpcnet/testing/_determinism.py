@@ -25,6 +25,7 @@ _SHOWN_COMMON = 5
 """How many entries before the first difference are shown."""
 _SHOWN_PARTED = 3
 """How many entries of each trace are shown from the first difference on."""
+# The last line of the error message.
 _CAUSES = (
     "what comes from elsewhere than from the seed makes runs differ: clocks and generators other than the simulation's "
     "(time, random, uuid, os.urandom), threads, ids of objects, and what one run leaves behind for the next"
@@ -91,7 +92,10 @@ class FinishedRun:
 
 
 def compare(first: FinishedRun, second: FinishedRun) -> NotDeterministic | None:
-    """Return the error that describes how two runs differ; None if they are equal."""
+    """Return the error that describes how two runs differ; None if they are equal.
+
+    If the scenario ran only once, ``second`` is ``first``.
+    """
     error_names = [type(run.error).__name__ if run.error is not None else "nothing" for run in (first, second)]
     has_same_end = type(first.error) is type(second.error)
     if has_same_end and (first is second or first.recorder.is_like(second.recorder)):

@@ -1,7 +1,10 @@
 """The methods of ``SimulatedCluster`` that disturb a host: pauses, lag, wrong clocks and failing disks.
 
-A simulated host runs one process at a time, and a restart of its node replaces that process. ``_pausing.py`` implements
-pauses and lag, and ``_clocks.py`` implements clock drift.
+A simulated host runs one *process* at a time: the tree of Trio tasks of one node. A restart of the node replaces that
+process. ``node.task`` is the root of the tree.
+
+To pause a process, the scheduler's queue *freezes* its tasks, which means that it holds them back until they are
+*thawed*. *Lag* is a series of short pauses. ``_pausing.py`` implements both, and ``_clocks.py`` implements clock drift.
 
 The rules of this file:
 
@@ -67,7 +70,10 @@ class HostFaults(ClusterState):
         self._thaw(node)
 
     def _thaw(self, node: SimulatedNode, reason: str | None = "") -> None:
-        """Remove one reason for which a node's tasks are held back; by default the reason that ``pause`` has set."""
+        """Remove one reason for which a node's tasks are frozen. The empty default is the reason that ``pause`` sets.
+
+        A node can be paused and lagging at the same time. Its tasks only run when no reason is left.
+        """
         if node.task is not None:
             self._queue.thaw(node.task, reason)
 
@@ -147,6 +153,7 @@ class HostFaults(ClusterState):
             self._clocks.set_rate(node.clock, 1.0 + drift)
 
     def _local_time(self, node: SimulatedNode) -> float:
+        """Return the time that the clock of a node's host shows now."""
         return node.clock.local(self._clocks.true_time())
 
     # --- disks

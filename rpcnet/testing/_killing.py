@@ -1,9 +1,11 @@
 """Makes the tasks of simulated processes end immediately when the scenario is over, even in shielded cancel scopes.
 
-A killed process is only frozen, so its tasks still exist. But ``trio.run`` returns only when all tasks have ended. So
-after the scenario, the tasks of all processes are cancelled. Cleanup code often waits in a shielded scope, for example
-to say goodbye to its peers, and a dead process must not do that. To *open* a shield means to set ``scope.shield`` to
-False, so that the cancellation gets through.
+A simulated *process* is the tree of Trio tasks that runs one node, and the *scenario* is the test's async function.
+When a test kills a process, its tasks are only no longer scheduled, so they still exist. But ``trio.run`` returns only
+when all tasks have ended. So after the scenario, the tasks of all processes are cancelled.
+
+Cleanup code often waits in a shielded scope, for example to say goodbye to its peers, and a dead process must not do
+that. To *open* a shield means to set ``scope.shield`` to False, so that the cancellation gets through.
 
 The rules of this file:
 
@@ -58,7 +60,11 @@ class ShieldOpener(trio.abc.Instrument):
             remove_shields(task, task.parent_nursery)
 
     def after_io_wait(self, timeout: float) -> None:
-        """Resume the cancelled tasks that wait for asyncio."""
+        """Resume the cancelled tasks that wait for an asyncio task. Trio calls this in each iteration of its loop.
+
+        Such a task would normally wait until the asyncio task has ended, even after a cancellation. It is recognized by
+        the ``AsyncioWait`` in its ``custom_sleep_data``.
+        """
         for root in self._roots:
             for task in _tree(root):
                 if isinstance(task.custom_sleep_data, AsyncioWait):

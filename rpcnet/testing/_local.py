@@ -39,6 +39,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 S = TypeVar("S")
 Services: TypeAlias = Callable[[str], Iterable[object]]
+"""Returns the service objects of a node, given the node's name."""
 _START_TIMEOUT = 60.0
 
 
@@ -54,6 +55,7 @@ class _Nodes:
         self.options = options
         self.nodes: list[rpcnet.Node] = []
         self.addresses: list[str] = []
+        # For each node, an event that tells it to stop, and an event that says that it has stopped.
         self._stopping = [trio.Event() for _ in range(count)]
         self._stopped = [trio.Event() for _ in range(count)]
 
@@ -139,6 +141,7 @@ def open_local_cluster(
 
     # The test runs in asyncio, but the nodes need Trio. So `BridgedBlock` enters `opened` in a Trio guest run on the
     # test's loop, and the test gets *views*: proxies of the nodes and the client, whose methods asyncio can await.
+    # `views.shown` converts the `LocalCluster` that the block yields.
     return managers.BridgedBlock(lambda: opened(lambda node: views.View(node, guest.bridge_here())), None, views.shown)
 
 
@@ -211,7 +214,7 @@ def _in_thread(nodes: _Nodes) -> Iterator[trio.lowlevel.TrioToken]:
 
     def run() -> None:
         try:
-            ended.set_result(run_serving(serve, nodes.services))
+            ended.set_result(run_serving(serve, nodes.services))  # Like `trio.run`, plus asyncio if a service needs it.
         except BaseException as error:  # noqa: BLE001 - raised in the thread of the test
             if started.done():
                 ended.set_exception(error)

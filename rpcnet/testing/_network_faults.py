@@ -8,7 +8,8 @@ The rules of this file:
 * An argument of the type ``Hosts`` is a ``SimulatedNode``, the address of another host such as a server, a collection
   of these, or None. None means every host, including future ones.
 * A method changes only the direction from source to destination, unless its name or ``both_ways`` says otherwise.
-* Traffic from a host to itself is unaffected, even if the host is on both sides. Only None includes such traffic.
+* Traffic from a host to itself is unaffected, even if the host is on both sides. The exception is a change with None as
+  its source or destination, which applies to such traffic too.
 * A change applies to the datagrams that are sent from now on. The faults of a link combine in this order: a partition
   drops everything; a datagram that passes may be dropped by chance or for its size; the rest are held or delayed.
 * An invalid argument raises a ConfigError before anything is changed or recorded in the trace.

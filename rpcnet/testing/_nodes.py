@@ -154,9 +154,9 @@ class Process:
     is_unwound: trio.Event = attrs.field(factory=trio.Event)
     """Set when all tasks of the process have ended."""
     may_open_node: bool = True
-    """Whether a program has opened no port yet, so that it may still turn out to be a member."""
+    """Whether a program has opened no port yet. It may still open a node then, so ``converged`` waits for it."""
     owes_node: bool = False
-    """Whether the previous process of the host had a node, and this process has not had a node yet."""
+    """Whether ``converged`` must wait for a node of this process, because the previous process of the host had one."""
     nodes: dict[Node, bool] = attrs.field(factory=dict)
     """The open nodes of the process, and whether each node has joined."""
     endpoints: WeakKeyDictionary[Any, None] = attrs.field(factory=WeakKeyDictionary)
@@ -189,7 +189,10 @@ class Process:
 
     @cached_property
     def expiries(self) -> Expiries:
-        """The timer for calls that this process makes through another process's node, which may be paused."""
+        """The timer for the deadlines of calls that this process makes through a node of another process.
+
+        That node's own timer stands still while the node is paused, and the calls must time out nevertheless.
+        """
         expiries = Expiries()
         expiries.serve_in(self.background)
         self.background.start_soon(trio.sleep_forever)  # A nursery without tasks would count as closed.
@@ -204,7 +207,7 @@ class Process:
         """
         now = self.environment.network.clock()
         key = (now, size)
-        if self._draws:
+        if self._draws:  # Start the counters again whenever time has advanced.
             counted_at, _ = next(iter(self._draws))
             if counted_at != now:
                 self._draws.clear()
@@ -230,7 +233,7 @@ class Process:
             quic = endpoint._quic  # noqa: SLF001 - as above
             now = self.environment.clock()
             quic.close(now, CLOSE_GOING_AWAY, "the process is dead")
-            quic.on_timer(now + _LINGER)
+            quic.on_timer(now + _LINGER)  # Pretend that much time has passed, so that QUIC forgets the connections.
 
 
 def current_process() -> Process | None:

@@ -12,8 +12,9 @@ The rules of this file:
 
 * Recording must not change the run: it sends no byte, draws no random number, and runs no code of the application. So
   values are shown as plain CBOR, as they are on the wire, and not as the application's classes.
-* The number of a call is not sent. A retry or a handler is matched to its call by the *key* of the call: the caller,
-  the method and the arguments. Concurrent calls with equal keys may therefore swap their numbers.
+* The number of a call is not sent, so the server's recorder cannot know it. Instead, all recorders of a run share one
+  ``Calls`` object. A retry or a handler finds its call there by the *key* of the call: the caller, the method and the
+  arguments. Concurrent calls with equal keys may therefore swap their numbers.
 * Calls of built-in services and rpcnet's own log are left out, because the events in the trace already say the same.
 
 ``_simulator/traces/`` recognizes these entries by their first word, such as "calls" or "serves".
@@ -50,7 +51,9 @@ _MAX_MATCHED = 4096
 _MAX_DECODED_BYTES = 512
 """Only the size of a longer body is shown."""
 _MAX_VALUE = 60
+"""The maximum number of characters for the arguments or the result of a call."""
 _MAX_TEXT = 200
+"""The maximum number of characters for an error or a log message."""
 _REPR = reprlib.Repr()
 _REPR.maxstring = _REPR.maxother = 48
 
@@ -98,8 +101,11 @@ class Calls:
     def __init__(self) -> None:
         self._numbers = count(1)
         self.latest: BoundedDict[Hashable, _Call] = BoundedDict(_MAX_MATCHED)
-        """The latest call under each identifier. A call has up to three, from the most to the least precise: its place
-        in the caller's queue if it has waited there, its key together with its deadline, and its key alone.
+        """The latest call under each identifier. A call is stored under up to three, the most precise first:
+
+        1. its ``order``, the number that says where it stands in the caller's queue, if it has waited there;
+        2. its key together with its deadline;
+        3. its key alone.
         """
         self.unserved: BoundedDict[Hashable, dict[_Call, None]] = BoundedDict(_MAX_MATCHED)
         """The calls that were sent but whose handler has not started, by (key, name of the server), oldest first."""
@@ -111,7 +117,7 @@ class Calls:
 
 @attrs.define(eq=False)
 class CallRecorder:
-    """Records the calls that one endpoint makes and serves. ``CallObserver`` documents the methods."""
+    """Records the calls that one endpoint makes and serves. It implements the endpoint's ``CallObserver``."""
 
     _name: str
     """The name of the endpoint."""
@@ -128,6 +134,10 @@ class CallRecorder:
     """The calls whose handlers are running here."""
 
     def on_attempt(self, attempt: Attempt[Any], *, is_first: bool) -> None:
+        """At the caller, record that one attempt of a call begins, and arrange to record its end.
+
+        ``attempt.peer`` is the server that the client has chosen; None if no server was free.
+        """
         if attempt.target.is_builtin:
             return
         calls = self._calls
@@ -177,6 +187,7 @@ class CallRecorder:
         attempt.count_end = end
 
     def add_expiry(self, at: float, expire: Callable[[], None]) -> Expiry:
+        """Set the timer that calls ``expire`` at the deadline of a call."""
         # The test itself may call through a node that is paused, and whose timers stand still. That call must time out
         # nevertheless, so it uses a timer of the calling process.
         caller = current_process() or self._process
@@ -184,6 +195,7 @@ class CallRecorder:
         return expiries.add(at, expire)
 
     def on_start(self, call: IncomingCall, method: MethodDefinition) -> None:
+        """At the server, record that a handler starts, under the number that the caller has given to the call."""
         name = method.full_name
         calls = self._calls
         if name.startswith(BUILTIN_PREFIX):
@@ -199,10 +211,15 @@ class CallRecorder:
         self._note(f"{verb} {served.text}", served.number)
 
     def on_error(self, call: IncomingCall, error: BaseException) -> None:
+        """At the server, report an exception that a handler has raised without declaring it."""
         if (served := self._serving.get(call)) is not None:
             self._report(error, served.text.partition("(")[0], served.number)
 
     def on_end(self, call: IncomingCall, answer: bytes | Exception | None) -> None:
+        """At the server, record the end of a handler. ``answer`` is its serialized result, its error, or None.
+
+        None means that the handler was cancelled.
+        """
         if (served := self._serving.pop(call, None)) is None:
             return
         if answer is None:

@@ -35,6 +35,7 @@ class _Stop:
     """The state of one paused node."""
 
     reasons: dict[str, None] = attrs.field(factory=dict)
+    """The reasons for the pause, as an ordered set. The empty string stands for ``SimulatedCluster.pause``."""
     kept_back: list[Task] = attrs.field(factory=list)
     """The tasks of the node that are runnable."""
 
@@ -57,7 +58,7 @@ class FreezableQueue(deque[Task]):
     def freeze(self, root: Task, reason: str = "") -> None:
         """Pause a task and its descendants, from the next iteration of the scheduler on."""
         self._stops.setdefault(root, _Stop()).reasons[reason] = None
-        # Some tasks of the node may be in the queue already. Appending all tasks again sorts them out.
+        # Some tasks of the node may be in the queue already. `append` holds those back, so append all tasks again.
         waiting = list(self)
         self.clear()
         for task in waiting:

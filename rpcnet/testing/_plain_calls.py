@@ -1,7 +1,8 @@
 """``call_plain``, with which a test without async code calls a plain ``def`` of a service object.
 
-In the main thread, such a method returns an awaitable. In another thread it runs directly, as it does in a node.
-So ``call_plain`` runs the method in a thread of its own, and waits for that thread.
+A method of a service may be a plain ``def``, which a node runs in a thread. So that async code can call such a method,
+rpcnet wraps it: in the main thread, the wrapper returns an awaitable instead of the result. In another thread, the
+method runs directly. So ``call_plain`` runs the method in a thread of its own, and waits for that thread.
 """
 
 from __future__ import annotations
@@ -37,8 +38,9 @@ def call_plain(method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     Raises:
         TypeError: the method is async.
     """
-    function = written(getattr(method, "__func__", method))
+    function = written(getattr(method, "__func__", method))  # The function as the user wrote it, without the wrapper.
     streams = answers_with_stream(function)
+    # Reject an `async def`, and a streaming method that does not produce its values in a thread.
     if inspect.iscoroutinefunction(function) or (streams and not streams_from_thread(function)):
         raise TypeError(f"{function.__qualname__} is not a plain def: call it in an async test")
     start = functools.partial(method, *args, **kwargs)

@@ -6,8 +6,10 @@ The words of this file:
 * A simulated *process* is a tree of Trio tasks. It runs either a node from ``SimulatedCluster.start``, or a *program*
   from ``spawn``: an async function of the user, which opens its own nodes, servers or clients.
 * A *host* is the ``SimulatedNode`` on which a process runs. At a restart, the same host gets a new process.
-* A *strict* process gets virtual time and seeded randomness from the standard library too (``_virtual.py``). Programs
-  are always strict, and ``run(strict=True)`` makes the scenario and all nodes strict.
+* In a *strict* process, functions of the standard library such as ``time.time`` and ``os.urandom`` return virtual time
+  and seeded randomness (``_virtual.py``). Programs are always strict, and ``run(strict=True)`` makes the scenario and
+  all nodes strict.
+* A *fault schedule* is a list of faults, which ``SimulatedCluster.play`` injects at their times.
 
 The root task of a process is ``_live``, and its calls nest like this::
 
@@ -147,7 +149,8 @@ class Processes(HostFaults):
         self._environment.process = self._scenario
         self._scenario.is_strict = supervision.is_strict
         self._scenario.seed = str(supervision.seed)
-        # Every node, server and client of this run reports to these hooks when it opens.
+        # Every node, server and client of this run reports to these hooks when it opens. The last two hooks give it the
+        # nursery for helper tasks of its process, and a simulated asyncio loop.
         run_observer.set(
             RunObserver(self._on_endpoint, self._on_node, lambda: self._calling().background, self._open_loop)
         )
@@ -156,7 +159,7 @@ class Processes(HostFaults):
         parts_in_use.clear()
         enter = supervision.patches.enter_context
         enter(recorded_log(lambda process, text: self._note_detail(process, process.name, "log", text)))
-        enter(default_limiter_from(_limiter_of_current_process))
+        enter(default_limiter_from(_limiter_of_current_process))  # Each process has its own limit on threads.
         if supervision.is_strict:
             self._make_virtual()
 
@@ -176,7 +179,7 @@ class Processes(HostFaults):
         """Note that the calling process has opened a node, server or client, and return the recorder of its calls."""
         process = self._calling()
         process.endpoints[endpoint] = None
-        name = endpoint.name if process is self._scenario else process.name
+        name = endpoint.name if process is self._scenario else process.name  # This name appears in the trace.
         note = partial(self._note_detail, process, name, "call")
         report = partial(self._report, process, name)
         return CallRecorder(endpoint.name, self._calls, note, report, process, endpoint.expiries)
@@ -237,6 +240,7 @@ class Processes(HostFaults):
         # A trace must be reproducible. If the process is not strict, the message may differ between runs with one seed.
         text = described(error) if process.is_strict else type(error).__name__
         self._note(name, f"raises {text}, in {where}", "call" if cause else "log", cause)
+        # In a strict process, every unexpected exception fails the run. In other processes, only assertions do.
         unexpected = [leaf for leaf in leaves_of(error) if not isinstance(leaf, run.allowed)]
         fails_run = any(process.is_strict or _is_assertion(leaf) for leaf in unexpected)
         if fails_run and run.failure is None:  # Only the first failure is raised.
@@ -356,6 +360,7 @@ class Processes(HostFaults):
                     self._call_exit_callbacks(process)
                     await trio.sleep(RETRY_INTERVAL)
                     continue
+                # Anything else is a failure, except for `sys.exit(0)`.
                 is_clean_exit = all(isinstance(leaf, SystemExit) and not leaf.code for leaf in leaves)
                 if not is_clean_exit:
                     self._report(process, host.name, _as_failure(error, is_asyncio=host.is_asyncio), "its program")
@@ -410,7 +415,7 @@ class Processes(HostFaults):
         process.cancel()
         if process.task is not None and process in self._trees:
             open_shields(process.task)  # The cancellation must also reach the tasks that wait in shielded scopes.
-        process.close()
+        process.close()  # This closes its ports and event subscriptions, on which the scenario may be waiting.
         self._recently_dead.append(process)
         if len(self._recently_dead) > _MAX_INTACT:
             self._recently_dead.pop(0).drop_connections()
@@ -469,7 +474,7 @@ class Processes(HostFaults):
                 spared = _supervising_tasks(root, (process.background, host.tasks))
         process.cancel()
         host.killing = self._opener
-        self._opener.add(root, spared)
+        self._opener.add(root, spared)  # From now on, the shields in this process are removed after every step.
         self._queue.thaw(root, None)  # Let the tasks run, whether they were killed, paused or lagging.
 
 

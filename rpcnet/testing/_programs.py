@@ -35,6 +35,7 @@ class ProgramEnvironment(SimulatedEnvironment):
         self._address = address
         self._on_bind = on_bind
         self._n_ephemeral = 0
+        """How many ephemeral ports were handed out."""
 
     async def bind(self, address: str) -> MemoryPort:
         """Open a port on this host.
@@ -49,8 +50,9 @@ class ProgramEnvironment(SimulatedEnvironment):
             raise ConfigError(
                 f"bind address {address!r}: is not one of the simulated host {self._name}, which has {ip}"
             )
-        # A node or server that binds port 0 gets the well-known port, so that other programs can reach it by name. A
-        # client gets an ephemeral port. It is recognized by its wildcard address, unless a node is joining right now.
+        # For port 0, a node or server gets the well-known port if that is free, so that other programs can reach it by
+        # name. A client gets an ephemeral port. Clients bind a wildcard address, but a node may do so too. So a
+        # wildcard address only indicates a client while no node of this program is joining.
         is_node_joining = not all(self.process.nodes.values())  # The values say whether each node has joined.
         is_client = is_wildcard(host) and not is_node_joining
         if not port and not is_client and not self.network.is_bound(self._address):
@@ -59,7 +61,8 @@ class ProgramEnvironment(SimulatedEnvironment):
             port = _EPHEMERAL_PORTS[self._n_ephemeral % len(_EPHEMERAL_PORTS)]
             self._n_ephemeral += 1
         self._on_bind((ip, port))
-        self.process.may_open_node = False  # `converged` has been waiting to see whether this program opens a node.
+        # `SimulatedCluster.converged` waits until each program has opened a port, to see whether it has a node.
+        self.process.may_open_node = False
         return self.network.bind((ip, port))
 
     async def resolve(self, host: str) -> list[str]:

@@ -162,11 +162,9 @@ def run(
     runs_twice = is_check_wanted() if check_determinism is None else check_determinism
     options = _Options(starts_at, limit, max_turns, stuck_after, strict, allow_errors)
     needs_datagrams = runs_twice or reproduction.saves
-    record_run = partial(
-        _record, scenario, seed, options, max_trace_entries, keeps=needs_datagrams, shows=trace_messages
-    )
-    first = record_run()
-    second = record_run() if runs_twice else first
+    run_once = partial(_record, scenario, seed, options, max_trace_entries, keeps=needs_datagrams, shows=trace_messages)
+    first = run_once()
+    second = run_once() if runs_twice else first
     error = _explained(first, second, reproduction)
     if error is not None:
         try:
@@ -252,9 +250,9 @@ def _run_once(scenario: ScenarioFunction, seed: int, options: _Options, recorder
         with (
             watchdog,
             seeded_scheduler(seed),
-            no_threads(thread_seconds, lambda: strict_process() is not None),
-            watchdog.threads.installed(),
-            supervision.patches,
+            no_threads(thread_seconds, lambda: strict_process() is not None),  # This simulates `trio.to_thread`.
+            watchdog.threads.installed(),  # In simulated threads, `time.sleep` and locks wait in virtual time.
+            supervision.patches,  # This undoes what the cluster replaces during the run.
         ):
             error = trio.run(main, clock=clock, instruments=[watchdog])
     except BaseException as raised:
@@ -280,6 +278,7 @@ async def _main(
     scenario: ScenarioFunction, supervision: Supervision, options: _Options, recorder: Recorder, watchdog: Watchdog
 ) -> BaseException | None:
     """Be the main task of the Trio run: set up network and cluster, run the scenario, and return its error, if any."""
+    # Set up what nodes get instead of a real machine: the network, the environment and the threads.
     seed = supervision.seed
     threads_of_run.set(watchdog.threads)
     network = MemoryNetwork(Random(seed))
@@ -289,6 +288,7 @@ async def _main(
     environment.starts_at = options.starts_at
     set_environment(environment)
     set_portal_runner(environment.run_with_portal)
+    # Run the scenario, and then end all nodes.
     error: BaseException | None = None
     try:
         async with trio.open_nursery() as nursery:

@@ -1,6 +1,8 @@
 """Makes Hypothesis practical for tests in which each example costs a whole simulation. The pytest plugin uses this.
 
-Hypothesis expects cheap examples. After the first failure, it runs hundreds more to *shrink* the failing example.
+Hypothesis expects cheap examples. After the first failure, it runs hundreds more to *shrink* the failing example. Here
+an example is usually a ``FaultSchedule``, a list of faults to inject into a simulated cluster. ``Search`` avoids as
+many simulations as it can.
 
 The rules of this file:
 
@@ -38,7 +40,7 @@ class Search:
         if (old_settings := attributes.get(name)) is not None:
             phases = [phase for phase in old_settings.phases if phase is not Phase.explain]
             attributes[name] = settings(old_settings, deadline=None, phases=phases, report_multiple_bugs=False)
-        # An example is identified by the repr of its schedules.
+        # An example is identified by the repr of its schedules. These two dicts are sets of such keys.
         self._passed: BoundedDict[str, None] = BoundedDict(_MAX_REMEMBERED)
         self._failed: dict[str, None] = {}
         self._failure: tuple[str, int, BaseException] | None = None
@@ -63,7 +65,7 @@ class Search:
         n_faults = sum(len(schedule.faults) for schedule in drawn)
         if key in self._passed:
             return
-        if self._failure is not None:
+        if self._failure is not None:  # An example has failed, so Hypothesis is shrinking.
             failed_key, fewest_faults, error = self._failure
             if key == failed_key:
                 raise error

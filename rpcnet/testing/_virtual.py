@@ -41,7 +41,10 @@ _NANOSECONDS = 10**9
 
 
 def simulated_security(*, cluster: str | None = None) -> Security:
-    """Return what ``Security.default`` means in a simulation: a fixed secret, and by default a fixed cluster name."""
+    """Return what ``Security.default`` means in a simulation: a fixed secret, and by default a fixed cluster name.
+
+    The name "rpcnet" is the default outside simulations, so it is replaced too.
+    """
     return Security.shared_secret(_SECRET, cluster="simulation" if cluster is None or cluster == "rpcnet" else cluster)
 
 

@@ -15,8 +15,9 @@ advances when all tasks wait. A scenario can hang in three ways:
 
 The rules of this file:
 
-* If a cancelled scenario does not end for a while, the shields of its cancel scopes are removed. If that does not end
-  the scenario either, the run is *abandoned*: the clock raises an error, which ends Trio's own loop.
+* If a cancelled scenario does not end for a while, its shields are *opened*: ``shield`` is set to False on its cancel
+  scopes. If that does not end the scenario either, the run is *abandoned*: the clock raises an error, which ends Trio's
+  own loop.
 * The thread acts only after several checks in a row have found no turn, so that a suspended machine does not count.
 * A scenario under a debugger is not interrupted.
 * Nothing here changes the order in which tasks run.
@@ -92,22 +93,26 @@ class Watchdog(trio.abc.Instrument):
         self._n_outer_nurseries = 0
         """How many nurseries that task had open before the scenario began. They contain the cluster's tasks."""
         self._limit = math.inf
-        """The virtual time at which the watchdog takes its next measure against a scenario that has not ended."""
+        """The virtual time of the next call of ``_on_time_limit``. At first, this is the deadline of the scenario."""
         self._clock = clock
         self._max_turns = max_turns
         self._turns = 0
+        """The number of turns so far."""
         self._instant = 0.0
         """The virtual time at which the clock was last seen to advance."""
         self._turns_before_instant = 0
         """The value of ``_turns`` at that time."""
         self._step_counter: _StepCounter | None = None
+        """Counts the steps of each task; None unless there were too many turns at the current instant."""
         self._are_shields_open = False
         self._is_abandoned = False
         self._done = threading.Event()
+        """Tells the watching thread to end."""
         self._thread: threading.Thread | None = None
         if stuck_after is not None:
             self._thread = threading.Thread(target=self._watch, args=[stuck_after], name="rpcnet watchdog", daemon=True)
         self._watched = threading.current_thread()
+        """The thread that runs Trio."""
 
     def bind(self, scope: trio.CancelScope) -> None:
         """Set the scope that cancels the scenario; called from the task that runs it."""
@@ -295,6 +300,7 @@ def _positions(task: trio.lowlevel.Task) -> Iterator[str]:
 
 def _below_trio(stack: list[traceback.FrameSummary]) -> list[traceback.FrameSummary]:
     """Return the part of a stack that belongs to the running task: the frames after Trio's run loop."""
+    # `unrolled_run` is the function of Trio's run loop.
     depths_of_run_loops = [depth for depth, frame in enumerate(stack, 1) if frame.name == "unrolled_run"]
     return stack[depths_of_run_loops[-1] :] if depths_of_run_loops else stack
 

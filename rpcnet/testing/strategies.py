@@ -77,9 +77,13 @@ _SHORTEST = 0.1
 """The minimum duration of a fault, in seconds."""
 _MOST_FAULTS = 1000
 _SPREAD = 1.5
-"""If every gap between two slots has its maximum length, the gaps add up to this multiple of the available seconds."""
+"""Sets the longest gap between two slots, which is ``_SPREAD * seconds / max_faults``, rounded up.
 
-# The *amount* of a fault is an index into one of these tables.
+For 20 seconds and 5 slots, that is 6 seconds. A slot that falls after the end of the schedule has no fault.
+"""
+
+# The *amount* of a fault is its strength, as an index into one of these tables. The values are seconds, except for the
+# probabilities and the rates of clock drift.
 _AMOUNTS = 4
 _PROBABILITIES = (1.0, 0.5, 0.3, 0.1)
 _LATENCIES = (3.0, 8.0, 4.0, 0.3)
@@ -90,7 +94,7 @@ _HOLD_AND_REST = ((1.5, 0.5), (0.3, 0.1), (0.1, 0.1), (0.05, 0.01))
 _LATE_BY = (0.05, 0.01, 0.1, 0.3)
 
 _MAX_SHUFFLED = 30
-"""The number that selects the order of the nodes in a partition is below the factorial of this."""
+"""Limits ``_Numbers.shuffle``. N nodes have N! orders, and for more nodes than this, only 30! of them are drawn."""
 _WEIGHTS: dict[type[ClusterFault], int] = {Pause: 8, Bounce: 9, Partition: 9, SlowLink: 12}
 """These kinds are drawn more often than the others, whose weight is 1. Most bugs of applications need one of them."""
 _ROUNDEST_FIRST = sorted(
@@ -119,7 +123,8 @@ class _Numbers:
     @property
     def order(self) -> tuple[int, ...]:
         """``Partition.order``: the nodes of all groups but the last; empty if they are simply 0, 1, 2 and so on."""
-        # `shuffle` is read in the factorial number system: each digit picks one of the remaining nodes.
+        # `shuffle` is read in the factorial number system: each digit picks one of the remaining nodes. For example,
+        # with 4 nodes, 6 = 2 + 4 * 1 picks index 2 of [0, 1, 2, 3], and then index 1 of [0, 1, 3].
         remaining = list(range(self.nodes))
         digits = self.shuffle
         order = []
@@ -236,11 +241,13 @@ class _Slot:
     kind: int
     """An index into the allowed kinds; negative if the slot has no fault."""
     where: int
-    """``_Numbers.first`` and ``_Numbers.second``, combined in one number."""
+    """``_Numbers.first`` and ``_Numbers.second``, combined as ``second * nodes + first``."""
     length: float
     """The duration in seconds, before it is cut to the remaining time."""
     amount: int
+    """Becomes ``_Numbers.amount``."""
     shuffle: int
+    """Becomes ``_Numbers.shuffle``."""
 
 
 @st.composite
@@ -252,6 +259,7 @@ def _schedules(  # noqa: PLR0917 - called by Hypothesis
     slot_strategy = _slots(len(kinds), nodes, seconds, longest_gap)
     slots: list[_Slot] = [draw(slot_strategy) for _ in range(max_faults)]
 
+    # Turn each slot into a fault, or into none.
     faults_with_keys: list[tuple[tuple[float, int, int], ClusterFault]] = []
     gone: set[int] = set()
     at = 0.0

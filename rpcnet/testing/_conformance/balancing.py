@@ -42,10 +42,11 @@ _KEYS = (None, "", "user:42", "\ud800", "ä" * 1000)
 _STALLS = (0.0, 0.25, 16.0)
 
 _DECIDES = "a strategy returns one of workers.nodes, whatever their load; there is at least one"
+"""The main rule, as error messages state it."""
 _FAIR_DECISIONS = 400
 """How many decisions the check of fairness requests for each set of candidates."""
 _FAIR_PART = 4
-"""A fair strategy gives each worker at least an equal share divided by this."""
+"""A fair strategy gives each worker at least 1/4 of an equal share. This is that 4."""
 _SEED_OFFSET = 20
 """Makes the generator that the strategy gets differ from the generator of the test data."""
 
@@ -125,8 +126,8 @@ class _Examiner:
     def ask(self, situation: _Situation) -> str:
         """Ask for one decision and return the id of the chosen worker."""
         where = self._where
-        given = dict(situation.active)  # The strategy gets a copy, so that a change can be detected.
-        view = situation.view(given, self._rng)
+        active_copy = dict(situation.active)  # The strategy gets a copy, so that a change can be detected.
+        view = situation.view(active_copy, self._rng)
         with must_not_raise(where, _DECIDES), promptly(where, "a decision never waits"):
             chosen: Any = self.strategy.select(view)
         if inspect.isawaitable(chosen):
@@ -140,7 +141,7 @@ class _Examiner:
                 what = f"returned {chosen.name} in an earlier state, not as it was given"
             raise broken(where, what, _DECIDES)
         rule = "it does not modify the view, which belongs to the client"
-        require(given == situation.active, where, "changed workers.active", rule)
+        require(active_copy == situation.active, where, "changed workers.active", rule)
         return str(chosen.id)
 
 
@@ -180,7 +181,7 @@ def _worker(number: int, **more: Any) -> NodeInfo:
 
 
 def _any_worker(rng: Random, number: int, tags: Sequence[str]) -> NodeInfo:
-    """Return a worker with random tags, state, boot id and stall."""
+    """Return a worker with random tags, state, boot id and *stall*: for how long its loop occasionally blocks."""
     chosen = {tag: rng.choice(_TAG_VALUES) for tag in tags if rng.random() < 0.8}
     state = rng.choice((NodeState.ALIVE, NodeState.ALIVE, NodeState.SUSPECT))
     return _worker(number, boot_id=rng.randint(1, 3), state=state, tags=chosen, stall=rng.choice(_STALLS))
@@ -245,7 +246,7 @@ def _check_memory(make: Make, remembers: int, seed: int) -> None:
         for _ in range(2 * remembers // 3 + 1):  # Each decision is between three new workers.
             examiner.ask(_Situation(tuple(_worker(next(numbers)) for _ in range(3))))
         sizes.append(_reachable(examiner.strategy))
-    grown = sizes[1] - sizes[0]
+    grown = sizes[1] - sizes[0]  # Bounded memory may still vary a little, so the check below has a tolerance.
     what = f"its memory grew from {sizes[0]} to {sizes[1]} objects while {2 * remembers} workers came and went"
     rule = f"the memory of a strategy is limited to {remembers} workers, unless `remembers` says otherwise"
     require(grown < remembers / 4, "select(), with always new workers", what, rule)

@@ -11,6 +11,8 @@ The rules of this file:
 * After all comparisons, each example is called again and cancelled midway. The server must then end the handler.
 
 The functions named ``_..._difference`` return a description of the difference, or an empty string if there is none.
+``require(condition, where, what, rule)`` raises an AssertionError if the condition is false, and ``broken`` creates
+such an error. Its message names the call that was checked, what was observed, and the rule that is broken.
 """
 
 from __future__ import annotations
@@ -46,7 +48,9 @@ _ENDS_WITHIN = 5.0
 _MOMENTS = (0.0, 0.0015, 0.05)
 """Virtual seconds after which a call is cancelled: before it is sent, while it is being served, and while it waits."""
 _POLL = 0.1
+"""Virtual seconds between two looks at whether the server has ended a cancelled call."""
 _SAME = "a call over the network has the same outcome as a direct call on the service object"
+"""The main rule, as error messages state it."""
 
 
 @attrs.frozen(eq=False)
@@ -101,11 +105,11 @@ def run_calls(calls: Calls, seed: int) -> None:
         AssertionError: a rule is broken.
         ConfigError: no service object can be created.
     """
-    described = describe_service(calls.definition)
+    described = describe_service(calls.definition)  # The signatures of the methods, as plain data.
 
     async def scenario(cluster: SimulatedCluster) -> None:
-        served = _make(calls)
-        local = _make(calls)
+        served = _make(calls)  # The server gets this object.
+        local = _make(calls)  # The direct calls go to this object.
         # Drop the cached description, because an earlier check may have changed the default of a parameter.
         contract_of(definition_of(served)).reflected.clear()
         [server] = await cluster.start(services=lambda _: [served])
@@ -210,6 +214,7 @@ async def _call(target: object, example: CallExample) -> _Outcome:
     """Call an example on a service object or a stub, and return how the call has ended."""
     passed, values = _copy_arguments(example)
     outcome = _Outcome(arguments=values)
+    # An example lists all arguments in order. `by_position` lets the method take them like that.
     function = by_position(getattr(target, example.method.name), example.method)
     with trio.move_on_after(_WITHIN) as scope:
         try:
@@ -231,16 +236,19 @@ def _check_direct(codec: MethodCodec, example: CallExample, direct: _Outcome) ->
     error = direct.error
     where = f"{example.where}, called directly"
     require(not direct.is_late, where, str(direct), "every call must end")
+    # The handler must not have changed its arguments.
     for parameter, before, after in zip(method.parameters, example.arguments, direct.arguments, strict=False):
         mismatch = difference(parameter.annotation, before, after)
         rule = "a handler does not change its arguments: over the wire the caller would not see it"
         require(not mismatch, f"{where}: parameter {parameter.name!r}", f"was changed: {mismatch}", rule)
+    # Each result must be serializable.
     for result in direct.results:
         try:
             codec.encode_result(result)
         except Exception as problem:
             rule = "a handler returns what its annotation says"
             raise broken(where, f"{shown(result)} cannot be sent: {problem}", rule) from problem
+    # An error must be one that a caller can receive, unless the example expects what the caller gets instead.
     if isinstance(error, ApplicationError):
         is_declared = isinstance(error, method.raises)
         what = f"raised {shown(error)}, which raises=[...] does not declare"

@@ -8,6 +8,9 @@ nodes exchange. This file checks three things:
 * The description of each method is stable, and is enough to call the method.
 * The contract is compatible with the deployed version. The test for that is ``_core/schemas/compatibility.py``, which
   nodes use too.
+
+``require(condition, where, what, rule)`` raises an AssertionError if the condition is false, and ``broken`` creates
+such an error. Its message names what was checked, what was observed, and the rule that is broken.
 """
 
 from __future__ import annotations
@@ -81,7 +84,11 @@ def check_contract(
 
 
 def _check_values(codec: MethodCodec, maker: Maker, count: int) -> None:
-    """Check that generated values for a method's contract arrive as they were sent."""
+    """Check that generated values for a method's contract arrive as they were sent.
+
+    ``maker`` turns annotations into Hypothesis strategies. ``method.requests`` is the annotation of the items that a
+    caller streams to the method, or None.
+    """
     method = codec.definition
     name = method.full_name
     where = f"{name}: its arguments"

@@ -1,7 +1,8 @@
 """``use_environment`` and ``check_environment``, with which users install and test an ``Environment`` of their own.
 
 An environment is everything that a node gets from outside: ports, DNS, files, randomness, the wall clock and threads.
-A failed check raises an AssertionError that names the call, the observation and the rule; see ``common.py``.
+A failed check raises an AssertionError that names the call (``where``), the observation (``what``) and the ``rule``.
+The helpers of ``common.py`` take these three texts. ``must_end`` requires that a call ends when it is cancelled.
 
 The rules of this file:
 
@@ -154,6 +155,7 @@ async def _check_names(environment: Environment, within: float) -> None:
 
 
 async def _check_threads(environment: Environment, within: float) -> None:
+    """Check that ``run_in_thread`` runs a function once, passes on its result or error, and can be cancelled."""
     where = "run_in_thread()"
     rule = "it runs the function once, and returns its result or raises its error"
     runs: list[int] = []

@@ -1,8 +1,8 @@
 """``check_datagram_port``, with which users test a replacement for rpcnet's UDP socket.
 
 The check sends datagrams between several of the user's ports. It tests the rules of :class:`DatagramPort`, and what a
-node's loop of reading and writing relies on. A failed check raises an AssertionError that names the call, the
-observation and the rule; see ``common.py``.
+node's loop of reading and writing relies on. A failed check raises an AssertionError that names the call (``where``),
+the observation (``what``) and the ``rule``. The helpers of ``common.py``, such as ``require``, take these three texts.
 
 The rules of this file:
 
@@ -44,8 +44,10 @@ _CHUNK = 100
 _MAX_REFUSED = 1024
 """How many addresses of closed ports a port may remember for ``refused()``."""
 _MANY_CLOSED = _MAX_REFUSED + 76
+"""A number of closed ports that is somewhat above that limit."""
 _MAX_WAKES = 1000
 """How often in a row ``wait_readable()`` may return although nothing has arrived."""
+# Two rules that several error messages state.
 _GONE = "a closed port sends and receives nothing, and only wait_readable() raises"
 _ARRIVES = "a datagram arrives whole, once and with the address of its sender, on a path without faults"
 
@@ -238,6 +240,7 @@ def _listed(datagrams: Counter[tuple[bytes, Address]] | Sequence[tuple[bytes, Ad
 
 
 async def _check_addresses(bench: _Bench) -> None:
+    """Check that each port has an address of its own, which does not change."""
     a, b = await bench.ports()
     rule = "with port number 0 every port has an address of its own"
     require(a.address != b.address, "bind()", f"gave two ports the address {a.text}", rule)
@@ -393,6 +396,7 @@ async def _check_overflow(bench: _Bench) -> None:
 
 
 async def _check_statistics(bench: _Bench) -> None:
+    """Check the counters after three datagrams of together 60 bytes, and one datagram that is too large to send."""
     a, b = await bench.ports()
     a.send([(bytes(size), b.address) for size in (10, 20, 30)])
     with trio.move_on_after(bench.within):

@@ -28,7 +28,9 @@ _WHERE = "addresses()"
 _TIMES = 3
 """How often the source is asked before it is cancelled."""
 _MAX_HELD = 1.0
-"""Real seconds for which a source may block the event loop. Exceeding this on every attempt is not a coincidence."""
+"""Real seconds for which a source may block the event loop. A busy machine can cause one long step, so the check only
+fails if every call exceeds this.
+"""
 _now = time.monotonic
 """The real clock; tests replace it."""
 

@@ -1,8 +1,15 @@
 """Generates test values for type annotations, and compares a value that was sent with the value that has arrived.
 
-``check_service`` uses both to test that the values of a contract survive serialization. ``describe`` classifies an
-annotation by its ``Form``, such as a list, a union or a class. ``Maker`` builds a Hypothesis strategy for each form,
-and ``difference`` compares two values by their form.
+``check_service`` uses both to test that the values of a contract survive serialization. For example, for the annotation
+``list[Point]``, ``Maker`` builds a Hypothesis strategy that generates lists of points. If a point arrives changed,
+``difference`` returns a text such as ``[0].x was 1 and arrived as 2``.
+
+Both work on the result of ``describe(annotation)``. That result has a ``form``, such as ``Form.LIST``, ``Form.UNION``
+or ``Form.CLASS``, a ``type``, and the ``arguments`` in the brackets. Some forms need an explanation:
+
+* ``PLAIN`` and ``LEAF`` contain no other values, like ``int`` and ``datetime``.
+* ``RUN`` is a tuple of any length, ``tuple[int, ...]``.
+* ``CUSTOM`` is a class that is converted to another type for sending. That other type is its first argument.
 
 The rules of this file:
 
@@ -102,6 +109,7 @@ class Maker:
         self._overrides = overrides
         self._st: Any = strategies
         self._cache: dict[Any, Any] = {}
+        """The strategies that were already built, by (form, type, arguments, depth)."""
 
     def of(self, annotation: Any, depth: int = _DEPTH) -> Any:
         """Return a strategy for values of an annotation."""
@@ -125,10 +133,12 @@ class Maker:
 
     def fields(self, cls: Any, depth: int = _DEPTH, arguments: tuple[Any, ...] = ()) -> Any:
         """Return a strategy for instances of a class. Some instances omit the fields that have defaults."""
+        # The strategies for the constructor's keyword arguments; `field.argument` is the name of such an argument.
         required = dict[Any, Any]()
         optional = dict[Any, Any]()
         for field in fields_of(Annotation(Form.CLASS, cls, arguments)).values():
-            # A field with a delegate is converted by the class's own library, for which random data is rarely valid.
+            # Some fields are converted by the library that defines the class, such as pydantic, and not by rpcnet.
+            # Random data is rarely valid for such a *delegated* field, so it is left out if it is optional.
             is_delegated = field.delegate is not None
             override = self._override_for(field.declared) if is_delegated else None
             if override is not None:
@@ -273,7 +283,7 @@ class Maker:
     def _text_class(self, kind: Any) -> Any:
         """Return a strategy for a class that is sent as a string."""
         st = self._st
-        text = cast(TextType, text_type(kind))
+        text = cast(TextType, text_type(kind))  # This has the classes of the values, and their type on the wire.
         if text.classes[0].__module__ == "ipaddress":
             return st.one_of([st.from_type(cls) for cls in text.classes])
         if kind.__name__ == "Fraction":
@@ -300,6 +310,7 @@ class Maker:
         )
 
     def _enum(self, cls: type[enum.Enum]) -> Any:
+        """Return a strategy for the members of an enum. For a ``Flag``, it generates combinations of members."""
         st = self._st
         members = list(cls.__members__.values())
         if not issubclass(cls, enum.Flag):
@@ -343,7 +354,7 @@ def _build(cls: Any, values: dict[str, Any]) -> Any:
     """Create an instance of a class. If the class rejects the values, tell Hypothesis to try other values."""
     from hypothesis import reject  # noqa: PLC0415 - an extra
 
-    model = read_model(cls)
+    model = read_model(cls)  # None, unless the class is a model of a library such as pydantic or msgspec.
     try:
         instance = cls(**values)
         is_delegated = any(field.delegate for field in fields_of(describe(cls)).values())
@@ -379,6 +390,7 @@ def difference(annotation: Any, sent: Any, read: Any, place: str = "") -> str:
         case Form.CLASS:
             return _class_difference(described, sent, read, place)
         case Form.CUSTOM if _are_both(sent, read, described.type):
+            # Compare what is sent for the two values.
             custom = CUSTOM_TYPES[described.type]
             encode = custom.encode if custom.message is None else custom.message.content
             return difference(arguments[0], encode(sent), encode(read), place)
@@ -451,6 +463,7 @@ def _class_difference(described: Annotation, sent: Any, read: Any, place: str) -
 
 
 def _is_unequal(sent: Any, read: Any) -> bool:
+    """Return whether the class's own ``==`` shows that two values differ; False if it cannot tell."""
     try:
         return bool(sent == sent and sent != read)  # noqa: PLR0124 - a value unequal to itself proves nothing
     except ValueError:  # numpy compares arrays element by element, so their classes often cannot be compared
