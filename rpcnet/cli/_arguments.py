@@ -1,7 +1,8 @@
 """The arguments that ``rpcnet run`` passes to the application, and what a reload does with a changed settings file.
 
 The arguments come from the table ``[arguments]`` of the file of ``--config``, and from ``NAME=VALUE`` words on the
-command line, which override the file. They may contain passwords, so they are wrapped in ``Hidden``.
+command line, which override the file. They may contain passwords, so they are wrapped in ``Hidden``, whose ``repr``
+does not show them. ``reveal()`` returns the plain values.
 
 A reload (SIGHUP or ``rpcnet reload``) replaces the worker processes, but not the node. So the new processes can get
 changed arguments, while every other change in the file needs a restart, and causes a warning.
@@ -38,9 +39,11 @@ class ArgumentSource:
         self._keys = keys_in(self._file)
         """The other settings in the file, as they were at the start."""
         self.at_start = self._read()
+        """The arguments as they were at the start."""
 
     def _read(self) -> Arguments:
         texts = arguments_in(self._file) | pairs("the argument", self._words)
+        # `ArgumentText` marks a value that is still text. It is converted later, by the application's annotations.
         return Hidden({name: ArgumentText(text) for name, text in texts.items()})
 
     def reload(self, pools: Sequence[rpcnet.ProcessPool], *, passes_arguments: bool) -> None:

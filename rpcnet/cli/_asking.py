@@ -2,7 +2,14 @@
 
 Such a command is decorated with ``@asking``. That adds the options ``--node``, ``--seed``, ``--timeout`` and so on, and
 passes their values to the command as a ``Question``. The command defines an async function that makes its calls, and
-gives it to ``Question.ask``, which does the rest. ``event.py`` is a short example.
+gives it to ``Question.ask``, which connects, runs the function, and ends the command with an exit code::
+
+    @asking
+    def join(question: Question, address: str) -> None:
+        async def ask(stub_of: StubMaker) -> None:
+            await stub_of(rpcnet.Admin).join([address])
+
+        question.ask(ask, changes_it=True)
 
 A *seed* is any node through which the cluster can be found. A *relay* is a ``ws://`` address that tunnels to a cluster.
 
@@ -59,7 +66,7 @@ __all__ = ["Asked", "Question", "StubMaker", "asking"]
 Asked = Callable[[StubMaker], Awaitable[None]]
 """The work of a command. It gets a function that creates stubs for the selected node."""
 AskedOfMembers = Callable[[Members], Awaitable[None]]
-"""The work of a command that may ask several nodes."""
+"""The work of a command that may ask several nodes. ``Members`` (``_versions.py``) gives it access to these nodes."""
 
 
 @attrs.frozen(kw_only=True)
@@ -107,9 +114,10 @@ class Question:
         return self.node is not None and ":" in self.node
 
     def seeds_beside(self, address: str) -> Sequence[str]:
-        """Return the seeds with which a command can open a further client, for the whole cluster.
+        """Return the seeds with which a command can open a second client, which reaches the whole cluster.
 
-        That is the relay if the command uses one, and otherwise ``address``, the address of the node that it has asked.
+        If the command uses a relay, that relay is the seed. Otherwise the seed is ``address``, the address of the node
+        that the command has already asked.
         """
         if self.node is not None and self._node_is_address:
             return [self.node if is_relay(self.node) else address]
@@ -210,6 +218,7 @@ class Question:
         return code
 
     async def _with_timeout(self, reach: Callable[[], Awaitable[None]]) -> None:
+        """Run ``reach``, and raise ``DeadlineExceeded`` if it takes longer than ``--timeout``."""
         timeout = float("inf") if self.timeout is None else self.timeout
         if not timeout > 0:  # This also rejects NaN.
             raise rpcnet.ConfigError(f"--timeout {timeout:g}: must be above 0")
@@ -236,6 +245,7 @@ class Question:
     async def _connect(
         self, stack: AsyncExitStack, address: str, config: rpcnet.RpcConfig | None = None
     ) -> rpcnet.Connection:
+        """Connect to the node at an address, until ``stack`` is closed."""
         opened = rpcnet.connect(address, security=self.security, config=config)
         with _hints():
             return await stack.enter_async_context(opened)
@@ -243,6 +253,7 @@ class Question:
     async def _connect_cluster(
         self, stack: AsyncExitStack, seeds: Sequence[str], config: rpcnet.RpcConfig | None = None
     ) -> rpcnet.ClusterClient:
+        """Connect to the whole cluster through its seeds, until ``stack`` is closed."""
         opened = rpcnet.connect_cluster(seeds or (LOCAL,), security=self.security, config=config)
         with nullcontext() if any(map(is_relay, seeds)) else _hints():
             return await stack.enter_async_context(opened)
@@ -257,8 +268,11 @@ class Question:
 
         * ``first`` is a direct connection: to ``--node`` if that is an address, or to the local node if no option
           selects a node. Otherwise it is None.
-        * ``find`` looks up all eligible nodes. It adds its connections to this context, so the command must call it in
-          the same task and the same cancel scopes in which it has entered this context.
+        * ``find`` connects to the cluster, and returns all nodes that ``--node`` and ``--where`` allow. It adds its
+          connection to this context, so the command must call it in the same task and the same cancel scopes in which
+          it has entered this context.
+
+        Each node is returned as a ``Member``: its name, and a function that creates stubs for it.
         """
         seeds = split_seeds(self.seeds)
         selector = Selector.parse(where or "")

@@ -87,7 +87,7 @@ class Commands(MutableMapping[str, Any]):
 
 def _import(name: str) -> Any:
     """Import the module of a command, and return the command as an object of Click, on which typer is built."""
-    with importing():
+    with importing():  # This pauses most garbage collection, which would slow the import down.
         module = importlib.import_module(f".{name}", __package__)
     definition = getattr(module, name)
     # typer does the conversion for a whole application, so build an application with only this command.

@@ -33,6 +33,7 @@ def leave_process_one() -> None:
         signal.pthread_sigmask(signal.SIG_SETMASK, old_mask)
         return
 
+    # This is the parent: forward signals to the child until the child has ended.
     while True:
         received = signal.sigwaitinfo(awaited)
         if received.si_signo in forwarded and received.si_code != _FROM_KERNEL:

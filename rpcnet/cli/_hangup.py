@@ -33,7 +33,7 @@ class _Hangup:
         self.reloads: Sequence[Callable[[], None]] = ()
         """The functions to call for each signal."""
         self.worker_pids: Callable[[], Iterable[int]] = tuple
-        """Returns the ids of the worker processes."""
+        """Returns the ids of the worker processes. The default returns an empty tuple."""
         self.usual: Any = None
         """The handler from before the signal was held back."""
         self.has_come = False
@@ -56,6 +56,7 @@ def hold_hangup() -> None:
     """Hold SIGHUP back: remember the signal instead of acting on it. This does nothing the second time."""
     if sys.platform != "win32" and not isinstance(signal.getsignal(signal.SIGHUP), _Hangup):
         hangup = _Hangup()
+        # This is like `signal.signal`, except that a forked process gets the previous handler back.
         hangup.usual = handle_except_in_forks(signal.SIGHUP, hangup)
 
 
@@ -80,7 +81,8 @@ def reloading_on_hangup(
     hangup.reloads = reloads
     hangup.worker_pids = worker_pids
     before = signal.getsignal(signal.SIGHUP)
-    # A process that the application forks must not reload the node. It gets the handler from before this module's.
+    # A process that the application forks must not reload the node. So it gets the handler that was in place before
+    # `hold_hangup`.
     handler_for_forks = before.usual if isinstance(before, _Hangup) else before
     handle_except_in_forks(signal.SIGHUP, hangup, handler_for_forks)
     try:

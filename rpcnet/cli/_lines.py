@@ -69,7 +69,9 @@ class Output:
         self._descriptor = descriptor
         self._send, self._receive = trio.open_memory_channel[tuple[bytes, bool]](math.inf)
         self._room = trio.Semaphore(_WAITING)
-        """Limits the lines from :meth:`tell`. Each item in the channel says whether its line has acquired this."""
+        """Limits how many lines from :meth:`tell` are queued. Each item in the channel is a line, and whether the line
+        holds a token of this semaphore.
+        """
         self._written = trio.Event()
 
     def say(self, text: str, data: Mapping[str, Any]) -> None:
@@ -134,6 +136,7 @@ else:
     _write = os.write
 
 _CHUNK = 65536
+"""How many bytes of standard input are read at a time."""
 
 
 def data_of(report: attrs.AttrsInstance) -> dict[str, Any]:

@@ -1,7 +1,9 @@
 """Calls a method without having its Python class, for ``rpcnet call`` and ``rpcnet bench``, and prints the results.
 
 The command asks a node for the *description* of the method: its signature and types, as plain data. From that,
-``DescribedMethod`` builds a stub, converts the user's JSON to arguments, and converts results back to JSON.
+``DescribedMethod`` builds a stub, converts the user's JSON to arguments, and converts results back to JSON. For
+example, ``rpcnet call Shop.order n=7`` sends the number 7 if the description says that ``n`` is an ``int``, and the
+string "7" if it is a ``str``. A parsed description is a ``MethodSchema``, and each type in it is a ``TypeSchema``.
 
 Two kinds of values need more than their description:
 
@@ -59,7 +61,7 @@ async def read_data(data: str) -> str:
 
 
 async def _save(results: AsyncIterator[bytes], files: Transfer, target: Path, progress_of: ProgressOf) -> None:
-    """Write a stream of bytes to the file of ``--output``, or to standard output."""
+    """Write a stream of bytes to the file of ``--output``, or to standard output, and show the progress."""
     progress = progress_of(target, start=files.start)
     if target == PIPE:
         async for block in counted(results, progress):
@@ -72,9 +74,9 @@ async def _save(results: AsyncIterator[bytes], files: Transfer, target: Path, pr
 
 
 def _without_optional_frames(method: MethodSchema) -> MethodSchema:
-    """Return the method without the fields that also work without frames, because they have an ``older_type``.
+    """Return a copy of the method without the fields that also work if the library for frames is missing.
 
-    That is the type which the same field had in release 0.4.0.
+    Such a field has an ``older_type``: the type that the same field had in release 0.4.0.
     """
     definitions = {
         name: attrs.evolve(named, fields=tuple(field for field in named.fields if field.older_type is None))
@@ -90,10 +92,11 @@ def _frame_readers(method: MethodSchema) -> dict[str, Callable[[Any], Any]]:
         InvalidInput: the library of a frame is missing, and the method cannot be called without it.
     """
     readers: dict[str, Callable[[Any], Any]] = {}
+    # For a frame, `format` is the name of its class. `WITH_JSON_FORM` lists the frames that can be converted to JSON.
     for name in (kind.format for kind in every_type(method) if kind.format in WITH_JSON_FORM):
         try:
             readers[name] = partial(_read_frame, library_type(name))
-        except Unsupported as error:
+        except Unsupported as error:  # The library is not installed. That only matters if a field really needs it.
             if any(kind.format == name for kind in every_type(_without_optional_frames(method))):
                 raise InvalidInput(f"{method.full_name} has a {name}: {error}") from None
     return readers
@@ -113,6 +116,7 @@ class _ValuesWithMessages(Values):
     def __init__(self, method: MethodSchema) -> None:
         super().__init__(method)
         self._has_messages = Side("server", method).has_messages
+        """Returns whether a type may contain a protobuf message."""
 
     def from_json(self, value: Any, kind: TypeSchema) -> Any:
         return value if self._has_messages(kind) else super().from_json(value, kind)
@@ -127,6 +131,7 @@ def _contract_and_values(description: Mapping[str, Any], method: MethodSchema) -
         return described_service(description), Values(method, frames=_frame_readers(method))
     from rpcnet._json.gateway_codec import inputs_with_messages, json_contract  # noqa: PLC0415 - rarely needed
 
+    # The method has protobuf messages, so use the gateway's kind of contract, which sends them as JSON.
     values = _ValuesWithMessages(method)
     return json_contract(description, Style.RPCNET, inputs_with_messages(method), values=values, parses=True), values
 
@@ -166,7 +171,7 @@ class DescribedMethod:
             InvalidInput: the name is that of a service.
             Unreadable: the description is invalid.
         """
-        if "methods" in description:
+        if "methods" in description:  # Only the description of a whole service has this key.
             service = read_service(description)
             raise InvalidInput(f"{name} is a service; its methods are: {', '.join(service.methods)}")
         method = read_method(description, name)
@@ -219,6 +224,7 @@ class DescribedMethod:
         """If the method takes a stream, insert it into ``args``: the file of ``--input``, or lines of JSON."""
         if self.method.requests is None or self.method.requests_index is None:
             return
+        # By default the items are lines of JSON. The generator reads nothing until it is used.
         requests: AsyncIterator[Any] = self._requests(self.method.requests)
         if files.source == PIPE:
             requests = counted(input_blocks(), progress_of(files.source))
@@ -249,6 +255,7 @@ class DescribedMethod:
             raise InvalidInput(f"{self.method.full_name}: line {line_number} of standard input: {problem}") from None
 
     async def _print(self, result: object) -> None:
+        """Print a result as a line of JSON. ``JsonBudget`` limits how large the converted data may become."""
         with JsonBudget(self.method.full_name):
             data = self.values.to_json(result, self.method.result)
         await print_json(data)

@@ -1,7 +1,8 @@
 """The options of the commands that run a node, ``rpcnet run`` and ``rpcnet agent``, and the node that they describe.
 
 Each field of ``NodeOptions`` is one option; ``sharing`` in ``_options.py`` adds them to a command. An option overrides
-its environment variable, which overrides the file of ``--config`` (``_settings.py``), which overrides the profile.
+its environment variable, which overrides the file of ``--config`` (``_settings.py``), which overrides the *profile*:
+the set of default settings that ``--profile`` chooses.
 """
 
 from __future__ import annotations

@@ -65,8 +65,13 @@ _TAG = r"""
     (?: "(?P<double>[^"]*)" (?=[\s,]|$) | '(?P<single>[^']*)' (?=[\s,]|$) | (?P<plain>.*?) )
     (?: (?:\s*,\s* %s) (?=[^\s=,"']+\s*=) | [\s,]*$ )
 """
-"""The pattern of one tag. Its three lines match: the key and ``=``; the value, in double quotes, single quotes or none;
-and either a separator that is followed by the next ``KEY=``, or the end. ``%s`` is the place for another separator.
+"""The regular expression for one tag, such as ``zone=eu``. Each of its three lines matches one part:
+
+1. The key, and ``=``.
+2. The value: in double quotes, in single quotes, or plain. A plain value is as short as part 3 allows.
+3. What follows the tag: a comma before the next ``KEY=``, or the end of the text.
+
+``%s`` is replaced below, to allow spaces in place of the comma.
 """
 _BARE_TAG = re.compile(r"(\w[\w./-]*)\s*(?:,\s*|$)", re.ASCII)
 """A key without a value, such as ``gpu`` in ``gpu,zone=eu``."""
@@ -208,7 +213,7 @@ def sharing(options: type[S]) -> Callable[[Callable[Concatenate[S, P], None]], C
     def decorate(command: Callable[Concatenate[S, P], None]) -> Callable[..., None]:
         _, *own_parameters = inspect.signature(command, eval_str=True).parameters.values()
 
-        def run(**given: Any) -> None:
+        def run(**given: Any) -> None:  # typer calls this, with the value of every option by name.
             built = options(**{parameter.name: given.pop(parameter.name) for parameter in shared})
             command(built, **given)  # type: ignore[call-arg]
 

@@ -27,6 +27,7 @@ from rpcnet._json.invalid import InvalidInput
 from rpcnet.errors import ApplicationError, ConfigError, SecurityError, StatusError
 
 _NOWHERE = logging.NullHandler()
+"""A log handler that discards records. Without any handler, Python would print warnings to standard error."""
 BROKEN_PIPE_CODE = 141
 """The exit code if the reader of standard output has gone: 128 + SIGPIPE, also on Windows, which has no such signal."""
 
@@ -70,6 +71,7 @@ def one_line(text: str) -> str:
 
 NO_NODE_HINT = "use --node HOST:PORT, or start a node with 'rpcnet agent'"
 _FIRST_STATUS = 64
+"""The exit code of a failed call is this number plus the number of its status."""
 _TRANSIENT_ERRNOS = frozenset(
     {
         *(errno.EADDRINUSE, errno.EADDRNOTAVAIL, errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTUNREACH, errno.ENODEV),

@@ -74,7 +74,7 @@ def check_own_server(
         warn_unused(source, reason)
 
     # Finally, warn of the variables that belong to other commands.
-    known_variables = ["RPCNET_NODE"]
+    known_variables = ["RPCNET_NODE"]  # The node's health probes need this variable.
     if isinstance(assembly, NodeAssembly) and assembly._dashboard is not None:
         known_variables.append("RPCNET_DASHBOARD_TOKEN")
     warn_of_other_variables(context, reads=known_variables)
@@ -114,7 +114,8 @@ def _distance(profile: Profile, config: rpcnet.NodeConfig) -> int:
 def _unused_keys(file: Path | None, assembly: ServerAssembly | None) -> Iterator[str]:
     """Yield the keys of the settings file, such as ``rpc.lanes``, for which the server has another value.
 
-    This covers the fields of ``NodeConfig``, except those that are also options, which the caller has checked.
+    This covers the fields of ``NodeConfig``. Fields that are also options are left out, because ``check_own_server``
+    has checked them already.
     """
     fields = attrs.fields_dict(rpcnet.NodeConfig).keys() - attrs.fields_dict(NodeOptions).keys()
     keys = [key for key in keys_in(file) if key.partition(".")[0] in fields]

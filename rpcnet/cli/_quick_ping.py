@@ -1,9 +1,11 @@
 """A fast path for ``rpcnet ping``, with one datagram each way, for container probes that run it every few seconds.
 
 Importing typer, Trio and QUIC takes most of a second of CPU time, so this file uses none of them. It sends a health
-question over a plain UDP socket, protected by the cluster's gossip key, and it only knows the options that probes use.
-In all other cases, and if no answer arrives, the full command in ``ping.py`` takes over. That command asks over a QUIC
-connection, and can explain what is wrong.
+question over a plain UDP socket, protected by the *gossip key*, with which the cluster encrypts its membership
+datagrams. The answer is a set of flags, such as live and ready.
+
+This file only knows the options that probes use. In all other cases, and if no answer arrives, the full command in
+``ping.py`` takes over. That command asks over a QUIC connection, and can explain what is wrong.
 """
 
 from __future__ import annotations
@@ -34,6 +36,7 @@ from rpcnet.errors import ConfigError, RpcNetError, Unavailable
 from ._outcomes import BROKEN_PIPE_CODE, NO_NODE_HINT, report_error, to_line
 
 LOCAL = "127.0.0.1:7946"
+"""The address of the node to ask if no option or variable names a node."""
 _CERTIFICATES = ("RPCNET_CA", "RPCNET_CERT", "RPCNET_KEY")
 _RESEND_AFTER = (0.2, 0.4, 0.6, 0.8)
 """Seconds to wait for an answer before the question is sent again. After the last one, no answer is expected."""
@@ -164,7 +167,7 @@ def _ask(address: str, service: str, timeout: float) -> tuple[HealthFlags, float
 
 def _gossip_secret() -> bytes | None:
     """Return the gossip key of the cluster; None if it is unknown, as for a client that only has certificates."""
-    if path := read_variable("RPCNET_GOSSIP_KEYS"):
+    if path := read_variable("RPCNET_GOSSIP_KEYS"):  # Use the first key in that file.
         refuse_key_as_path(Path(path), "RPCNET_GOSSIP_KEYS")
         _, key = next(read_key_lines(Path(path)), ("", ""))
         try:
@@ -173,6 +176,7 @@ def _gossip_secret() -> bytes | None:
             return None
     if any(map(read_variable, _CERTIFICATES)):
         return None
+    # Without certificates, the key is derived from the cluster's secret, as a node derives it.
     secret = secret_from_environment()
     material = check_strength(secret, "RPCNET_SECRET") if secret else read_or_create_secret()
     return derive_key(material, cluster_from_environment(), "gossip key", 32)

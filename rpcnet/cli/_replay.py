@@ -1,5 +1,7 @@
 """``rpcnet sim replay``: show a trace that ``rpcnet.testing.run`` has saved, as lines of text or as an SVG timeline.
 
+A *trace* is the record of a simulated run: its events, faults, calls, log lines and datagrams, each as one entry.
+
 The exit code is 0, or 2 if the file does not contain a trace or an option is invalid.
 """
 

@@ -33,16 +33,16 @@ def check_middleware_sources(context: typer.Context) -> None:
         ConfigError: a name is empty, as happens with an unset variable of the shell.
     """
     for name in ("middleware", "client_middleware"):
-        given = context.params.get(name) or ()
+        in_effect = context.params.get(name) or ()
         source = source_of(context, name)
-        if not all(map(split_words, given)):
+        if not all(map(split_words, in_effect)):
             raise ConfigError(f"{source}: a name is empty; write MODULE:NAME")
         if not source:
             continue
         from_variable = os.environ.get(f"RPCNET_{name.upper()}", "")
-        from_file = (context.default_map or {}).get(name, ())
+        from_file = (context.default_map or {}).get(name, ())  # `default_map` has the values of the settings file.
         for middleware in items_of([from_variable, *from_file]):
-            if middleware not in items_of(given):
+            if middleware not in items_of(in_effect):
                 warn_unused(f"the middleware {middleware}", f"{source} replaces the whole list")
 
 

@@ -18,8 +18,9 @@ The rules of this file:
   the *part*. For an upload, the command asks the service's method ``partial_size``.
 * The whole file is verified if the service supports that. For a download, its method ``sha256`` returns the expected
   hash. For an upload, the command passes the hash as the parameter ``sha256``.
-* Without a hash, a download requests the end of the part again, the *overlap*, and checks that it matches. A finished
-  file cannot be checked, so it is downloaded again. The user is told what could not be checked.
+* Without a hash, a download requests the last bytes of the part again, the *overlap*, and checks that they match. For
+  example, with 5 MiB saved, it starts at 4 MiB and compares the first MiB that arrives.
+* Without a hash, a finished file cannot be checked, so it is downloaded again. The user is told what was not checked.
 * ``partial_size`` and ``sha256`` get those arguments of the call that have the same names as their parameters.
 """
 
@@ -156,6 +157,7 @@ class Resumption:
 
     async def _hash_of_source(self, source: Path | None) -> str | None:
         """Return the hash of the file to send, if the method takes it and the user has not given it."""
+        # `show` returns a type as text, such as "str | None".
         string_parameters = [
             parameter.name for parameter in self.transfer_method.method.parameters if "str" in show(parameter.type)
         ]
@@ -174,13 +176,17 @@ class Resumption:
         except rpcnet.Unimplemented:
             return None
         method = helper.method
-        given = self._user_arguments()
+        call_arguments = self._user_arguments()
         if Shape(method.shape) is not Shape.UNARY or show(method.result) != result_type:
             return None
-        known = {parameter.name: given[parameter.name] for parameter in method.parameters if parameter.name in given}
-        if any(parameter.required and parameter.name not in known for parameter in method.parameters):
+        helper_arguments = {
+            parameter.name: call_arguments[parameter.name]
+            for parameter in method.parameters
+            if parameter.name in call_arguments
+        }
+        if any(parameter.required and parameter.name not in helper_arguments for parameter in method.parameters):
             return None
-        return await helper.function(*in_order(known, method.parameters))
+        return await helper.function(*in_order(helper_arguments, method.parameters))
 
 
 def _warn(text: str) -> None:

@@ -56,7 +56,8 @@ def ending_signals(drain_timeout: float = 0.0) -> Iterator[AsyncIterator[int] | 
     handlers_for_forks = {signal.SIGTERM: signal.getsignal(signal.SIGTERM), signal.SIGINT: signal.default_int_handler}
     receiver = receive_signals(*obeyed) if obeyed else nullcontext()
     with receiver as signals, exit_limit.started_by(obeyed, drain_timeout):
-        # Wrap the handlers that the line above has installed. They get only the first signal.
+        # The line above has installed a handler for each signal. Wrap these handlers, so that they only get the first
+        # signal, and a second signal ends the process.
         inner_handlers: dict[int, Any] = {number: signal.getsignal(number) for number in obeyed}
         has_come = False
 
@@ -71,7 +72,7 @@ def ending_signals(drain_timeout: float = 0.0) -> Iterator[AsyncIterator[int] | 
             inner_handlers[number](number, frame)
 
         for number in obeyed:
-            handle_except_in_forks(number, on_signal, handlers_for_forks[number])
+            handle_except_in_forks(number, on_signal, handlers_for_forks[number])  # This installs `on_signal`.
         yield signals
 
 

@@ -9,26 +9,16 @@ The rules for stopping:
 
 * If a signal arrives while the server is still being entered, the start is cancelled, because nothing was served yet.
 * After that, the first signal drains the server. The block then exits, and does not wait for calls a second time.
-* If a signal handler of the application calls ``sys.exit``, the server drains too. The process then exits with the
-  code that the signal handler has given.
 * After ``rpcnet leave``, the node drains and leaves the cluster by itself, and the command only has to end.
 
 The rules for errors and output:
 
-* The address for metrics is bound before the server is entered, so that a mistake in it does not make a node join and
-  leave again. That endpoint answers health probes from then on, until the server has stopped.
 * Exit code 2 means that a restart does not help: a setting, key material or the application is invalid. All other
   errors have code 1, including an address that is still in use, so that a process manager tries again.
 * An error that rpcnet raises on purpose is printed as one line. Only errors in the user's code get a traceback.
 * The log goes to standard error with timestamps, unless the application has configured logging itself.
 
-The rules for systemd:
-
-* If ``NOTIFY_SOCKET`` is set, systemd is notified when the server is ready and when it stops (sd_notify(3)). A failure
-  to notify is logged once, and never ends the node.
-* The messages for systemd's watchdog are sent from Trio's event loop, so systemd restarts a node whose loop is blocked.
-  If the socket's queue is full, sending waits, because a lost message would restart a healthy node.
-* Every message opens a new socket, so that systemd itself may restart.
+The end of the file tells systemd when the server is ready and when it stops; see ``_Manager``.
 """
 
 from __future__ import annotations
@@ -104,7 +94,10 @@ async def serve(
     """
     start_default_log()
     if isinstance(server, (rpcnet.Node, rpcnet.Server)):
+        # Tell the node that a command runs it. `_assembly` is the private object that holds the parts of a node.
         server._assembly.is_command = True  # noqa: SLF001 - the command is part of the package
+    # Bind the address for metrics before the server is entered, so that a mistake in it does not make a node join and
+    # leave again. That endpoint also answers health probes, from then on until the server has stopped.
     endpoint = nullcontext() if metrics is None else metrics_endpoint("--metrics", metrics)
     async with endpoint as serve_metrics:
         with ending_signals(drain_timeout + _extra_leave_seconds(server)) as signals:
@@ -181,6 +174,8 @@ class _Serving:
 
     async def _serve(self, metrics: str | None) -> None:
         """Report that the entered server is ready, wait until it should stop, and drain it. ``metrics`` is a URL."""
+        # If a signal handler of the application calls `sys.exit` from now on, the server drains first. The process then
+        # exits with the code that the signal handler has given.
         self.signal_exit.defer(partial(self._stop_from_signal_handler, trio.lowlevel.current_trio_token()))
         self._notify_ready(metrics)
         async with (
@@ -220,6 +215,7 @@ class _Serving:
         exit_limit.start(seconds_left + _extra_leave_seconds(node))
 
     async def _drain(self, reason: signal.Signals) -> None:
+        """Drain the server after a signal, for at most ``drain_timeout``, and note whether all calls have finished."""
         name = reason.name
         timeout = self.drain_timeout
         text = f"draining after {name}, for at most {timeout:g} s; a second signal ends this process at once"
@@ -232,6 +228,7 @@ class _Serving:
             self._is_drained = True
 
     async def _print_events(self) -> None:
+        """Print each event of the cluster, if the command wants that."""
         if self.shows_events and isinstance(self.server, rpcnet.Node):
             async with self.server.events() as events:
                 async for event in events:
@@ -362,7 +359,13 @@ async def notify_service_manager(asked_to_stop: trio.Event) -> None:
 
 
 class _Manager:
-    """The connection to systemd, at the path from ``NOTIFY_SOCKET``."""
+    """Sends notifications to systemd, at the path from ``NOTIFY_SOCKET``; see sd_notify(3).
+
+    * A failure to notify is logged once, and never ends the node.
+    * The messages for systemd's watchdog are sent from Trio's event loop, so systemd restarts a node whose loop is
+      blocked. If the socket's queue is full, sending waits, because a lost message would restart a healthy node.
+    * Every message opens a new socket, so that systemd itself may restart.
+    """
 
     def __init__(self, path: str) -> None:
         self._path = path

@@ -94,10 +94,8 @@ def read_file(context: typer.Context, path: Path | None) -> Path | None:
         options["seeds"] = file.seeds()
     if "tags" in file.settings:
         options["tags"] = [f"{key}={value}" for key, value in file.tags()]
-    context.default_map = {
-        **(context.default_map or {}),
-        **options,
-    }  # typer looks here for options that were not given.
+    # typer looks in `default_map` for the options that were not given.
+    context.default_map = {**(context.default_map or {}), **options}
     return path
 
 
@@ -163,6 +161,7 @@ def _places() -> dict[str, str]:
 
 
 def _normalized(name: str) -> str:
+    """Return the standard spelling of a setting's name: ``Drain-Timeout`` becomes ``drain_timeout``."""
     return name.strip().lower().replace("-", "_")
 
 
@@ -371,7 +370,7 @@ class _File:
         normalized: dict[str, Any] = {}
         for written, value in table.items():
             name = _normalized(written)
-            if name not in known:
+            if name not in known:  # Suggest the right table, or a similar name, or else list all names.
                 if place := _places().get(name):
                     hint = f"move it {place}"
                 elif similar := get_close_matches(name, known, 1):

@@ -104,6 +104,7 @@ async def watch_live(
     """
     if os.isatty(1):
         with open(os.dup(1), "w", encoding="utf-8") as terminal:  # noqa: PTH123, ASYNC230 - a descriptor, which does not block
+            # On a terminal, the view is redrawn in place until the user presses q.
             console = Console(file=terminal, force_terminal=True)
             with Live(console=console, auto_refresh=False, vertical_overflow="crop") as live:
                 async with until_q():

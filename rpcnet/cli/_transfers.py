@@ -61,6 +61,8 @@ class Transfer:
     async def after_overlap(self, blocks: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
         """Check that a stream begins with the overlap, and yield the rest of the stream.
 
+        For example, with the overlap ``b"abc"``, the blocks ``b"ab"`` and ``b"cde"`` yield ``b""`` and ``b"de"``.
+
         Raises:
             DataLoss: the stream does not begin with the overlap.
         """
@@ -79,12 +81,14 @@ class Transfer:
         Raises:
             InvalidInput: the method has other streams, or none; or the options do not name one file to resume.
         """
+        # `--continue` needs exactly one file, and that must be a regular file.
         if self.resumes and (self.source is None) == (self.target is None):
             raise InvalidInput("--continue resumes the transfer of one file: give either --input or --output")
         if self.resumes and PIPE in (self.source, self.target):
             raise InvalidInput("--continue resumes the transfer of a file, not of standard input or output")
         if self.resumes and any(path and path.exists() and not path.is_file() for path in (self.source, self.target)):
             raise InvalidInput("--continue resumes the transfer of a regular file, not of a pipe or a device")
+        # Each file needs a stream of bytes in its direction. `show` returns a type as text.
         if self.source is not None and (method.requests is None or not method.requests.is_raw_bytes):
             takes = "no stream" if method.requests is None else f"a stream of {show(method.requests)}"
             raise InvalidInput(f"{method.full_name}: --input sends a stream of bytes, and the method takes {takes}")

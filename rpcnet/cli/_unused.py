@@ -58,10 +58,10 @@ def warn_of_other_variables(context: typer.Context, *, reads: Collection[str] = 
             here, because its health probes need that variable.
     """
     options = {parameter.name: parameter for parameter in context.command.params}
-    used = {*reads, *OF_EVERY_PROCESS}
+    used = {*reads, *OF_EVERY_PROCESS}  # The library itself reads the latter variables, in any process.
     for option in options.values():
         used.update(_variables_of(option))
-    for variable in (*VARIABLES, *ALIASES):
+    for variable in (*VARIABLES, *ALIASES):  # These are all `RPCNET_*` variables that exist.
         # The command may have an option of the same name that does not read the variable, as `gateway --bind` does.
         # The warning then suggests that option, and is not needed if the user has passed the option already.
         name = variable.removeprefix("RPCNET_").lower()

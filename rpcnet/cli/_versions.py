@@ -3,12 +3,13 @@
 A *description* is the contract of a service or a method as plain data, which a node's ``Reflection`` service returns.
 During a rolling upgrade, nodes return different descriptions for the same name. Each distinct one is a ``Version``.
 
-A node is *eligible* if the options ``--node`` and ``--where`` allow the command to ask it. ``_asking.py`` creates the
-``Members`` of a command, often with a connection to a first node already open.
+A node is *eligible* if the options ``--node`` and ``--where`` allow the command to ask it. ``Members`` stands for all
+eligible nodes. ``_asking.py`` creates it, and often has a connection to one of these nodes open already: the *first*
+node. A *built-in* service, such as ``rpcnet.Health``, exists on every node, and its name begins with ``rpcnet.``.
 
 The rules of this file:
 
-* That first node is asked first. The other nodes are looked up only if the first node cannot answer, or if the command
+* The first node is asked first. The other nodes are looked up only if the first node cannot answer, or if the command
   needs all nodes, because each of them costs a connection.
 * Each version is reported once, with the nodes that serve it.
 """
@@ -115,14 +116,17 @@ class Members:
         return self._found
 
     async def balanced(self, method: str) -> StubMaker | None:
-        """Return a maker of stubs that balance over the eligible nodes; None if there is only one node to call."""
+        """Return a maker of stubs that balance calls over the eligible nodes.
+
+        None means that the caller should keep calling the node that has described the method.
+        """
         if method.startswith(BUILTIN_PREFIX):
-            return None
+            return None  # A built-in method is about its own node.
         members = _serving(await self.all(), method)
         if self._first is not None and [member.name for member in members] == [self._first.name]:
             # Keep the open connection. The node's advertised address may be unreachable from here, as in a container.
             return None
-        return members[0].balanced
+        return members[0].balanced  # All members have the same value here.
 
     async def versions(self, name: str | None) -> list[Version]:
         """Return the descriptions of a service, a method or, without a name, of all services. A checkpoint.
@@ -132,7 +136,7 @@ class Members:
             RpcNetError: no node could be asked.
         """
         if name is not None and name.startswith(BUILTIN_PREFIX):
-            return [version async for version in self.each_version(name)]
+            return [version async for version in self.each_version(name)]  # This asks only one node.
         return await _ask_all(_serving(await self.all(), name), name)
 
     async def each_version(self, name: str) -> AsyncGenerator[Version, None]:
@@ -145,7 +149,7 @@ class Members:
             Unimplemented: no node serves the method.
         """
         first = self._first or _serving(await self.all(), name)[0]
-        refusal = None
+        refusal = None  # The error of the first node. It is only raised if there is no other node to ask.
         try:
             description = await described(first.stub_of, name)
         except (rpcnet.Unimplemented, rpcnet.Unavailable) as error:
@@ -205,6 +209,7 @@ async def _ask_all(members: Iterable[Member], name: str | None) -> list[Version]
                 names = await member.own_services() if name is None else [name]
                 for asked_name in names:
                     description = await described(member.stub_of, asked_name)
+                    # Nodes whose descriptions are equal get the same key, and so share one `Version`.
                     key = json.dumps([asked_name, description], sort_keys=True, default=str)
                     versions.setdefault(key, Version(asked_name, description, [])).members.append(member)
             except rpcnet.RpcNetError as error:

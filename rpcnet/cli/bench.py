@@ -120,9 +120,8 @@ async def _measure(call: Callable[[], Awaitable[object]], seconds: float, concur
                 await call()
             except rpcnet.StatusError as error:
                 result.errors[error.status.name] += 1
-                await (
-                    trio.lowlevel.checkpoint()
-                )  # A call may fail without a checkpoint, which would starve other tasks.
+                # A call may fail without a checkpoint, which would starve other tasks.
+                await trio.lowlevel.checkpoint()
             else:
                 result.latencies.add(trio.current_time() - start)
             now = trio.current_time()

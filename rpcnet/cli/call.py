@@ -125,6 +125,7 @@ async def _run(
     try:
         await described.run(args, files)
     except rpcnet.RpcNetError as error:
+        # If a download was interrupted and can be resumed, tell the user how.
         saved = 0 if files.target in (None, PIPE) else rpcnet.partial_size(files.target)
         if saved and can_resume(described.method) and not isinstance(error, rpcnet.OutOfRange):
             error.add_note(f"{saved} bytes were saved: repeat the command with --continue to get the rest")
@@ -154,13 +155,15 @@ async def _find_version(
             try:
                 stub_of = version.members[0].stub_of
                 described = DescribedMethod.read(version.description, stub_of, method, metadata)
-                # A resumable transfer stays on this node, because a later --continue must reach the node that has the
-                # file. All other calls are balanced, as is a method with a key, for which the key selects the node.
+                # Ordinary calls are balanced over the nodes. A resumable transfer stays on this node, because a later
+                # --continue must reach the node that has the file. But if the method has a *key*, a parameter whose
+                # value selects the node, a balancing stub finds the same node again.
                 is_resumable_transfer = (files.source or files.target) and can_resume(described.method)
                 if described.method.key is not None or not is_resumable_transfer:
                     balanced = await members.balanced(method) or stub_of
                     described = DescribedMethod.read(version.description, balanced, method, metadata)
-                # The position may be a required parameter. `Resumption` replaces this placeholder.
+                # With --continue, the position to start from may be a required parameter, but is not known yet. So
+                # pass 0, which `Resumption` replaces.
                 position = [f"{position_of(described.method)}=0"] if files.resumes else []
                 return described, described.arguments([*words, *position], data), stub_of
             except InvalidInput as invalid:

@@ -61,7 +61,7 @@ def calls(
         if math.isnan(older_than):
             raise rpcnet.ConfigError("--older-than nan: must be a number of seconds")
         survey = _Survey(older_than, limit, stacks)
-        # `services` is None if it is unknown, and such a node is asked too.
+        # Skip the nodes without services. `services` is None if it is unknown, and such a node is asked too.
         await survey.ask_all([member for member in await members.all() if member.services != ()])
         if question.as_json:
             for node, call in survey.oldest:
@@ -162,6 +162,7 @@ def _stack_texts(listed: Sequence[_Listed]) -> Iterator[str]:
     """Yield a paragraph for each distinct stack. Calls of one method that wait in the same place share a paragraph."""
     ids_by_stack = defaultdict[tuple[str, str], list[str]](list)
     for _, call in listed:
+        # A call has a stack for each of its tasks and threads.
         stacks = ["\n".join(f"    {one_line(line)}" for line in stack) for stack in call.stacks]
         if stacks:
             ids_by_stack[call.method, "\n  in another task or thread:\n".join(stacks)].append(call.call_id)

@@ -109,6 +109,7 @@ def issue(
     if not organisations:
         raise SecurityError(f"{directory / 'ca.pem'}: names no cluster; create an authority with 'rpcnet cert init'")
     now = time.time()
+    # A certificate must not outlive its authority. Warn if that costs more than a day.
     expires = min(now + days * _DAY, authority.not_valid_after_utc.timestamp())
     if expires < now + (days - 1) * _DAY:
         until = f"{authority.not_valid_after_utc:%Y-%m-%d}"
@@ -123,7 +124,7 @@ def issue(
             )
         leaf = issue_leaf(identity, key, authority=authority, signer=signer, begins=now - _SKEW, expires=expires)
         identity_in(leaf, f"the certificate of {name!r}")  # This rejects an invalid name of a node.
-        stem = quote(name, safe="")
+        stem = quote(name, safe="")  # A name may contain characters, such as "/", that a file name cannot.
         files[directory / f"{stem}.key"] = _key_text(key)
         files[directory / f"{stem}.pem"] = leaf.public_bytes(Encoding.PEM)
     _write(files, as_json=as_json)

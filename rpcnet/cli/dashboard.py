@@ -54,6 +54,7 @@ def dashboard(
             stopped = trio.Event()
 
             async def run(task_status: trio.TaskStatus[str]) -> None:
+                # `ClusterSource` gets the data: the view of the cluster from `here`, and details from single nodes.
                 await serve(ClusterSource(here, admin_of), task_status=task_status)
                 stopped.set()
 

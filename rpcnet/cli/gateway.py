@@ -73,6 +73,7 @@ TOKEN_VARIABLE = "RPCNET_GATEWAY_TOKEN"  # noqa: S105 - the name of the variable
 
 
 def _repeatable(name: str, metavar: str, text: str) -> object:
+    """Return the declaration of an option that may be given several times."""
     return typer.Option(name, metavar=metavar, help=f"{text}; repeatable.", show_default=False)
 
 
@@ -187,8 +188,8 @@ def gateway(
     check_middleware_sources(context)
 
     # Importing the middleware runs the user's code, which may change the environment. So remember it first.
-    watched = ReadVariables([*variables_read(context), TOKEN_VARIABLE])
-    environment = Hidden(dict(os.environ))
+    watched = ReadVariables([*variables_read(context), TOKEN_VARIABLE])  # This notices if one of them changes.
+    environment = Hidden(dict(os.environ))  # `Hidden` keeps the secrets in it out of any `repr`.
     if options.processes > 1 and options.client_middleware:
         # The parent imports the middleware too, to report a mistake only once, and to log in the application's format.
         with chdir(os.curdir):  # The module may change the directory, but the children must start in this one.
@@ -274,8 +275,8 @@ def serve_as_child(messages: int, connections: int) -> int:
         return plain_metrics(application, middleware, security)
 
     with closing(GatewayChild(messages, connections)) as child:
-        given, expose, is_debugging = child.settings
-        options = _Options(**given)
+        option_values, expose, is_debugging = child.settings
+        options = _Options(**option_values)
         debugging.set(is_debugging)
         set_default_log(standard_error_handler())
         try:
@@ -291,10 +292,12 @@ def serve_as_child(messages: int, connections: int) -> int:
 
 
 def _print_offer(expose: list[str], url: str) -> None:
+    """Print that the gateway is ready, and what it exposes."""
     typer.echo(f"{url} offers {', '.join(expose)}")
 
 
 def _print_waiting(line: str) -> None:
+    """Print why the gateway is still waiting for its cluster."""
     typer.echo(printable(line), err=True)
 
 

@@ -64,6 +64,7 @@ def _about(report: rpcnet.NodeReport) -> Iterator[tuple[str, object]]:
         yield f"worker {process['index']}", _PROCESS.format_map({**process, "pid": process["pid"] or "none"})
     members = f"{cluster.alive} alive, {cluster.suspect} suspect, {cluster.failed} failed, {cluster.left} left"
     yield "cluster", f"{members}; {cluster.partition.value}, {'writable' if cluster.writable else 'not writable'}"
+    # The last line shows what the membership protocol costs in traffic and CPU time.
     counts = report.statistics.get("membership", {})
     cpu_seconds = report.statistics.get("membership_seconds")
     if cpu_seconds is not None:

@@ -67,6 +67,7 @@ def _report(question: Question, step: Callable[[rpcnet.Admin], Awaitable[rpcnet.
 
     async def ask(stub_of: StubMaker) -> None:
         rings = await step(stub_of(rpcnet.Admin))
+        # A `KeyReport` adds up the rings: for each key, how many nodes have it and how many use it.
         report = rpcnet.KeyReport(
             {name: rpcnet.NodeKeys(tuple(ring.keys), ring.changes) for name, ring in rings.nodes.items()}
         )

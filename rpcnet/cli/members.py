@@ -65,6 +65,7 @@ def members(
             return code
 
         async def look() -> RenderableType:
+            """Return the table, with a line below it if the node is not writable."""
             # The column "code" is not in a pipe by default. A program that reads the table expects the services,
             # which are separated by spaces, to fill the rest of each line.
             digests = await read_code() if show_code or os.isatty(1) else None
@@ -114,6 +115,7 @@ def members_table(
     if code is not None and not any(code.values()):
         code = None
 
+    # Choose the columns. `numbers` are those that are aligned to the right.
     numbers = ["phi", "load"]
     if calls is not None:
         numbers += ["calls/s", "p99"]
@@ -125,6 +127,7 @@ def members_table(
         columns.append("code")
     shown = table(*columns, right=numbers)
 
+    # Of the members that have failed or left, hide all but the latest. `age` is the time in the present state.
     departed = [member for member in reports if member.state in (rpcnet.NodeState.FAILED, rpcnet.NodeState.LEFT)]
     departed.sort(key=lambda member: member.age)
     hidden = set() if show_all else {member.id for member in departed[_MAX_DEPARTED:]}
@@ -132,6 +135,7 @@ def members_table(
         shown.caption = f"{len(hidden)} more have failed or left: rpcnet members --all"
         shown.caption_justify = "left"
 
+    # Add the rows, with their cells in the order of `columns`.
     for member in reports:
         if member.id in hidden:
             continue

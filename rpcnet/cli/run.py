@@ -3,20 +3,14 @@
 The command imports the application, or with ``--workers`` creates a ``ProcessPool`` whose processes import it. It then
 builds a node from its options, unless the application is itself a node, and passes that to ``_serving.py``.
 
-Two different things are called reload. SIGHUP and ``rpcnet reload`` replace the worker processes of a running node; see
-``_hangup.py`` and ``_arguments.py``. The option ``--reload`` is for development, and restarts the whole command when a
-source file changes. The second half of this file implements that option, with these rules:
+Two different things are called reload:
 
-* This process only watches the files, and runs the command without ``--reload`` in a child process. An old child drains
-  and ends before the next child starts, so that the port is free.
-* If a child ends on its own, for example because of a mistake in the code, it is restarted when a file has changed.
-* The child has a session of its own. So Ctrl-C reaches only this process, which forwards every signal: the first signal
-  drains the child, and the second ends it immediately, as without ``--reload``. A separate process group would not be
-  enough, because the terminal would stop the child when a debugger reads from it.
-* The child also drains if this process dies unexpectedly. For that, the child gets one end of a pipe with the hidden
-  option ``--ends-with``, and notices when the other end is closed.
-* Windows has no signals between processes. There, the number of each signal is written to that pipe, and the child
-  raises the signal itself.
+* SIGHUP and ``rpcnet reload`` replace the worker processes of a running node; see ``_hangup.py`` and ``_arguments.py``.
+* The option ``--reload`` is for development, and restarts the whole command when a source file changes. This process
+  then only watches the files, and runs the same command without ``--reload`` in a child process. ``_Supervisor``, in
+  the second half of this file, implements that.
+
+To *drain* a node means to refuse new calls, and to let the running calls finish.
 """
 
 from __future__ import annotations
@@ -131,7 +125,7 @@ def run(
         _restart_on_changes()  # This ends the command.
     if ends_with is not None:
         _end_with(ends_with)
-    source = ArgumentSource(options.file, words)
+    source = ArgumentSource(options.file, words)  # This has the application's arguments, and rereads them at a reload.
     limits = {"kill_after": kill_after, "max_calls": max_calls, "max_calls_jitter": max_calls_jitter}
     limits["max_memory_bytes"] = max_memory
     check_middleware_sources(context)
@@ -153,10 +147,12 @@ def _load_and_serve(
 ) -> None:
     """Import the application and serve it. ``limits`` are the options for worker processes, None if not given."""
     # Set up the log first, because the application may log while it is imported.
+    # The metadata keys for log records come from the option, or else from the table [rpc] of the settings file.
     keys_from_file = options.config().rpc.log_metadata if "rpc.log_metadata" in keys_in(options.file) else ()
     configure_logs(requests.log_metadata or keys_from_file)
 
-    # `run_until_signal` calls this to choose the event loop, and reports its errors. `_serve` gets the cached result.
+    # `imported()` loads the application, only once. `run_until_signal` calls it first, to choose the event loop and to
+    # report errors of the import. `_serve` then gets the cached result.
     imported = cache(partial(_load, context, application, source.at_start, workers, limits, requests=requests))
     has_workers = workers is not None
     watched = ReadVariables(variables_read(context))  # This notices if the application sets a variable too late.
@@ -189,7 +185,7 @@ def _load(
     pool_options = {name: value for name, value in limits.items() if value is not None}
     if workers is None:
         if pool_options:
-            option = next(iter(pool_options)).removesuffix("_bytes")
+            option = next(iter(pool_options)).removesuffix("_bytes")  # The option of `max_memory_bytes` lacks the unit.
             source = source_of(context, option)
             raise ApplicationConfigError(f"{source}: needs --workers, because only a worker process can be replaced")
         return import_application(application)
@@ -197,7 +193,9 @@ def _load(
     count: Any = int(workers) if workers.isdecimal() else workers
     pool_options |= {"middleware": requests.middleware, "client_middleware": requests.client_middleware}
     pool = rpcnet.ProcessPool(application, arguments=arguments.reveal(), workers=count, **pool_options)
-    pool._node_handler = logging.lastResort  # noqa: SLF001 - the default handler, see set_default_log
+    # The pool forwards the records of this handler to the log of the worker processes. `set_default_log` has made
+    # `logging.lastResort` the command's default handler.
+    pool._node_handler = logging.lastResort  # noqa: SLF001 - private only for users
     return pool
 
 
@@ -219,11 +217,13 @@ async def _serve(
     """
     # With worker processes, the pool already has the arguments.
     arguments: Arguments = Hidden({}) if has_workers else source.at_start
+    # If the application is a class or a function, this calls it with the arguments.
     created = await make_application(application, imported(), converted_arguments(application, imported(), arguments))
     if isinstance(created, list):
         # The application is a list of services and pools, so the command creates the node.
         middleware_lists = [] if has_workers else _middleware_for(context, application, created, requests)
         watched.warn_of_changes()
+        # Tell each pool which variables its workers must not set while they import the application, so that they warn.
         for pool in created:
             if isinstance(pool, rpcnet.ProcessPool):
                 pool._read_variables = variables_read(context, for_workers=True)  # noqa: SLF001 - private only for users
@@ -323,7 +323,15 @@ async def _run_and_reload(arguments: Sequence[str]) -> int:
 
 @attrs.define(eq=False)
 class _Supervisor:
-    """Runs the command in a child process, and restarts the child when files change."""
+    """Runs the command in a child process for ``--reload``, and restarts the child when files change.
+
+    * An old child drains and ends before the next child starts, so that the port is free.
+    * If a child ends on its own, for example because of a mistake in the code, it is restarted when a file has changed.
+    * Every signal is forwarded to the child. As without ``--reload``, the first signal drains the child, and the second
+      ends it immediately.
+    * The child also drains if this process dies unexpectedly. For that, the child gets one end of a pipe with the
+      hidden option ``--ends-with``, and notices when the other end is closed; see ``_end_with``.
+    """
 
     command: Sequence[str]
     _pipe: int | None = None
@@ -354,6 +362,7 @@ class _Supervisor:
     def _send(self, number: int) -> None:
         """Send a signal to the child."""
         if sys.platform == "win32":
+            # Windows has no signals between processes. So write the number to the pipe, and the child raises it itself.
             if self._pipe is not None:
                 with suppress(OSError):  # The child has ended.
                     os.write(self._pipe, bytes([number]))
@@ -374,6 +383,8 @@ class _Supervisor:
                     creationflags=subprocess.CREATE_NEW_PROCESS_GROUP,
                     close_fds=False,
                 )
+            # The child gets a session of its own, so that Ctrl-C reaches only this process. A separate process group
+            # would not be enough, because the terminal would stop the child when a debugger reads from it.
             command = [*self.command, "--ends-with", str(reader)]
             return await trio.lowlevel.open_process(command, start_new_session=True, pass_fds=[reader])
         finally:

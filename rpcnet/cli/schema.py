@@ -95,7 +95,7 @@ async def _text(version: Version, nodes: list[str], *, as_cddl: bool) -> str:
     """Return the text for a version. A single method is shown as a service that has only this method."""
     name = version.name
     description = version.description
-    if "methods" not in description:
+    if "methods" not in description:  # This describes one method. Fetch its service, and drop the other methods.
         name, _, method = name.rpartition(".")
         description = await described(version.members[0].stub_of, name)
         description = {**description, "methods": {method: description["methods"].get(method)}}

@@ -1,9 +1,9 @@
 """``rpcnet sim``: simulate the membership protocol with many nodes in virtual time.
 
 The simulator is in ``_simulator/membership/``. This file has the subcommands, and prints their results as tables or
-JSON. A *scenario* describes nodes and faults. Its runs, one for each seed, yield *measures* such as the time to detect
-a failure, and its *requirements* limit those measures. A *breach* is an invariant of the protocol that a run has
-broken.
+JSON. A *scenario* describes nodes and faults. It runs once for each *seed* of the random generator. The runs yield
+*measures* such as the time to detect a failure, and the scenario's *requirements* limit those measures. A *breach* is
+an invariant of the protocol that a run has broken.
 
 The exit code is 0 if all requirements were met, 1 if one was missed, and 2 if a scenario or an option is invalid.
 """
@@ -119,8 +119,8 @@ def run_every(
     comparisons = compare(reports)
     if as_json:
         for report in reports:
-            more = [row for row in comparisons if row.scenario == report.scenario.name]
-            typer.echo(json.dumps(report_data(report, more)))
+            own_comparisons = [row for row in comparisons if row.scenario == report.scenario.name]
+            typer.echo(json.dumps(report_data(report, own_comparisons)))
     else:
         rows = [row for report in reports for row in report.rows()]
         _console().print(required_table([*rows, *comparisons]))

@@ -1,7 +1,8 @@
 """``rpcnet top``: a live view of the cluster, as seen by one node.
 
 Three tasks feed the view. ``_View.look`` polls the asked node for its state and its members, ``listen`` follows its
-events, and ``count_calls`` asks the other members for their call counts, through a client of the whole cluster.
+events, and ``count_calls`` asks the other members for their call counts, through a client of the whole cluster. A
+*worker* is a member that has services. The counting and summarizing are shared with the dashboard (``_dashboard/``).
 """
 
 from __future__ import annotations
@@ -110,6 +111,7 @@ class _View:
                     alive = sorted(client.registry.alive(), key=lambda node: node.name)
                     workers = [node.id for node in alive if node.services][:MOST_WORKERS]
                     without_services = [node.id for node in alive if not node.services]
+                    # This stores the answers of the workers in `self._calls`.
                     await ask_workers(
                         lambda node_id: client.stub(rpcnet.Admin, node=node_id), workers, self._calls, without_services
                     )
@@ -127,6 +129,7 @@ class _View:
         members.sort(key=_busiest_first)
 
         # From the top: a few lines about the node, the services, the members, and the latest events.
+        # `summarize` returns a row for each service, and a row for each node that callers currently avoid.
         tables = summarize(members, self._calls)
         avoided = ["callers avoid {node} for {method}: {reason}".format_map(row) for row in tables["avoided"]]
         head = [_summary(report), _traffic(report, last), *avoided, ""]

@@ -66,6 +66,8 @@ def demo(
 
 
 class _PipedConsole(Console):
+    """A console that survives if the reader of its output has gone, as after ``| head``."""
+
     def on_broken_pipe(self) -> None:
         """Raise an error, so that the demo can end its workers. By default, rich would end the process."""
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # Otherwise Python's own flush would fail again at exit.

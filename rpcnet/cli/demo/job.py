@@ -36,6 +36,7 @@ _BLOCK_BYTES = 1 << 16
 """Passages are compared within blocks of this size, which bounds their memory."""
 _WORD = re.compile(r"\w+")
 _LEFT_OUT = frozenset({"site-packages", "dist-packages", "__pycache__", "test", "tests", "idle_test"})
+"""The directories of the standard library that the demo skips."""
 
 
 @attrs.frozen

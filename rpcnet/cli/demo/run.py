@@ -196,6 +196,7 @@ class _Demo:
         async with trio.open_nursery() as nursery:
             await nursery.start(self._follow_events)
             nursery.start_soon(self._keep_showing)
+            # Wait for the workers, and then do the job while `_replace_one` kills one of them.
             await self._gather(initial_workers)
             began = trio.current_time()
             async with trio.open_nursery() as work:
@@ -204,6 +205,7 @@ class _Demo:
                     for _ in range(IN_FLIGHT):
                         calls.start_soon(self._call_until_none_is_left)
                 self._work_seconds = trio.current_time() - began
+            # The cluster may notice the kill and the replacement only after the job is done.
             with trio.move_on_after(NEWS_SECONDS):
                 await self._failed.wait()
                 await self._replaced.wait()
