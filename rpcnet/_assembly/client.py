@@ -1,16 +1,19 @@
 """Puts together a client that is not a member of a cluster, for ``rpcnet.connect`` and ``rpcnet.connect_cluster``.
 
-Both start in the same way: they look up their *seeds*, the addresses at which they first contact a server or a node,
-and open a port from which these can be reached.
+The *seeds* are the addresses at which a client first contacts a server or a node. Both functions take the same steps:
 
-* An *endpoint* is one port with its QUIC connections. A port is either IPv4 or IPv6. If the seeds have addresses of
-  both families, the client opens two endpoints, and later keeps only the one through which a seed has answered.
-* A *route* is an address together with the endpoint from which to dial it.
-* If the seeds are *relays*, the port is not a UDP socket but a *tunnel*: a WebSocket to a relay, which forwards the
-  datagrams to the cluster.
+1. Look up the seeds with a ``SeedBook``, which queries their sources, such as DNS.
+2. Open an *endpoint*: one UDP port with its QUIC connections.
+3. Try the *routes* until one answers. A route is an address together with the endpoint from which to dial it.
+4. ``connect`` then yields an object that calls this one peer. ``connect_cluster`` instead *follows* the node that has
+   answered: a ``ClusterFollower`` mirrors that node's list of members, so that the client can call any member.
 
-``connect`` then calls one peer. ``connect_cluster`` *follows* a node: it mirrors that node's list of members, with the
-``ClusterFollower`` of ``_builtin/cluster_follower.py``.
+There are two variations:
+
+* A port is either IPv4 or IPv6. If the seeds have addresses of both families, the client opens two endpoints, and later
+  keeps only the endpoint through which a seed has answered.
+* A client without UDP names *relays* instead of seeds. Its port is then a *tunnel*: a WebSocket to a relay, which
+  forwards the datagrams to the cluster.
 """
 
 from __future__ import annotations
@@ -75,8 +78,11 @@ _LOOKUP_INTERVAL = 1.0
 class ClientAssembly:
     """The settings and the parts of a client. The first arguments are the same as for :func:`rpcnet.connect`.
 
-    A worker process makes calls on behalf of its node, and passes three more arguments. ``node`` is the id and the boot
-    id of that node, ``services`` has the names of its services, and ``hooks`` are the hooks of its clients.
+    A worker process makes calls on behalf of its node, and passes three more arguments:
+
+    * ``node`` is the id of that node and its boot id, a number that grows with each restart.
+    * ``services`` has the names of the node's services.
+    * ``hooks`` is the middleware that the node adds to each of its clients.
 
     Raises:
         ConfigError: an argument is wrong.
@@ -85,11 +91,14 @@ class ClientAssembly:
     # These exist once the ports are open.
     name: str
     ports: ClientPorts
+    """The client's endpoints, and the tasks that run them."""
     wait_following: Callable[[], Awaitable[None]]
     """Waits until the client follows its cluster; see ``ClusterFollower.enter``."""
     _rng: Random
     _registry: NodeRegistry
+    """The client's view of the cluster's members."""
     _hub: SubscriptionHub
+    """Delivers cluster events to their subscribers."""
     _relay: RelayPort | None = None
     _keep_tunnel: Callable[[], Awaitable[None]] | None = None
     """With a relay: the task that keeps the tunnel open."""
@@ -132,6 +141,7 @@ class ClientAssembly:
             if self._relay is not None and self._relay.is_refused:
                 raise Unauthenticated(reason, never_ran=True)
             raise Unavailable(reason, never_ran=True)
+        # The peer must prove the name that the user has asked for, if any.
         routes = [attrs.evolve(route, name=peer.name) for route in routes]
         ports = ClientPorts(endpoints=_endpoints_of(routes), keep_tunnel=self._keep_tunnel)
         self.ports = ports
@@ -145,6 +155,7 @@ class ClientAssembly:
             ports.keep_only(winner.endpoint)
             peer = OnePeer(winner.address, peer.name)
 
+        # `serving` runs the ports in the background, and awaits `dial` before the body of the block.
         async with serving(ports, dial, self.name):
             yield OnePeerCaller(ports.endpoint, peer, self._retry, child(self._rng), self._middleware, waits=True)
 
@@ -206,7 +217,16 @@ class ClientAssembly:
         keeps_trying: list[str] | None,
         begins_after: trio.Event | None,
     ) -> ClusterFollower:
-        """Create the client's registry, and the follower that fills it. The arguments are fields of the follower."""
+        """Create the client's registry, and the follower that fills it.
+
+        Args:
+            endpoints: one endpoint, or one for each address family.
+            book: the sources of the seeds, which the follower queries again later.
+            routes: the routes to try first.
+            answers: what has gone wrong with each seed so far.
+            keeps_trying: the addresses to keep trying if no route answers; None to give up in that case.
+            begins_after: as for :meth:`connect_cluster`.
+        """
         supervision = SupervisionConfig()
         bus = Bus(supervision.inbox_size)
         self._hub = SubscriptionHub(supervision.subscription_size)
@@ -256,7 +276,8 @@ class ClientAssembly:
         timeout = self.config.connect_timeout
         deadline = trio.current_time() + timeout
         # A long timeout means that the user wants to wait for the server, and the name of a container only resolves
-        # once it runs. So the lookup is repeated. With the default timeout, a mistyped name fails immediately.
+        # once it runs. So the lookup is repeated. With the default timeout, a mistyped name fails immediately. The
+        # timeout counts as long if it leaves time for a second handshake, which begins after SPARE_INTERVAL.
         waits_for_names = is_required and timeout > SPARE_INTERVAL
         has_warned = False
         while True:
@@ -332,7 +353,7 @@ class ClientAssembly:
 
         Args:
             relays: the relays.
-            environment: the real environment, which is told about the sockets of the tunnel.
+            environment: the access to the network. It must be real, because a simulation has no relays.
             wanted: the name of the only member to connect to; empty for any.
             is_required: whether to give up if no relay can be used now.
 
@@ -378,7 +399,8 @@ class ClientAssembly:
     def _endpoint(
         self, port: DatagramPort, environment: Environment, security: Security, *, follows_cluster: bool
     ) -> Endpoint:
-        """Create the endpoint for a port, with the HELLO that it sends on each connection."""
+        """Create the endpoint for a port, with its HELLO: the first message that it sends on each connection."""
+        # `knows_notes` also tells servers that this client can move its calls to other nodes, which needs a cluster.
         hello = attrs.evolve(
             hello_of(self.config), node_id=self._node_id, boot_id=self._boot_id, knows_notes=follows_cluster
         )

@@ -25,7 +25,7 @@ log = logging.getLogger("rpcnet.node")
 
 
 def check_seeds(seeds: Iterable[str | SeedSource]) -> list[Seed]:
-    """Return the seeds to contact.
+    """Check the argument ``seeds``: the addresses through which to reach a cluster, or sources of such addresses.
 
     Raises:
         ConfigError: the value is not a list, or an item is neither an address nor a source of addresses.
@@ -37,6 +37,8 @@ def check_seeds(seeds: Iterable[str | SeedSource]) -> list[Seed]:
 
 def check_seeds_or_relays(seeds: Iterable[str | SeedSource]) -> tuple[list[Seed], list[RelayUrl]]:
     """Split the argument ``seeds`` of a client into seeds and relays. At least one of the two lists is empty.
+
+    A relay is a ``ws://`` or ``wss://`` URL, through which a client without UDP reaches the cluster.
 
     Raises:
         ConfigError: an item is invalid, or seeds and relays are mixed.
@@ -94,6 +96,7 @@ async def advertised(bound: str, environment: Environment) -> str:
     except OSError as error:
         problem = f"bind = {bound!r} means all addresses of this machine, whose host name does not resolve ({error})"
     is_ipv6 = ":" in host
+    # Only an address of the port's own family will do. `outward` is the source address of the default route.
     same_family = [ip for ip in resolved if (":" in ip) == is_ipv6]
     outward = environment.outward_address(is_ipv6=is_ipv6)
     reachable = [ip for ip in (*same_family, outward) if ip is not None and not is_loopback(ip)]
@@ -119,7 +122,7 @@ def hello_of(
     Args:
         config: the sender's limits.
         node_id: the sender's id, if it is a node.
-        boot_id: the sender's boot id, if it is a node.
+        boot_id: if the sender is a node, the number that tells its current run from earlier runs.
         services: the services that the sender has.
     """
     return Hello(
@@ -133,8 +136,8 @@ def hello_of(
         max_request_bytes=config.max_request_bytes,
         stream_window_bytes=config.stream_window_bytes,
         tracebacks=config.tracebacks,
-        two_way=bool(node_id),
-        keeps_parts=config.share_arguments,
+        two_way=bool(node_id),  # Only a node may call back on a connection that its peer has dialled.
+        keeps_parts=config.share_arguments,  # Whether large arguments are kept for later calls.
         services=services,
-        max_silence=config.silence_timeout / LIVENESS_CHECKS,
+        max_silence=config.silence_timeout / LIVENESS_CHECKS,  # The time between two pings of a waiting caller.
     )

@@ -6,7 +6,7 @@ port, the tasks and the service objects.
 A plain nursery would not do. If the body were cancelled or raised an error, the nursery would cancel the services at
 the same moment, and they could neither finish their calls nor tell the cluster that the node leaves. It would also
 wrap the body's error in an exception group. So :func:`serving` ends things in this order: the body, the *goodbye*
-(draining and leaving), the services.
+(finishing the running calls, and leaving the cluster), the services.
 
 The rules of this file:
 
@@ -16,8 +16,8 @@ The rules of this file:
 * Errors of the body are raised without a group. A crash of the services cancels the body and raises
   :class:`NodeCrashed`.
 * ``KeyboardInterrupt`` is never raised inside the services, or in a task that they start. There it would cancel their
-  nurseries, and with them the calls that should drain. Trio delivers it to the main task instead, where it is raised
-  without a group.
+  nurseries, and with them the calls that should still finish. Trio delivers it to the main task instead, where it is
+  raised without a group.
 """
 
 from __future__ import annotations
@@ -46,6 +46,7 @@ class Services(Protocol):
 
 
 async def _wait_started(started: trio.Event, start_errors: list[Exception]) -> None:
+    """Wait until the services have started. If their start has failed, raise its error."""
     await started.wait()
     if start_errors:
         raise start_errors[0]
@@ -58,7 +59,8 @@ async def serving(
     """Run services around a body.
 
     Args:
-        services: are started before the body, in a clean context with the same environment.
+        services: are started before the body. They do not inherit the caller's context variables, but keep its
+            environment: the real network or a simulated one.
         enter: runs between the start of the services and the body. A node joins its cluster here.
         name: the name of the node or client, for the log.
 

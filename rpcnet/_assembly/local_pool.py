@@ -1,7 +1,8 @@
 """The pool of worker processes behind ``start_workers`` and the executor, together with a node of its own.
 
-That node runs either in a thread of the user's script, or in a process on a remote *host*. In the second case, the
-script pickles the pool and sends it to the host.
+Both let an ordinary script run jobs in parallel. The script gets a ``ProcessPool``, and a node that serves it. That
+node runs either in a thread of the script, or in a process on a *host*, which is another machine that runs workers for
+the script. In the second case, the script pickles the pool and sends it to the host.
 
 Starting such a pool mostly consists of imports. To overlap them, :meth:`LocalPool.launching` first starts the *fork
 server*: a process that imports rpcnet once, and from which the worker processes are forked. Meanwhile, the caller
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
 def check_may_start() -> None:
     """Raise an error if no pool may start now: while a worker process imports its script, or in a simulation."""
     check_not_importing()
-    if current_turn() is not None:
+    if current_turn() is not None:  # Only the threads of a simulation take turns.
         raise ConfigError("a simulation cannot start processes: give the services to one of its nodes")
 
 
@@ -53,7 +54,7 @@ class LocalPool(ProcessPool):
     """
 
     _waits_for_all = True
-    _kill_cancelled_after = 1.0
+    _kill_cancelled_after = 1.0  # Seconds.
 
     def __init__(
         self,
@@ -72,8 +73,9 @@ class LocalPool(ProcessPool):
     def __getstate__(self) -> dict[str, object]:
         """Return the state that is sent to a host.
 
-        The authentication key of ``multiprocessing`` is left out. With it, the host could run code in the script's
-        ``Manager`` processes.
+        ``_inheritance`` is the state of this program that its worker processes adopt, such as ``sys.argv``. The
+        authentication key of ``multiprocessing`` is removed from it. With that key, the host could run code in the
+        script's ``Manager`` processes.
         """
         return vars(self) | {"_inheritance": attrs.evolve(self._inheritance, authkey=None)}
 
@@ -91,7 +93,7 @@ class LocalPool(ProcessPool):
             authkey: the key of ``multiprocessing`` if the host is the script's own machine; otherwise None.
         """
         self.workers = workers
-        self._roots = []  # The host's sys.path already leads to all modules.
+        self._roots = []  # No additional import directories: the host's sys.path already leads to all modules.
         self._inheritance = attrs.evolve(self._inheritance, layout=json.dumps(layout), authkey=authkey)
         script = self._inheritance.script
         if script is not None:

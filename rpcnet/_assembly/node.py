@@ -1,22 +1,26 @@
 """The object behind ``rpcnet.Node``: checks its settings, puts its parts together, and runs them.
 
-A node is a server that is also a member of a cluster. ``server.py`` has the parts that serve calls, and describes the
-order of the start and the shutdown. The subclass in this file adds:
+A node is a server that is also a member of a cluster. Its base class, ``ServerAssembly`` in ``server.py``, has the
+parts that serve calls. It also drives the life of the node, and calls the methods of this file in this order::
 
-* three more supervised tasks: membership, the failure detector and the registry;
-* joining through seeds, and leaving the cluster properly;
-* the built-in services ``Cluster``, ``Keys`` and ``Admin``, a default client, and the dashboard.
+    __init__          check the settings, and create the built-in services
+    _assemble         open the port, and create the node's record
+    _before_start     create the default client; after this, the application's service objects are entered
+    _tasks            create the tasks that a supervisor watches: membership, the failure detector and the registry
+    _start_more       start the helper tasks
+    _after_start      join the cluster through the seeds, which are the addresses of other nodes
+                      ... the body of the user's `async with` block runs ...
+    leave             drain (reject new calls, and finish the running ones), and say goodbye to the cluster
 
-A node tells the cluster about itself through its *record*, which gossip spreads. The record has the application's tags.
-It also has internal tags, which list the node's periodic methods, the services that are not ready, and the methods that
-keep failing. :meth:`NodeAssembly._publish_tags` combines them.
+The tasks communicate through the *bus*. ``bus.post`` stores a value, ``bus.latest`` returns the last value of a class,
+and ``bus.changes.request`` sends a command to the membership task. The *registry* is this node's view of all members.
 
-Two terms concern partitions. A node is *writable* if it is on the side that may continue. With ``StaticQuorum`` and
-``LeaseQuorum``, it also needs a *proof* for that: recent answers from a quorum of nodes.
+A node tells the cluster about itself through its *record*, which gossip spreads. The record has the node's address, its
+services, its *boot id* (a number that grows with each restart), and its tags. Besides the application's tags, there are
+internal tags, which :meth:`NodeAssembly._publish_tags` adds.
 
-Many methods here override a method of ``ServerAssembly``, which calls them at the right step. Two properties of that
-class are checks: ``self.running`` is ``self``, but raises before the port is open, and ``self.here`` also raises
-outside of the node's Trio run.
+``self.running`` and ``self.here`` both return ``self``, after a check. ``running`` raises if the port is not open yet,
+and ``here`` also raises outside of the node's Trio run.
 """
 
 from __future__ import annotations
@@ -131,14 +135,17 @@ class NodeAssembly(ServerAssembly):
         self._node = node
         bus = Bus(config.supervision.inbox_size)
         self.hub = SubscriptionHub(config.supervision.subscription_size)
+        """Delivers cluster events to their subscribers."""
         self._demand = UnseenDemand()
-        """Counts the calls that wait in clients, and that no worker knows of."""
+        """Counts the calls that wait in clients and that no serving node knows of, so that the metrics include them."""
         self.followers = Followers(self.hub)
+        """The remote clients that stream this node's events."""
         self.registry = NodeRegistry(bus, self.hub)
         self.membership = ClusterMembership(bus)
         self._leave_requested = trio.Event()
         self._has_left = False
         self._failures = FailureAnnouncer(lambda: self.table)
+        """Maintains the tag that tells the cluster which methods keep failing on this node."""
         builtin = [
             ClusterService(
                 self.followers, self.registry.nodes, self._reported_loads, self._demand, self._failures.on_avoided
@@ -200,12 +207,19 @@ class NodeAssembly(ServerAssembly):
     async def _assemble(self, environment: Environment, security: Security) -> None:
         """Choose the name, open the port, create the node's first record, and prepare the join."""
         self.hub.thread = self.health.thread
-        self.bus.post(NodeTime(self.read_clock))  # Readers of `writable` need the clock, because a proof expires.
+        # During a partition, a node is *writable* if it is on the side that may continue. With StaticQuorum and
+        # LeaseQuorum, it also needs a *proof* of that: recent answers from a quorum of nodes. A proof expires, so
+        # code that reads `writable` needs the node's clock.
+        self.bus.post(NodeTime(self.read_clock))
         # A program that has waited for enough nodes expects to be writable, so that wait includes the proof.
         self.registry._await_proof = functools.partial(await_proof, self.bus)  # noqa: SLF001 - private only for users
+
+        # Choose the name, and check the settings that depend on it or on the credentials.
         check_admins(self.config.admins, names_are_free=not security.name_prefix)
         self.name = self._default_name(environment, security) if self._given_name is None else self._given_name
         self._check_metadata(self.name, self.tags)
+
+        # Read what an earlier run of this node has saved, open the port, and create the record.
         if self._snapshot is not None:
             self._file = SnapshotFile(self._snapshot, environment, security.cluster, self.name)
         previous_run = None if self._file is None else await self._file.load()
@@ -222,6 +236,8 @@ class NodeAssembly(ServerAssembly):
             services=self.table.service_names,
             vitals=FIRST_VITALS,
         )
+
+        # Prepare the join. The nodes that the earlier run knew are additional seeds.
         former_peers = [] if previous_run is None else check_seeds([peer.address for peer in previous_run.peers])
         joining_rng = child(self.rng)
         self._book = SeedBook(
@@ -242,7 +258,7 @@ class NodeAssembly(ServerAssembly):
         return bool(self._book) and self.config.join == "required"
 
     def _on_table_complete(self) -> None:
-        """Add the services of the pools to the node's first record."""
+        """Add the services of the process pools to the node's first record, now that the table of handlers has them."""
         super()._on_table_complete()
         self._check_metadata(self.name, self.tags)
         self.local = attrs.evolve(self.local, tags=self._with_periodic(self.tags), services=self.table.service_names)
@@ -287,13 +303,15 @@ class NodeAssembly(ServerAssembly):
         return self._client
 
     def _dashboard_source(self) -> ClusterSource:
+        """Return the stubs of the service ``Admin`` through which the dashboard reads this node and other nodes."""
         from rpcnet._dashboard import ClusterSource  # noqa: PLC0415 - already imported by `_dashboard_task`
 
         client = self.client
-        here = client.stub(Admin, node=self.running.local.id)
-        return ClusterSource(lambda: here, lambda node_id: client.stub(Admin, node=node_id))
+        own_admin = client.stub(Admin, node=self.running.local.id)
+        return ClusterSource(lambda: own_admin, lambda node_id: client.stub(Admin, node=node_id))
 
     def _default_name(self, environment: Environment, security: Security) -> str:
+        """Return a name for a node that was not given one."""
         if self._snapshot is not None and security.name is None:
             raise ConfigError(f"snapshot = {self._snapshot!r}: requires a name, which identifies the node in the file")
         return default_name(security, environment.hostname(), self.rng)
@@ -326,7 +344,11 @@ class NodeAssembly(ServerAssembly):
         return not self._has_started or is_joining(self.bus)
 
     def _is_writable(self) -> bool:
-        """Return False if a partition forbids periodic runs. During the start, a missing quorum is not reported."""
+        """Return whether periodic methods may run as far as partitions are concerned.
+
+        During the start, the result is always True, so that no missing quorum is reported. ``_has_turn`` prevents the
+        runs at that time.
+        """
         return self._is_starting or self.membership.writable
 
     def _has_turn(self, method: MethodDefinition) -> bool:
@@ -368,6 +390,7 @@ class NodeAssembly(ServerAssembly):
         return None if snapshot is None else snapshot.get(name)
 
     def _reported_loads(self) -> ReportedLoads:
+        """Return the loads that the members have gossiped."""
         return self.bus.latest(ReportedLoads) or NO_REPORTS
 
     def client_host(self) -> ClientHost:
@@ -402,7 +425,7 @@ class NodeAssembly(ServerAssembly):
     # --- running
 
     def _tasks(self) -> dict[str, Callable[[bool], NodeTask]]:
-        """Return factories for the four tasks."""
+        """Return a factory for each supervised task, by name. The factory's argument says whether it is a restart."""
         config = self.config
         bus = self.bus
         rng = self.rng
@@ -431,6 +454,7 @@ class NodeAssembly(ServerAssembly):
     async def _start_more(self, nursery: trio.Nursery) -> None:
         """Start the helper tasks, which are not supervised: for tags, seeds, the snapshot file and the dashboard."""
         book = self._book
+        # The book is true if it has any source of seeds.
         if book:
             self._joins_until = trio.current_time() + self.config.join_timeout
         await nursery.start(self._follow_readiness)
@@ -442,7 +466,7 @@ class NodeAssembly(ServerAssembly):
         await nursery.start(seeding.run)
         if book and self.config.join == "background":
             nursery.start_soon(self._joiner.keep_joining, book)
-        # The port is bound to all addresses, and the node has chosen one of them to advertise.
+        # If the port is bound to all addresses, the node has chosen one of them to advertise, and may be wrong.
         is_address_guessed = self._advertise is None and self.address != self.endpoint.address
         environment = current_environment()
         if is_address_guessed and isinstance(environment, RealEnvironment):
@@ -489,7 +513,7 @@ class NodeAssembly(ServerAssembly):
                 raise
             # The only seeds came from the snapshot file. All of these nodes may have been stopped.
             log.warning("%s found none of the nodes it knew and starts alone: %s", self.name, error)
-        # When the user's block begins, `writable` should be based on real answers of the quorum.
+        # When the user's block begins, `membership.writable` should be based on real answers of the quorum.
         await await_first_proof(self.bus)
         if is_joining(self.bus):  # With LeaseQuorum, the node has counted as not writable until now.
             self.bus.post(RequiredJoin(is_pending=False))
@@ -502,6 +526,7 @@ class NodeAssembly(ServerAssembly):
         """Reject new calls, and notify callers, the cluster and the clients that follow it. A checkpoint."""
         await super()._begin_draining()
         self.followers.end()
+        # Publish which periodic methods are still running here, so that no other node starts them too early.
         if self._periodic is not None and self._periodic.running:
             await self._announce()
         # Without services in its record, the node gets no more calls. RuntimeError means that membership has crashed.
@@ -570,7 +595,8 @@ class NodeAssembly(ServerAssembly):
     async def _publish_tags(self) -> None:
         """Publish the application's tags together with the internal tags.
 
-        The tags about readiness and about failing methods are left out if they would make the record too large.
+        The internal tags list the services that are not ready, the methods that keep failing, and the periodic methods.
+        The first two are left out if they would make the record too large.
         """
         name = self.running.name
         tags = with_readiness(self.tags, self.health.not_ready())
@@ -591,20 +617,21 @@ class NodeAssembly(ServerAssembly):
         """Return a frozen copy of the node's counters."""
         endpoint = self.running.endpoint
         detector = self.bus.latest(DetectorSnapshot)
-        users = self.bus.latest(UserState)
+        user_events = self.bus.latest(UserState)
         client = self.client.statistics()
         counters = self.counters()
-        # Add the waiting calls that no worker counts, such as calls for a service that no node has yet.
+        # Add the waiting calls that no serving node counts, such as calls for a service that no node has yet.
         for service, count in self._demand.for_metrics(trio.current_time()).items():
             counters["waiting_calls"][service] = counters["waiting_calls"].get(service, 0) + count
         return NodeStatistics(
-            user=UserStatistics() if users is None else users.statistics,
+            user=UserStatistics() if user_events is None else user_events.statistics,
             detector=DetectorStatistics() if detector is None else detector.statistics(trio.current_time()),
             gossip_queue=len(self.bus.latest(GossipQueue) or ()),
             dropped_events={**self.bus.dropped(), "subscriptions": self.hub.dropped},
             restarts=dict(self.supervisor.restarts),
             avoided=self._failures.avoided(),
-            # The methods with a `concurrency` of their own, as opposed to a limit of their whole service.
+            # (running calls, limit) for each method that has a `concurrency` of its own, as opposed to a limit that it
+            # shares with its whole service.
             method_slots={
                 method: (slots.running, slots.capacity(0).slots)
                 for method, slots in self.table.slots.items()
@@ -619,6 +646,7 @@ class NodeAssembly(ServerAssembly):
 
 
 def _dashboard_task(bind: str) -> Callable[..., Awaitable[None]]:
+    """Return the async function that serves the dashboard at an address."""
     from rpcnet._dashboard import dashboard_task  # noqa: PLC0415 - most nodes have no dashboard
 
     return dashboard_task(bind)

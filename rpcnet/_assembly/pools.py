@@ -2,7 +2,8 @@
 
 Each pool gets a ``PoolSupervisor``, which starts its worker processes and replaces them when they fail. The node does
 not import the application of a pool. So it only learns the pool's methods when the first worker process describes them,
-and then adds a ``Forwarder`` for each method to its table of handlers.
+and then adds a ``Forwarder`` for each method to its table of handlers. A forwarder is a handler that passes each call
+on to one of the worker processes.
 """
 
 from __future__ import annotations
@@ -95,7 +96,14 @@ class ProcessPools:
     async def running(
         self, name: str, config: NodeConfig, draining: trio.Event, about_node: Mapping[str, object]
     ) -> AsyncGenerator[None, None]:
-        """Run the worker processes for the duration of a block, which begins when each pool has its first process."""
+        """Run the worker processes for the duration of a block, which begins when each pool has its first process.
+
+        Args:
+            name: the name of the node.
+            config: the node's settings.
+            draining: is set when the node begins to shut down, and rejects new calls.
+            about_node: what the worker processes learn about the node, such as its address and its credentials.
+        """
         if sys.platform == "win32":
             raise ConfigError("worker processes need Linux or macOS; on Windows, start one node per processor instead")
         check_not_importing()
@@ -120,6 +128,7 @@ class ProcessPools:
                 listeners = pool._on_reload  # noqa: SLF001
                 listeners.append(reload)
                 stack.callback(listeners.remove, reload)
+                # The pool may want a log handler of the node to write through one of its worker processes.
                 log_handler = pool._node_handler  # noqa: SLF001
                 if log_handler is not None:
                     stack.enter_context(NodeLog(log_handler, supervisor.running_processes).diverting())
@@ -166,7 +175,7 @@ class ProcessPools:
         return bool(self._supervisors)
 
     def code(self, *, also_earlier: bool = False) -> dict[int, Code]:
-        """Return the versions of the code in the worker processes, by digest.
+        """Return the versions of the code in the worker processes, by digest (a short hash of the source files).
 
         Only processes that take calls count, unless ``also_earlier`` asks for the versions of earlier processes too.
         """

@@ -23,6 +23,7 @@ from collections.abc import Sequence
 
 from rpcnet._processes import fork_server
 
+# The modules behind the two kinds of pools that use a fork server.
 _EXECUTOR = "rpcnet.ext.futures"
 _START_WORKERS = "rpcnet.ext.sync._workers"
 
@@ -50,7 +51,7 @@ def main(app: str, pickler: str, requests: int, node: int) -> int:
     from rpcnet._services import code  # noqa: PLC0415 - as above
 
     worker_process.warm_up()
-    # Find all random generators, because libraries such as Trio have their own.
+    # Find all random generators, so that each fork can seed them again. Libraries such as Trio have their own.
     generators = [value for value in gc.get_objects() if type(value) is random.Random]
     # Hide all existing objects from the garbage collector. A collection in a fork would write to them, and so make the
     # system copy their memory pages. The next imports are not hidden, because their modules will hold objects of the
@@ -76,7 +77,7 @@ def main(app: str, pickler: str, requests: int, node: int) -> int:
 
     # From here on, this is a new worker process.
     _renew_state(generators)
-    code.note_start()
+    code.note_start()  # Files that are edited after this moment may differ from what this process has imported.
     os.environ.update(forked.variables)
     arguments = [app, *map(str, forked.descriptors)]
     if journals.VARIABLE in forked.variables:

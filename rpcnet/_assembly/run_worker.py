@@ -5,8 +5,8 @@ application, and the other arguments are inherited file descriptors:
 
 * ``SOCKET`` carries the settings, the calls and all other messages between the node and this process.
 * ``LOG`` carries log records to the node.
-* ``CLAIMS`` is the pipe from which the process reads its permission to start each call. The node takes a call back by
-  reading that permission first.
+* ``CLAIMS`` is a pipe in which the node puts a permission for each call that it sends. The process must read that
+  permission before it starts the call. So the node can take a call back, by reading the permission first.
 * ``INSPECTION`` lets the node ask which calls are running, even if the event loop of this process is blocked.
 * ``PARTS`` passes large arguments that several calls share. An old node does not pass this descriptor.
 
@@ -15,9 +15,7 @@ This file prepares the process, imports the application, and starts the event lo
 The rules of this file:
 
 * Only the node ends a worker process. SIGTERM, SIGINT and SIGHUP do not, because systemd sends them to every
-  process of a service, and the node needs its worker processes while it drains.
-* A worker process calls other services as a client of the cluster, with the name and the id of its node. So those
-  services see the node as the caller, with its tags. The process gets the node's list of members before its first call.
+  process of a service, and the node needs its worker processes to finish the running calls during its shutdown.
 * If an error occurs before the worker process is ready, it is sent to the node, which decides what follows.
 * The node may run an older release than this process, because rpcnet may have been upgraded on disk while the node was
   running. So the settings of older releases must still be understood.
@@ -89,6 +87,8 @@ def main(arguments: Sequence[str]) -> int:
     _disregard_signals()
     _prepare_for_crash()
     _widen_thread_stacks()
+
+    # Open the sockets to the node. Subprocesses of the application must not inherit any of the descriptors.
     app = arguments[0]
     descriptors = list(map(int, arguments[1:]))
     for descriptor in descriptors:
@@ -97,6 +97,8 @@ def main(arguments: Sequence[str]) -> int:
     sock = ProcessSocket(socket.socket(fileno=node_descriptor), waits=True)
     log_socket = ProcessSocket(socket.socket(fileno=log_descriptor), waits=True)
     keep_forever((sock, log_socket))  # They close with the process, without a ResourceWarning.
+
+    # Wait for the node's settings, and apply those that concern the whole process.
     settings = _receive_settings(sock)
     if settings is None or not _agree_on_version(sock, settings):
         return 1
@@ -104,6 +106,8 @@ def main(arguments: Sequence[str]) -> int:
     configure_logs(settings["rpc"]["log_metadata"])
     send_log(log_socket, settings["log_levels"])
     sys.breakpointhook = _skip_breakpoint
+
+    # Serve. If a signal handler of the application calls `sys.exit`, that exit is postponed until the end.
     services: list[object] = []
     signal_exit = SignalExit()
     code = _run_application(app, settings, sock, other_descriptors, services, signal_exit=signal_exit)
@@ -131,12 +135,14 @@ def _run_application(
         services: receives the service objects, so that the caller can release them afterwards.
         signal_exit: postpones a ``sys.exit`` in a signal handler until the services have been left.
     """
-    homes = Homes()  # Decides in which thread each service is created and runs.
+    homes = Homes()  # Some services need all of their code to run in one thread, their *home*. This object assigns it.
     # The environment variables that the node has already read. If the application sets one of them, that is too late.
     read_variables = ReadVariables(settings.get("read_variables", ()))  # A node of 0.8.0 or earlier names none.
+    # Whether this process runs the tasks of a `concurrent.futures` executor, instead of the application's services.
     is_executor = settings.get("is_executor", False)  # A node of 0.9.0 or earlier does not say.
 
     async def serve() -> None:
+        """Create the service objects from ``application``, which is imported below, and serve them."""
         claims_descriptor = descriptors[0]
         services.extend(await services_of_pool(app, application, settings["arguments"], homes))
         assembly = WorkerProcessAssembly(services, settings, sock, ClaimHolder(claims_descriptor), homes)
@@ -144,12 +150,15 @@ def _run_application(
         if os.environ.get("RPCNET_WORKER_INDEX") == "0":  # One warning is enough for a pool.
             read_variables.warn_of_changes()
         with trio.CancelScope() as scope:
-            if not is_executor:  # An executor has no service to leave, and its running task gets the exception.
+            # Turn a `sys.exit` in one of the application's signal handlers into a cancellation, so that the services
+            # are left properly. An executor has no service to leave, so its running task simply gets the exception.
+            if not is_executor:
                 stop = partial(trio.lowlevel.current_trio_token().run_sync_soon, scope.cancel)
                 homes.in_main_thread(partial(signal_exit.defer, stop))
             await assembly.run(*descriptors[1:3])
 
     try:
+        # The "inheritance" is the state of the parent program that the application expects, such as `sys.argv`.
         with settings["inheritance"].applied():
             application = import_pool(app, settings["inheritance"].script)
         run_loop = partial(run_serving, serve, application, _early_middleware(settings), is_executor=is_executor)
@@ -189,7 +198,7 @@ def _agree_on_version(sock: ProcessSocket, settings: Mapping[str, Any]) -> bool:
     if not OLDEST_NODE_VERSION <= settings["version"] <= SOCKET_VERSION:
         sock.tell(Message.FAILED, (True, OTHER_VERSION))
         return False
-    if settings["version"] > 1:
+    if settings["version"] > 1:  # The reply was added to the protocol after version 1.
         sock.tell(Message.VERSION, SOCKET_VERSION)
     return True
 
@@ -209,7 +218,8 @@ def _disregard_signals() -> None:
     if sys.platform == "win32":
         raise NotImplementedError
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        # This is a handler instead of SIG_IGN, because subprocesses would inherit SIG_IGN.
+        # This is a handler instead of SIG_IGN, because subprocesses would inherit SIG_IGN. The signal may mean that
+        # the terminal has closed, and then the process stops writing to it.
         handle_except_in_forks(number, lambda *_: detach_closed_terminal())
 
 
@@ -248,12 +258,12 @@ def _skip_breakpoint(*args: Any, **kwargs: Any) -> None:
 def _receive_settings(sock: ProcessSocket) -> Mapping[str, Any] | None:
     """Wait for the settings, which are the node's first message; None if the node has closed the socket.
 
-    The settings stay in a variable at the bottom of every stack, where error trackers would find them. So their
-    credentials are wrapped in ``Hidden``.
+    The settings stay in a variable at the bottom of every stack, where error trackers such as Sentry would find them.
+    So their credentials are wrapped in ``Hidden``, whose repr does not show its value.
     """
     while (frames := sock.receive(waits=True)) is not None:
         if frames:
-            settings: dict[str, Any] = message_of(frames[0])[1]
+            settings: dict[str, Any] = message_of(frames[0])[1]  # A message is (kind, argument).
             # The oldest nodes send no version. Version 1 came with 0.4.0, which also added the setting `prefer_zone`.
             settings.setdefault("version", 1 if "prefer_zone" in settings["rpc"] else 0)
             settings["arguments"] = Hidden(settings["arguments"])

@@ -9,7 +9,12 @@ do little or nothing here. The life of both has these steps::
                 ... the body of the user's block runs ...
     goodbye     drain, and close the connections; then `run` is cancelled, and leaves the service objects
 
-To *enter* and to *leave* a service object means to call its ``__aenter__`` and ``__aexit__``, or their plain versions.
+The *table of handlers* has an entry for each method that the server serves. A *supervised* task is watched by a
+supervisor, which decides whether to restart it after a crash. A *pool* is a ``ProcessPool``: its services run in worker
+processes, and the server forwards their calls.
+
+To *enter* and to *leave* a service object means to call its ``__aenter__`` and ``__aexit__``, or ``__enter__`` and
+``__exit__``.
 
 To *drain* means to reject new calls and to wait for the running ones. Meanwhile, the server *hands back* waiting calls:
 it refuses them before they have started, so that their callers can safely send them to another node.
@@ -144,6 +149,7 @@ class ServerAssembly:
     name: str
     address: str
     endpoint: Endpoint
+    """The port with its QUIC connections. ``endpoint.calls`` is the queue of incoming calls."""
     rng: Random
     read_clock: Callable[[], float]
     """Returns the Trio time of this server, in any task or thread."""
@@ -171,17 +177,19 @@ class ServerAssembly:
         self.pools = tuple(entry for entry in entries if isinstance(entry, ProcessPool))
         self._services = [entry for entry in entries if not isinstance(entry, ProcessPool)]
 
+        # Build the table of handlers, from the application's services and the built-in ones.
         self.health = HealthState(self._draining)
         standard = [HealthService(self.health), ReflectionService(lambda: self.table.definitions, self._list_code)]
         configure_logs(config.rpc.log_metadata)
         self._host = CallHost(owner, find_node, self._draining, config.rpc, self._now)
+        """Gives each handler its context: the server, the caller and the clock."""
         served = [*self._services, *standard, *builtin]
         # The methods of a pool are only added to the table when its worker processes have started.
         self.table = HandlerTable(served, config.rpc, self._host, settings["middleware"], is_complete=not self.pools)
         self.health.know(self.table.service_names)
         self._processes = self._create_pools()
         self._own_code: dict[int, Code] = {}
-        """The version of the application's code in this process, by its digest; at most one entry."""
+        """The version of the application's code in this process, by its digest (a short hash); at most one entry."""
         self.on_reload: Callable[[], None] = self._reload_pools
         """Begins a reload that ``rpcnet reload`` has asked for. ``rpcnet run`` also reads its settings file again."""
         self._cached_hello: Hello | None = None
@@ -193,10 +201,12 @@ class ServerAssembly:
         self.is_command = False
         """Whether ``rpcnet run`` or ``rpcnet agent`` runs the server, instead of a program of the user."""
         self._lifetime: AbstractAsyncContextManager[None] | None = None
+        """The context manager that runs :meth:`run` in the background, and calls :meth:`goodbye` at its end."""
         self._is_entered = False  # `enter` has been called.
         self._is_assembled = False  # The port is open.
         self._has_started = False  # The tasks are running.
         self._periodic: PeriodicCalls | None = None
+        """Calls the methods with ``@periodic``; None until the tasks are created."""
         self._stop_began_at: float | None = None
         self._drain_seconds: float | None = None
         """How much of ``drain_timeout`` the calls have used; None until the shutdown has finished its drain."""
@@ -280,7 +290,7 @@ class ServerAssembly:
     async def exit(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool | None:
-        """Drain, say goodbye and close."""
+        """Drain, close the connections, and leave the service objects. The arguments are as for ``__aexit__``."""
         if self._lifetime is None:
             raise RuntimeError(f"the {self.kind} was not entered")
         check_run(self.running.endpoint.pump.thread)
@@ -346,8 +356,8 @@ class ServerAssembly:
                 if self._security is not None and self._security.expires_at < math.inf:
                     nursery.start_soon(self._watch_expiry, self._security, name="rpcnet certificate expiry")
                 await nursery.start(self.endpoint.run)
-                for name, make in self._tasks().items():
-                    await nursery.start(self._supervise, name, make, on_crash, name=f"rpcnet {name}")
+                for name, task_factory in self._tasks().items():
+                    await nursery.start(self._supervise, name, task_factory, on_crash, name=f"rpcnet {name}")
                 if self._processes is not None:
                     await self._processes.begin(self._for_processes())
                 await self._start_more(nursery)
@@ -425,7 +435,7 @@ class ServerAssembly:
             self.health.is_starting = False
 
     async def _start_more(self, nursery: trio.Nursery) -> None:
-        """Start additional tasks, which are not supervised."""
+        """Start additional tasks, which are not supervised. Only a node has such tasks."""
 
     def _tasks(self) -> dict[str, Callable[[bool], NodeTask]]:
         """Return a factory for each supervised task, by name; the argument says whether it is a restart."""
@@ -457,7 +467,7 @@ class ServerAssembly:
         return True
 
     def _has_turn(self, method: MethodDefinition) -> bool:
-        """Return whether it is this node's turn to run a periodic method."""
+        """Return whether it is this node's turn to run a periodic method. A standalone server runs all of them."""
         return self._has_started
 
     def _exit_timeout(self) -> float:
@@ -490,9 +500,12 @@ class ServerAssembly:
     async def drain(self) -> None:
         """Reject new calls, and wait until the accepted calls have been answered. There is no timeout here.
 
-        A method with ``concurrency`` has a limited number of *slots*, and further calls wait at their callers, in a
-        *backlog*. ``table.awaited`` has the slots for which callers were waiting when the drain began. These methods
-        still accept calls for a short while, so if there are any, the drain lasts at least until ``backlogs_end``.
+        While the drain lasts, waiting calls are handed back every ``_HAND_BACK_INTERVAL``.
+
+        There is one exception to rejecting new calls. If a method with ``concurrency`` is busy, further calls wait at
+        their callers, in a *backlog*. When the drain begins, some of these calls may already be on their way. So such
+        methods, whose limits are in ``table.awaited``, accept calls until ``backlogs_end``, and the drain lasts at
+        least that long.
         """
         backlogs_end = trio.current_time() + min(_BACKLOG_TIME, self.config.drain_timeout / 2)
         self._hand_back(elsewhere=())  # It is not known yet which other nodes keep running.
@@ -506,6 +519,7 @@ class ServerAssembly:
             other_nodes = [node for node in nodes_of(self.bus) if node.name != self.name and node.is_usable]
             self._hand_back(elsewhere=sorted({service for node in other_nodes for service in node.services}))
         self.table.awaited.clear()
+        # The handlers have ended, but their answers may not have reached the callers yet.
         await self.endpoint.wait_answered(self.config.leave_timeout)
         await trio.lowlevel.checkpoint()
 
@@ -548,7 +562,7 @@ class ServerAssembly:
             self._drain_seconds = trio.current_time() - began_at
 
     async def goodbye(self) -> None:
-        """Leave unless that has been done, and close all connections."""
+        """Drain unless that has been done, and close all connections. A node also leaves its cluster."""
         if self._has_started and not self.is_killed:
             await self.leave()
             self.endpoint.close_connections()

@@ -14,6 +14,9 @@ The start is a dialogue over that socket::
                                  <--     READY
     forwards calls               -->
 
+The process makes its own calls as a client of the cluster, with the name and the id of its node. So other services see
+the node as the caller, with its tags.
+
 The node and the process may run different releases, if rpcnet was upgraded on disk while the node was running. The
 setting ``"version"`` is the version of the node's side of this protocol.
 """
@@ -97,7 +100,7 @@ async def services_of_pool(
     Args:
         app: the name of the application.
         found: the imported object that the name refers to.
-        arguments: the pickled arguments for its class or factory.
+        arguments: the pickled arguments for its class or factory. ``Hidden`` keeps them out of reprs.
         homes: knows the main thread of a worker process, in which the objects are then created; None to create them in
             the current thread.
     """
@@ -165,7 +168,7 @@ class _ForwardedCall(ServerCall):
 
 @attrs.frozen(eq=False)
 class _ProcessCallHost(CallHost):
-    """The ``CallHost`` of a worker process, which learns about callers from the node instead of from a connection."""
+    """Gives each handler its context, as in a node. But the caller is named by the node, and not by a connection."""
 
     def call_of(self, call: IncomingCall, handler: Handler) -> ServerCall:
         return _ForwardedCall(self, call, handler)
@@ -180,6 +183,8 @@ class _ProcessCallHost(CallHost):
 
 class WorkerProcessAssembly:
     """The parts of a worker process.
+
+    Its *table* has a handler for each method, and its *server* receives calls from the node and runs these handlers.
 
     Args:
         services: the service objects.
@@ -255,6 +260,7 @@ class WorkerProcessAssembly:
         inherited_context.note()
         own_node.set(self._node)
         lifetimes = ServiceLifetimes(self._services, self._table)
+        # The last argument runs while the services are entered. A node answers health checks there.
         entered = lifetimes.entered(self._on_crash, lambda: self._exit_timeout, trio.sleep_forever)
         # If the application has chosen a stack size for threads, handlers in the main thread get that size too.
         self._homes.widen_main_stack()
@@ -262,7 +268,7 @@ class WorkerProcessAssembly:
             self._homes.widen_main_stack()  # Again, because `__enter__` may have set `threading.stack_size`.
             # The services have been entered. Tell the node about this process, and then serve its calls.
             offer_own_log(self._socket)  # If the application has set up logging here, the node may log through it.
-            if self._node_compares_seeds:
+            if self._node_compares_seeds:  # The node warns if several processes would draw the same random numbers.
                 self._socket.tell(Message.RANDOM_STATES, random_states(self._services))
             self._socket.tell(Message.ENTERED, list(map(self._describe, self._services)))
             async with trio.open_nursery() as nursery:
@@ -274,7 +280,7 @@ class WorkerProcessAssembly:
                     count_calls = dict if client is None else self._count_client
                     await self._server.run(inspection, parts, count_calls)
                 nursery.cancel_scope.cancel()
-            await self._send_metrics()
+            await self._send_metrics()  # The final values.
         if self._crash is not None:
             raise self._crash
 
@@ -309,7 +315,9 @@ class WorkerProcessAssembly:
             self._serving.cancel()
 
     def _drain(self, argument: Any) -> None:
-        """Begin to drain. If the whole node drains, also refuse the waiting calls that should go to other nodes.
+        """Begin to drain, which means to finish the running calls before this process ends.
+
+        If the whole node drains, also refuse the waiting calls that should go to other nodes.
 
         Args:
             argument: the argument of ``Message.DRAIN``. It is false if only this process is being replaced. Otherwise
@@ -377,7 +385,8 @@ class WorkerProcessAssembly:
 
     async def _report_readiness(self) -> None:
         """Tell the node that this process is ready. Then report which services are not ready, whenever that changes."""
-        # With these two values, the node knows which version of the code runs here, and can notice later edits.
+        # `code` has the hashes of the application's modules, and the stamps are the sizes and times of their files.
+        # With these, the node knows which version of the code runs here, and can notice later edits.
         code = code_of(self._services, is_worker=True)
         self._socket.tell(Message.READY, (code, stamps()))
         reported: tuple[str, ...] = ()

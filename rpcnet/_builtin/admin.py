@@ -1,6 +1,7 @@
 """The implementation of ``rpcnet.Admin``, the service through which operators inspect and change a node.
 
-The command line and the dashboard are its main clients. ``admin_contract.py`` documents its methods.
+The command line and the dashboard are its main clients. ``admin_contract.py`` documents its methods. A handler gets the
+node that it runs on from ``current_call().node``.
 
 The rules of this file:
 
@@ -59,11 +60,12 @@ from .keys import KeyReport
 _MAX_RTT_CALLS = 100
 _KEY_BYTES = 32
 _CODE_TIMEOUT = 2.0
-"""Seconds that the other nodes have to report the digests of their code."""
+"""Seconds that the other nodes have to report the digests (short hashes) of their code."""
 _MAX_ASKED = 32
 """How many nodes are asked for these digests concurrently."""
 _ANYBODY = "*"
 _BUILTIN = "rpcnet."
+"""The prefix of the names of built-in services."""
 
 
 def check_admins(admins: Collection[str] | None, *, names_are_free: bool) -> None:
@@ -103,7 +105,7 @@ class AdminService(Admin):
 
     Args:
         followers: keeps track of the clients that stream the node's events.
-        endpoint: returns the node's endpoint.
+        endpoint: returns the node's port, with its connections and its queue of incoming calls.
         leave_soon: makes the node leave in the background.
     """
 
@@ -146,12 +148,12 @@ class AdminService(Admin):
 
     def _report(self, node: NodeInfo, own_load: int) -> MemberReport:
         """Return what this node knows about a member. ``own_load`` is the exact load of this node itself."""
-        here = current_call().node
-        membership = here.membership
+        own_node = current_call().node
+        membership = own_node.membership
         # There are two lower bounds for a member's load: what it gossips, and the calls that this node has sent to it.
         # A member at which further calls must wait gossips FULL instead of a number, so it has at least one call.
-        reported = here.registry._reported_load(node.id, trio.current_time())  # noqa: SLF001 - part of the package
-        load = max(here.workers.active_calls(node.id), 1 if reported == FULL else reported)
+        reported = own_node.registry._reported_load(node.id, trio.current_time())  # noqa: SLF001 - part of the package
+        load = max(own_node.workers.active_calls(node.id), 1 if reported == FULL else reported)
         return MemberReport(
             name=node.name,
             id=node.id,
@@ -160,7 +162,7 @@ class AdminService(Admin):
             age=self._age(node),
             phi=membership.phi(node.id) if node.is_usable else None,
             rtt=membership.rtt(node.id) if node.is_usable else None,
-            load=own_load if node.id == here.id else load,
+            load=own_load if node.id == own_node.id else load,
             is_full=reported == FULL,
             stall=node.stall,
             tags=dict(node.tags),
@@ -222,18 +224,18 @@ class AdminService(Admin):
     async def rtt(self, node: str, count: int = 3) -> RttReport:
         if not 1 <= count <= _MAX_RTT_CALLS:
             raise InvalidArgument(f"count = {count}: must be from 1 to {_MAX_RTT_CALLS}")
-        here = current_call().node
-        target = here.registry.get(node)
+        own_node = current_call().node
+        target = own_node.registry.get(node)
         if target is None:
             raise NotFound(f"no node {node!r} is known")
-        health = here.stub(Health, node=target.id)
+        health = own_node.stub(Health, node=target.id)
         await health.check()  # This first call opens the connection, and is not measured.
         measured: list[float] = []
         for _ in range(count):
             begun = trio.current_time()
             await health.check()
             measured.append(trio.current_time() - begun)
-        return RttReport(target.name, here.membership.rtt(target.id), measured)
+        return RttReport(target.name, own_node.membership.rtt(target.id), measured)
 
     @rpc(idempotent=True)
     async def keys(self) -> KeyRings:
@@ -243,9 +245,9 @@ class AdminService(Admin):
     async def code_digests(self, where: str = "") -> dict[str, list[str]]:
         with _errors_as_statuses():
             selector = Selector.parse(where)
-        here = current_call().node
+        own_node = current_call().node
         digests: dict[str, list[str]] = {}
-        workers = (node for node in here.registry.nodes() if node.state is NodeState.ALIVE and node.services)
+        workers = (node for node in own_node.registry.nodes() if node.state is NodeState.ALIVE and node.services)
         waiting = [node.id for node in workers if selector.matches(node.tags)]
 
         async def ask_some() -> None:
@@ -253,7 +255,7 @@ class AdminService(Admin):
             while waiting:
                 with suppress(RpcNetError):  # For example, an older node lacks the method.
                     node_id = waiting.pop()
-                    digests[node_id] = await here.stub(Reflection, node=node_id).code_digests()
+                    digests[node_id] = await own_node.stub(Reflection, node=node_id).code_digests()
 
         with trio.move_on_after(_CODE_TIMEOUT):
             async with trio.open_nursery() as nursery:
@@ -282,6 +284,7 @@ class AdminService(Admin):
         with self._permitted(even_if_left=True):
             self._leave_soon()
         config = current_call().node.config
+        # The drain, plus one `leave_timeout` each for two announcements: of the drain, and of the departure.
         return config.drain_timeout + 2 * config.leave_timeout
 
     @rpc(idempotent=True)
@@ -339,7 +342,8 @@ class AdminService(Admin):
         if not may_change(peer.name, peer.address, admins=admins, bound=_own_address(self._endpoint().address)):
             rule = "callers on the node's own machine" if admins is None else "the names in NodeConfig.admins"
             raise PermissionDenied(f"{call.method} is for {rule}, not for {peer.name} at {peer.address}")
-        # The clients of a relay on this machine have a local address, although they may be anywhere.
+        # A relay forwards the datagrams of clients without UDP. If it runs on this machine, its clients have a local
+        # address, although they may be anywhere.
         if admins is None and isinstance(current_environment(), RealEnvironment) and may_be_relayed(peer.address):
             raise PermissionDenied(f"{call.method} is not for clients of a relay, unless NodeConfig.admins has them")
         if call.node.membership.local.state is NodeState.LEFT and not even_if_left:
@@ -369,6 +373,7 @@ def _errors_as_statuses() -> Iterator[None]:
 
 
 def _method_report(calls: MethodCalls) -> MethodReport:
+    """Convert the counters of one method to the form that is sent to the caller."""
     statuses = {int(status): count for status, count in calls.statuses.items()}
     # In the report, `durations` ends with one bucket for all long calls, and `longer` has the details of that bucket.
     short = calls.durations[: len(SHORT_DURATIONS)]

@@ -1,6 +1,8 @@
 """The contract of ``rpcnet.Admin``, the built-in service for operators, and the values that its methods return.
 
-The implementation is in ``admin.py``. In this file, "the node" and "the reporting node" mean the node that is called.
+The *contract* is the class that declares the methods, which callers use for their stubs. The implementation is in
+``admin.py``. In this file, "the node" and "the reporting node" mean the node that is called. A node *drains* before it
+stops: it rejects new calls, and finishes the running ones. A *selector* is a condition on tags, such as ``"zone=eu"``.
 """
 
 from __future__ import annotations
@@ -32,13 +34,13 @@ class MemberReport:
     age: float
     """Seconds since the member entered this state, in the current run of its process."""
     phi: float | None
-    """How unlikely the member's silence is, as in :meth:`ClusterMembership.phi`; None once it has failed or left."""
+    """The suspicion level of the failure detector, see :meth:`ClusterMembership.phi`; None if it has failed or left."""
     rtt: float | None
     """The estimated round-trip time in seconds; None if it is unknown."""
     load: int
     """The estimated number of calls in flight on the member."""
     stall: float
-    """Seconds for which the member's event loop stalls at times, as the member reports."""
+    """The duration of the recent stalls of the member's event loop, in seconds, as the member reports it."""
     tags: dict[str, str]
     """The member's tags."""
     services: list[str]
@@ -118,7 +120,7 @@ class RttReport:
     node: str
     """The name of the other node."""
     estimated: float | None
-    """The estimate from coordinates, in seconds; None if it is unknown."""
+    """The estimate from the nodes' network coordinates, in seconds; None if it is unknown."""
     measured: list[float]
     """The durations of the test calls, in seconds and in order."""
 

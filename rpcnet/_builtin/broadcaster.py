@@ -1,7 +1,11 @@
 """The implementation of ``Node.publish``, ``Node.query`` and ``Node.respond``.
 
-The membership task does the real work, because events and queries travel by gossip. This file checks the arguments, and
-sends a command to that task. The task replies when it has processed the command, or for a query, when the query ends.
+An *event* is a small message to all nodes. A *query* is an event to which the nodes respond. A node first *confirms*
+that it has received a query, and its application may then send an answer.
+
+The node's membership task does the real work, because events and queries travel by gossip. This file checks the
+arguments, and sends a command to that task. The task replies when it has processed the command, or for a query, when
+the query ends.
 """
 
 from __future__ import annotations
@@ -72,7 +76,7 @@ class Broadcaster:
     """Sends the commands of one node's application to membership.
 
     Args:
-        bus: has the channels for commands, and the snapshot.
+        bus: connects the node's tasks. It carries the commands, and has the latest list of members.
         config: limits for events and queries.
     """
 
@@ -80,6 +84,7 @@ class Broadcaster:
         self._bus = bus
         self._config = config
         self._numbers = itertools.count(1)
+        """Numbers the queries, so that a cancellation can name its query."""
 
     async def publish(self, name: str, payload: bytes) -> None:
         """Publish an event; see ``Node.publish``."""
@@ -95,7 +100,8 @@ class Broadcaster:
     ) -> QueryAnswers:
         """Query all matching nodes; see ``Node.query``."""
         check_event(name, payload, self._config.max_event_bytes)
-        # Regular expressions are not sent. They are replaced with the values that they match on the known nodes.
+        # A regular expression in the selector is not sent. It is replaced with the tag values that it matches on the
+        # known nodes.
         selector = Selector.parse(where).spelled_out(node.tags for node in nodes_of(self._bus) if node.is_usable)
         check_where(selector)
         now = trio.current_time()

@@ -51,8 +51,8 @@ class ClusterService(Cluster):
     Args:
         followers: the followers of the node's events.
         nodes: returns every node in the registry's latest snapshot.
-        loads: returns the loads that nodes report.
-        demand: stores the followers' reports of waiting calls.
+        loads: returns the number of calls in flight that each node has gossiped.
+        demand: stores the followers' reports of waiting calls, so that the node's metrics include these calls.
         on_avoided: is called with the method and the reason for which a caller avoids the node.
     """
 
@@ -82,7 +82,7 @@ class ClusterService(Cluster):
 
     @rpc(idempotent=True)
     async def watch(self) -> AsyncIterator[ClusterReport]:
-        if self._followers.is_over:
+        if self._followers.is_over:  # The node is shutting down.
             return
         # The subscription starts before the state is read, so that no change is missed in between.
         with self._followers.follow((ClusterEvent, LoadReported)) as events:

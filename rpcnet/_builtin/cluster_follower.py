@@ -4,19 +4,21 @@ Such a client takes no part in gossip. Instead, it *follows* one node at a time:
 ``cluster.py``), and receives that node's complete list of members, and then every change.
 
 The main loop works in *rounds*. A round tries a list of *routes*, which are addresses to dial, and follows the first
-node that answers, for as long as that works. Then the next round begins.
+node that answers, for as long as that works. Then the next round begins. For example:
+
+1. The first round only has the *seeds*, the addresses that the user has configured. Node A answers, and lists the
+   members A, B and C.
+2. A shuts down, and so ends the stream. The client keeps its list of members, so calls continue in the meantime.
+3. The second round tries the members that were alive, in random order, and then the seeds. B answers, and its list
+   replaces the old one.
 
 The rules of this file:
 
-* When the followed node drains, dies or becomes unreachable, the client follows another node. It first tries the nodes
-  that it knows to be alive, in random order, and then the seeds.
-* The client keeps its list of members until another node has sent a complete list, so calls continue in the meantime.
-* If the followed node has lost most members, it may be on the minority side of a partition. The client then asks a few
-  of the lost members, with exponential backoff. If one of them sees more live nodes, the client follows that member.
-* When a node is reported as failed, left or restarted, the client closes its connections to it, as a member would do.
 * The client only gives up if its very first round fails, and it was not told to join in the background.
 * If a round has found no node to follow, or has ended quickly, the next round waits with exponential backoff. Meanwhile
-  the sources of the seeds, such as DNS, are queried again. Seeds that are new come first in the next round.
+  the sources of the seeds, such as DNS, are queried again.
+* The followed node may be on the minority side of a partition. So if it has lost most members, the client looks for a
+  node that sees more of them; see ``_find_larger_side``.
 """
 
 from __future__ import annotations
@@ -54,8 +56,8 @@ log = logging.getLogger("rpcnet.client")
 _ONCE = RetryPolicy(max_attempts=1)
 _MIN_FOLLOWED = 1.0
 """The minimum number of seconds that a node must have been followed for the next round to start immediately."""
-# The pauses between rounds come from `Redialling`, the class that computes the backoff for each failing address. These
-# two values stand in for the address and for its error.
+# The pauses between rounds come from `Redialling`, a class that was made to compute a backoff for each failing address.
+# Here there is only one backoff, so these two values stand in for the address and for its error.
 _ROUNDS: DialKey = ("", None)
 _NONE_FOLLOWED = Unavailable("no node could be followed")
 _ASK_INTERVAL = 30.0
@@ -71,7 +73,11 @@ _ANSWER_TIMEOUT = 1.0
 
 @attrs.define(eq=False, kw_only=True)
 class ClusterFollower(ClientPorts):
-    """The ports of a client, and the tasks that keep its registry up to date."""
+    """The ports of a client, and the tasks that keep its *registry* up to date, which is its list of members.
+
+    The base class has ``endpoints``: the UDP ports with their connections. There may be one for IPv4 and one for IPv6,
+    until ``keep_only`` chooses between them. ``endpoint`` is the endpoint in use.
+    """
 
     book: SeedBook
     """The sources of the seeds, which are queried again periodically, and after each failed round."""
@@ -86,11 +92,11 @@ class ClusterFollower(ClientPorts):
     config: RpcConfig
     rng: Random
     bus: Bus
-    """Where the snapshots of the registry are posted."""
+    """Holds the latest snapshot of the registry and the members' loads, for the rest of the client to read."""
     hub: SubscriptionHub
     """The application's subscriptions to events."""
     demand: UnseenDemand
-    """Counts the calls that wait in this client and that no worker knows of. They are reported to the followed node."""
+    """Counts the calls that wait in this client and that no server knows of. They are reported to the followed node."""
     _node: Cluster | None = None
     """A stub for the node that is being followed, or was followed last."""
     _is_reporting: bool = False
@@ -186,9 +192,9 @@ class ClusterFollower(ClientPorts):
 
     @enable_ki_protection
     async def _report_demand(self) -> None:
-        """Report the waiting calls that no worker counts, at intervals.
+        """Report the waiting calls that no server counts, at intervals.
 
-        The task runs while any call waits, even a call that a worker counts, because that worker may go away.
+        The task runs while any call waits, even a call that a server counts, because that server may go away.
         """
         demand: dict[str, int] = {}
         while self._is_reporting:
@@ -218,6 +224,7 @@ class ClusterFollower(ClientPorts):
                 if self.keeps_trying is None:
                     return
                 self._settle_on_one_port(self.keeps_trying)
+            # Start the next round immediately if this round has followed a node for a while. Otherwise back off.
             now = trio.current_time()
             if has_followed and now - self._begun_at >= _MIN_FOLLOWED:
                 self._rounds.succeeded(_ROUNDS)
@@ -238,7 +245,10 @@ class ClusterFollower(ClientPorts):
     def _routes(self, *, first: Sequence[Route]) -> list[Route]:
         """Return the routes for the next round, the most promising first.
 
-        A known node is dialled with its name, which it must prove. If its address is also a seed, that address is tried
+        The order is: a node on a larger side of a partition, the new seeds in ``first``, the live members, and the
+        remaining seeds.
+
+        A member is dialled with its name, which it must prove. If its address is also a seed, that address is tried
         again without a name, because it may belong to a new node by now.
         """
         nodes = list(self._followed.snapshot().alive())
@@ -291,7 +301,8 @@ class ClusterFollower(ClientPorts):
     async def _find_larger_side(self) -> None:
         """Wait until there is a better node to follow, and store the route to that node in ``_larger_side``.
 
-        That is the case if the followed node has lost most members, and one of the lost members sees more live nodes.
+        If the followed node has lost most members, it may be on the minority side of a partition. So a few of the lost
+        members are asked, with exponential backoff. A member is better if it sees more live nodes.
         """
         pause = 0.0
         while not self._larger_side:
@@ -317,7 +328,7 @@ class ClusterFollower(ClientPorts):
             async with self._stub(route).watch() as watched:
                 async for news in watched:
                     alive += sum(node.state is NodeState.ALIVE for node in news.nodes)
-                    if news.kind is ReportKind.LAST_PIECE:
+                    if news.kind is ReportKind.LAST_PIECE:  # The list of members is complete.
                         break
             if alive > len(self._followed.snapshot().alive()):
                 self._larger_side = [route]
@@ -352,8 +363,8 @@ class ClusterFollower(ClientPorts):
         """Log why a node is not followed. During the first round, also keep the reason for the ``JoinError``."""
         if not self._has_result.is_set():
             self.answers[route.address] = answer
-        # A worker process follows its own node, and loses it at every shutdown of a host. If anything else is wrong,
-        # the node logs that itself.
+        # A worker process follows the node that has started it, and may lose that node during an ordinary shutdown. If
+        # anything else is wrong, the node logs that itself.
         is_worker_process = self.begins_after is not None
         level = logging.DEBUG if is_usual or is_worker_process or self._is_closing else logging.INFO
         log.log(level, "the cluster is not followed through %s: %s", route.name or route.address, answer)
@@ -373,7 +384,7 @@ class ClusterFollower(ClientPorts):
         self.bus.post(loads or NO_REPORTS)
 
     def _close_connections(self, event: ClusterEvent) -> None:
-        """Close the connections to a node that is gone.
+        """Close the connections to a node that has failed, left or restarted, as a member of the cluster would do.
 
         ``NodeFailed`` is also published for a node that is merely missing from the followed node's list. Such a node
         may still be alive, so its connections stay open.
@@ -384,4 +395,5 @@ class ClusterFollower(ClientPorts):
             case NodeLeft(node=node):
                 self.endpoint.cut(node.name, node.boot_id, f"{node.name} has left")
             case NodeReplaced(node=node):
+                # The boot id grows with each restart, so this only closes the connections to earlier runs of the node.
                 self.endpoint.cut(node.name, node.boot_id - 1, f"{node.name} was restarted")

@@ -1,10 +1,10 @@
 """Keeps track of a node's *followers*: remote clients that stream its events through a built-in service.
 
-``Cluster.watch`` and ``Admin.events`` are such streams. Each is a subscription to the node's events, like those of the
-application, so the node buffers only a bounded number of events for a slow follower.
+``Cluster.watch`` and ``Admin.events`` are such streams. Each stream is an ordinary subscription to the node's events.
+It has a *mailbox*, which buffers a bounded number of events for a slow follower.
 
-These streams never end by themselves, and so they would delay every drain. Therefore a draining node ends them, and
-its followers continue on another node.
+Before a node stops, it *drains*: it waits for its running calls. These streams never end by themselves, and so they
+would delay every drain. Therefore a draining node ends them, and its followers continue on another node.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """The health of a node: its application sets it through ``node.health``, and clients read it from ``rpcnet.Health``.
 
 As in Kubernetes, there are two questions. A node is *live* if its process works at all, and need not be restarted. It
-is *ready* if it should get calls now. Readiness can also be set for a single service.
+is *ready* if it should get calls now. Readiness can also be set for a single service. A node that *drains* is shutting
+down and rejects new calls, so it is never ready.
 """
 
 from __future__ import annotations

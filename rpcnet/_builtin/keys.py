@@ -16,7 +16,7 @@ The rules of this file:
   node seals.
 * A step first finds the newest ring on any node, and derives the new ring from that. The new ring is applied on this
   node, and then compared with every other node. Because whole rings are compared, nothing is lost if a message arrives
-  late, twice or not at all.
+  late, twice or not at all. ``ClusterKeys._change`` has these stages.
 * If two operators make a step simultaneously, one of the two rings wins everywhere. The other operator's node detects
   this, and repeats its step with the winning ring.
 * Everything is bounded: the number of nodes that are asked concurrently, the time per node, and the total time. A node
@@ -140,7 +140,7 @@ class KeyHost:
     name: str
     """The node's name."""
     endpoint: Endpoint
-    """Owns the connections."""
+    """The node's port, with its connections."""
     nodes: Callable[[], Sequence[NodeInfo]]
     """Returns every node that this node knows."""
     stub: Callable[[NodeInfo], Keys]
@@ -322,6 +322,7 @@ class ClusterKeys:
                 has_survived = step(ring_sync.ring) is ring_sync.ring
                 if has_survived:
                     return report
+                # The pause is random, so that the two operators do not collide again.
                 await trio.sleep(_PAUSE * (attempt + host.rng.random()))
         raise Aborted(f"other nodes keep changing the keys; gave up after {_MAX_ATTEMPTS} attempts")
 
@@ -373,6 +374,7 @@ class ClusterKeys:
         return KeyReport({host.name: _node_keys(host.exchange.ring_sync.listing()), **answers})
 
     def _is_to_be_asked(self, node: NodeInfo, asked: Collection[str]) -> bool:
+        """Return whether a node is another live or suspected member, and is not among the names in ``asked``."""
         return node.is_usable and node.name != self._host.name and node.name not in asked
 
     async def _ask_each(self, nodes: Sequence[NodeInfo], answers: dict[str, NodeKeys], *, compares_rings: bool) -> None:
@@ -411,6 +413,7 @@ def _node_keys(listing: KeyListing, error: RpcNetError | None = None) -> NodeKey
 
 @hides_variables
 def _key_of(secret: bytes | str) -> GossipKey:
+    """Return the key for a secret, which may be in base64. The decorator keeps the secret out of error reports."""
     if isinstance(secret, str):
         try:
             secret = base64.b64decode(secret.strip(), validate=True)

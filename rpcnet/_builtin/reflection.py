@@ -1,9 +1,12 @@
 """The built-in service that describes the services of a node, for clients that do not have their classes.
 
-``rpcnet call`` and the gateway use it, for example. The contract is ``Reflection`` in ``_core/builtin_contracts.py``.
+``rpcnet call`` and the gateway use it, for example. The methods are documented on the base class, ``Reflection`` in
+``_core/builtin_contracts.py``.
 
-Describing a large service takes long. So a description is computed in a thread, only once, and is then cached on the
-service's contract.
+Describing a large service takes long. So a description is computed in a thread, and only once. It is then cached on the
+service's *contract*, the object that holds the schemas of its methods.
+
+The service also reports which version of the application's code runs here, as *digests*: short hashes of its files.
 """
 
 from __future__ import annotations
@@ -75,6 +78,7 @@ class ReflectionService(Reflection):
 
     @rpc(idempotent=True)
     async def describe_json(self, name: str, style: str) -> dict[str, Any]:
+        # The style says how values are written as JSON. The HTTP gateway asks for this description.
         definition = self._definitions.get(name)
         if definition is None or style not in [known_style.value for known_style in Style]:
             raise NotFound(f"{name!r} is not served here in the style {style!r:.40}")

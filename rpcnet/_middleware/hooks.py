@@ -103,6 +103,7 @@ class _FunctionHook(Hook):
     """What ``@hook`` returns: a hook whose ``_around`` is the decorated function."""
 
     def __init__(self, function: Callable[..., Iterator[None] | None]) -> None:
+        # The function becomes an attribute of this object, and so takes the place of the method `_around`.
         vars(self).update(_around=function, __module__=getattr(function, "__module__", __name__))
         self.__doc__ = function.__doc__
 
@@ -153,7 +154,8 @@ def split_for_asyncio(middleware: Sequence[Middleware[C]]) -> tuple[Sequence[Mid
     """
     inner: list[Middleware[C]] = []
     for layer in reversed(middleware):
-        # A decorator around such middleware copies the attribute, but may use Trio. So the value is compared.
+        # The wrapper around asyncio middleware has this attribute, which refers to the wrapper itself. A decorator
+        # around the wrapper copies the attribute, but may use Trio. So the value is compared.
         if getattr(layer, NEEDS_ASYNCIO, None) is layer:
             inner.insert(0, layer.__wrapped__)
         elif is_hook(layer):
@@ -219,7 +221,8 @@ def leave_hooks(opened: OpenHooks, error: BaseException | None = None, deadline:
     """Resume hooks with the outcome of their call, the innermost first.
 
     If a hook raises a different error, the outer hooks get that error, and this function raises it. The original
-    ``error`` is not raised here; that is left to the caller.
+    ``error`` is not raised here; that is left to the caller. ``deadline`` is the call's deadline, which decides what
+    error the hooks get if the call was cancelled.
     """
     if error is not None and _is_cancellation(error):
         cancel_hooks(opened, deadline)

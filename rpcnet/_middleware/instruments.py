@@ -26,7 +26,10 @@ class Instruments:
     """What the extensions have attached."""
 
     middleware: Callable[[Sequence[Middleware[Any]]], Layers] = tuple
-    """Takes the application's middleware for a new client or service, and returns the middleware to use instead."""
+    """Takes the application's middleware for a new client or service, and returns the middleware to use instead.
+
+    An extension adds its own middleware in this way. The default, ``tuple``, adds nothing.
+    """
     forwarding_middleware: Callable[[Sequence[Middleware[Any]]], Layers] = tuple
     """Like ``middleware``, for the calls that a node only forwards to its worker processes."""
     report: Callable[[LogRecord], object] | None = None
@@ -37,7 +40,7 @@ instruments = Instruments()
 
 
 class BatchTracer(Protocol):
-    """Creates the spans of batches."""
+    """Creates the tracing span for a *batch*: several calls of a method with ``@batched`` that run together."""
 
     def __call__(self, method: str, size: int, spans: Sequence[Any], /) -> AbstractContextManager[object]:
         """Return the context manager in which a batch runs, given the spans of the calls in the batch."""

@@ -23,9 +23,12 @@ from typing import Any, Protocol, TypeVar
 from rpcnet.errors import ConfigError
 
 NEEDS_ASYNCIO = "__rpcnet_needs_asyncio__"
-"""An attribute of middleware that runs in an asyncio task; its value is the middleware itself."""
+"""The attribute that marks the wrapper around middleware that is written for asyncio.
+
+Its value is the wrapper itself. ``functools.wraps`` copies attributes, so only the value identifies the real wrapper.
+"""
 HOOK_FUNCTION = "__rpcnet_hook_function__"
-"""An attribute of what ``@hook`` returns: the decorated function."""
+"""The attribute that holds the function of a *hook*: simpler middleware, written as ``def (call)`` with ``@hook``."""
 Step = Callable[[], Awaitable[Any]]
 """A middleware whose arguments are already bound."""
 
@@ -61,7 +64,10 @@ class Call(ABC):
         """The caller's deadline, in Trio time; infinity if there is none."""
 
     async def _hand_over(self, run: Callable[[Step], Awaitable[Any]], step: Step) -> Any:
-        """Let ``run`` run a middleware in another task, and return its result."""
+        """Await ``run(step)``, which runs a middleware in an asyncio task, and return the result.
+
+        A server's call overrides this method, to copy the outcome before it leaves that task.
+        """
         return await run(step)
 
     def __repr__(self) -> str:
