@@ -147,7 +147,7 @@ def import_named(spec: str) -> object:
 
 
 def import_pool(app: str, script: scripts.Script | None = None) -> object:
-    """Import the application of a pool in a worker process.
+    """Import the application of a ``ProcessPool``, in one of its worker processes.
 
     Args:
         app: one name, or several names separated by commas. For several names, the result is a list.
@@ -184,6 +184,7 @@ def _importing(name: str) -> Iterator[None]:
 
 
 def _import(name: str) -> ModuleType:
+    """Import a module, and distinguish a wrong name from an error inside the module."""
     try:
         with _importing(name):
             return importlib.import_module(name)
@@ -198,10 +199,12 @@ def _import(name: str) -> ModuleType:
 
 
 def _create_here(call: Callable[[], Any]) -> Any:
+    """Create a service in the current thread. This is the default for a parameter of the type ``Create``."""
     return call()
 
 
 def _create_with_arguments(maker: Callable[..., Any], arguments: Arguments, create: Create) -> Any:
+    """Call a class or a factory. The arguments are revealed only for that call, and are never in a local variable."""
     return create(lambda: maker(**arguments.reveal()))
 
 
@@ -323,7 +326,7 @@ def _service(origin: str, found: object, arguments: Arguments, create: Create) -
             f"{origin}: is for an asyncio program of your own; pass an rpcnet.Node or an rpcnet.Server with the same "
             "arguments, whose asyncio services get an event loop here"
         )
-    if hasattr(found, "__rpcnet_pool__") and not isinstance(found, type):
+    if hasattr(found, "__rpcnet_pool__") and not isinstance(found, type):  # It is a ProcessPool.
         return found
     if not _is_service(found):
         kind = f"the class {found.__name__}" if isinstance(found, type) else f"of type {type(found).__name__}"
@@ -365,6 +368,7 @@ def _is_service(found: object) -> bool:
 
 
 def _is_server(found: object) -> bool:
+    """Return whether an object has the members of the protocol :class:`Server`, and is not a service."""
     # Static lookup, because reading the address of a server that has not been entered may raise.
     wanted = ("__aenter__", "__aexit__", "drain", "address")
     return (

@@ -82,12 +82,13 @@ def around_of(service: object, definition: ServiceDefinition) -> AroundCalls:
     Raises:
         ConfigError: the service has methods with ``@around_calls``, and none of them would ever run.
     """
+    # Look the methods up by name, so that an override is called in place of the method that has the decorator.
     bases = reversed(type(service).__mro__)
     marked = (name for base in bases for name, member in vars(base).copy().items() if _is_marked(member))
     methods: list[types.MethodType] = [getattr(service, name) for name in dict.fromkeys(marked)]
     plain_methods = [method for method in methods if not _is_async(method)]
     async_methods = [method for method in methods if _is_async(method)]
-    if methods and not (plain_methods and async_methods):
+    if methods and not (plain_methods and async_methods):  # Only one sort of handlers is surrounded.
         _report_skipped_handlers(definition, methods[0].__name__, is_plain=bool(plain_methods))
     blocks: list[Around] = [
         contextmanager(method) if inspect.isgeneratorfunction(method) else method for method in plain_methods

@@ -15,8 +15,9 @@ item, and splits the result.
 
 The rules of this file:
 
-* The decorator returns a function for one item, which runs a batch of one. The contract describes that function, and a
-  call on the service object itself runs it. A server finds the original method with :func:`batching_of`.
+* The decorator replaces the method with a *function for one item*, which runs a batch of one. Callers see the signature
+  of that function, and a call on the service object itself runs it. A server finds the original method with
+  :func:`batching_of`.
 * No other decorator may stand between ``@rpc`` and ``@batched``. The server would skip that decorator, although it
   might check permissions.
 """
@@ -55,6 +56,7 @@ _Async: TypeAlias = Coroutine[Any, Any, R]
 _BATCHING = "__rpcnet_batched__"
 """The attribute of the function for one item that holds its :class:`Batching`."""
 _RPC_MARK = "__rpcnet_rpc__"
+"""The attribute that ``@rpc`` sets on a method."""
 _LISTS = (list, collections.abc.Sequence)
 
 
@@ -228,7 +230,11 @@ def split_results(returned: Any, size: int, method: str, result: Any) -> list[An
 
 
 def _rows(array: Any, annotation: Any) -> list[Any]:
-    """Split an array or a tensor into rows, and convert each row to the type in ``annotation``, as far as possible."""
+    """Split an array or a tensor into rows, and convert each row to the type in ``annotation``, as far as possible.
+
+    For example, an array of the shape (32, 3) becomes 32 lists for ``list[float]``, and 32 arrays for ``np.ndarray``.
+    """
+    # Find the types that callers accept, apart from None. The *form* of a type is its category, such as LIST or ARRAY.
     described = describe(annotation)
     members = map(describe, union_members(described.type)) if described.form is Form.UNION else [described]
     wanted = [member for member in members if member.type is not type(None)]

@@ -3,6 +3,9 @@
 On the wire, all arguments are positional, in the order of the *contract*: the class with ``@service``. The
 *implementation* is the method of the served object, and may be an override in a subclass. It may have keyword-only
 parameters, and other defaults than the contract. :func:`by_position` bridges these differences.
+For example, the contract declares ``def resize(self, image, width=100)``, and the implementation is
+``def resize(self, image, *, width)``. A call with ``[image]`` then becomes ``resize(image, width=100)``.
+
 
 The rules of this file:
 
@@ -29,7 +32,7 @@ from rpcnet._util.introspection import signature_of
 def default_of(parameter: inspect.Parameter) -> Any:
     """Return the default of a parameter: a value, an ``attrs.Factory`` or ``Requirement.REQUIRED``."""
     default = parameter.default
-    if not is_field_info(default):
+    if not is_field_info(default):  # It is an ordinary default, and not a `Field(...)` or the like.
         return Requirement.REQUIRED if default is parameter.empty else default
     if default.default_factory is not None:
         return attrs.Factory(default.default_factory)

@@ -3,27 +3,25 @@
 It is easy to edit a file and to forget to restart some workers. Their results then come from different code, without
 any error. This file has two tools against that:
 
-* *Digests* compare code between machines. Each serving process hashes its modules (:func:`code_of`), and ``scatter``
-  warns if the digests differ between workers, or from the caller's own.
+* *Digests* compare code between machines. Each serving process hashes its modules (:func:`code_of`). When ``scatter``
+  spreads jobs over many workers, it warns if their digests differ from each other, or from the caller's own.
 * *Stamps* notice edits on one machine, without reading any file. A stamp is the inode, the size and the modification
   time of a path. With :func:`stamps` and :func:`has_changed`, a pool of worker processes finds out whether a new
   process would import other code than an existing one.
 
+For example, a process that serves the class ``Prices`` may have this :class:`Code`::
+
+    services    {"Prices": "shop/prices.py:Prices"}
+    files       {"shop/prices.py": "3fa1c09e", "shop/tax.py": "77b2e4d0"}
+
 The rules of this file:
 
-* Only the application's own modules count: modules that are not installed, and are not part of the standard library or
-  of rpcnet. An installed package also counts if it contains the class of a service.
-* A file is installed if it is in ``site-packages``, possibly through a link. It is also installed if a ``RECORD`` on
-  ``sys.path`` lists it. That is the list of files which pip writes for each package.
+* Only the application's own modules count, and not the libraries that it uses; see :func:`_own_modules`.
 * Equal code must have equal digests on different machines. So a file is named after its module and not by its path, and
-  line endings do not count. Neither does the block below ``if __name__ == "__main__":``, which a caller may edit and
-  workers do not run.
+  line endings do not count.
 * A file is read once for each import, because a later edit does not change what the process runs.
-* Digests are for noticing mistakes. They are short, and offer no security.
-* Every client may read the digests, and a file may contain a password. With a plain hash, a client that knows the rest
-  of the file could test guesses of that password. So before hashing, each string, comment and long number is *blurred*:
-  reduced to a checksum of one byte. Many passwords have the same checksum, so no number of digests can confirm a guess,
-  even if they come from many versions of the file.
+* Digests are for noticing mistakes. They are short, and offer no security. But every client may read them, so they must
+  not reveal a password in a file; see :func:`_digest_of_source`.
 """
 
 from __future__ import annotations
@@ -67,7 +65,7 @@ _MAY_BE_SECRET = re.compile(
     """,
     re.VERBOSE | re.DOTALL | re.MULTILINE,
 )
-"""The parts of a source file that are blurred.
+"""The parts of a source file that may contain a password, and that :func:`_digest_of_source` replaces with checksums.
 
 The five alternatives are: a comment, a string in triple quotes, an f-string or t-string, any other string, and a number
 with at least four characters. A string without a closing quote matches too. Otherwise the search would begin again at
@@ -176,17 +174,18 @@ def stamps() -> Stamps:
     """Return the stamps of everything that decides which code this process has imported, for :func:`has_changed`."""
     # Installing or removing a package changes the modification time of site-packages, or a RECORD.
     package_directories = [entry for entry in map(str, sys.path) if _INSTALLED.search(entry)]
-    result: dict[bytes, Sequence[int]] = {
+    stamp_by_path: dict[bytes, Sequence[int]] = {
         os.fsencode(path): _stamp(path) for path in (*package_directories, *map(str, _records()))
     }
     if working_directory := os.environ.get("PWD"):
         # The working directory may be a symbolic link such as `current`, which a deployment points to each new release.
         # Its inode shows that. Its modification time is ignored, because that also changes when jobs write files there.
-        result[os.fsencode(working_directory)] = _stamp(working_directory)[:1]
+        stamp_by_path[os.fsencode(working_directory)] = _stamp(working_directory)[:1]
     for source in _sources.values():
         # No file has the inode -1, so a file whose imported version is unknown always counts as changed.
-        result[os.fsencode(source_of(source.path))] = source.stamp or (-1,)
-    return result
+        # `source_of` returns the file that was really read. On a remote host, that is a temporary copy.
+        stamp_by_path[os.fsencode(source_of(source.path))] = source.stamp or (-1,)
+    return stamp_by_path
 
 
 def has_changed(earlier: Stamps) -> bool:
@@ -206,7 +205,11 @@ def _stamp(path: str | bytes) -> tuple[int, ...]:
 def _own_modules(packages: set[str]) -> list[str]:
     """Return the names of the application's imported modules, at most ``MAX_FILES``.
 
-    The modules in ``packages``, which contain the service classes, come first.
+    A module belongs to the application if it is not installed, and is not part of the standard library or of rpcnet. A
+    file is installed if it is in ``site-packages``, possibly through a link. It is also installed if a ``RECORD`` on
+    ``sys.path`` lists it, which is the list of files that pip writes for each package.
+
+    The modules in ``packages``, which contain the service classes, count even if they are installed, and come first.
     """
     recorded = _recorded_files()
 
@@ -294,7 +297,15 @@ def _source_of(module: str) -> _Source | None:
 
 
 def _digest_of_source(text: bytes) -> str:
-    """Return the digest of a source file, after blurring its literals and removing its main block."""
+    """Return the digest of a source file, after blurring its literals and removing its main block.
+
+    The file may contain a password. With a plain hash, a client that knows the rest of the file could test guesses of
+    that password. So before hashing, each string, comment and long number is *blurred*: reduced to a checksum of one
+    byte. Many passwords have the same checksum, so no number of digests can confirm a guess, even if they come from
+    many versions of the file.
+
+    The main block is the code below ``if __name__ == "__main__":``. A caller may edit it, and workers do not run it.
+    """
     blurred = _MAY_BE_SECRET.sub(_blur_unless_main, text + b"\n")
     return _digest(_MAIN_BLOCK.sub(b"", blurred).rstrip())
 

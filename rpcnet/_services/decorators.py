@@ -33,6 +33,7 @@ def awaitable(function: Any, *, asyncio: bool) -> Any:
         function: the method, with its decorators.
         asyncio: whether the method runs under asyncio, and so cannot use Trio's threads.
     """
+    # Only continue for a plain function with a single result, below which there is an `async def`.
     is_plain = not inspect.iscoroutinefunction(function) and not answers_with_stream(function)
     if not is_plain or not inspect.iscoroutinefunction(inspect.unwrap(function, stop=inspect.iscoroutinefunction)):
         return function
@@ -41,6 +42,7 @@ def awaitable(function: Any, *, asyncio: bool) -> Any:
     @functools.wraps(function)
     async def call(*args: Any, **kwargs: Any) -> Any:
         nonlocal may_block
+        # An async stream among the arguments, or an asyncio caller, rules out Trio's threads.
         has_stream = any(isinstance(value, AsyncIterable) for value in (*args, *kwargs.values()))
         if may_block and not has_stream and not in_asyncio_task():
             # The result is wrapped in a list, because Trio raises an error if a thread returns a coroutine.

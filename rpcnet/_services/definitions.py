@@ -146,7 +146,7 @@ class MethodDefinition:
     first_keyword: int | None = None
     """The position of the first keyword-only parameter. Such arguments are sent by position, like the others."""
     key: KeyRule | None = None
-    """Which argument or field is the key of a call; None if the method declares no key."""
+    """Which argument or field is the key; None if there is none. Calls with the same key go to the same process."""
     annotations: Mapping[str, Any] = attrs.field(factory=dict, eq=False, repr=False)
     """The annotations with all their metadata, by the name of the parameter or ``"return"``.
 

@@ -21,10 +21,7 @@ The rules of this file:
   ``CLOSE_TIMEOUT`` to close. An error of the generator is raised in place of the next item, without an exception group.
 * If the caller is an asyncio task, an async generator runs in that task, and a plain function in a thread of asyncio.
 * Code in a thread without an event loop cannot await. For such a caller, a plain function runs immediately, as if it
-  were not decorated.
-* The main thread is an exception to that rule. There the call returns a coroutine even without an event loop, because
-  the code may be ``asyncio.run(service.f())``. But while the main thread of a worker process runs a handler, it counts
-  as an ordinary thread.
+  were not decorated; see ``_caller_cannot_await``.
 """
 
 from __future__ import annotations
@@ -80,6 +77,7 @@ def direct(function: Callable[..., Any], *, streams: bool | None = None) -> Call
         if streams is None:  # The annotation could not be read when the class was defined.
             streams = answers_with_stream(function)
         start = functools.partial(function, *args, **kwargs)
+        # An `async def` with a single result has no wrapper. So a method without a stream must be plain.
         is_plain = not streams or streams_from_thread(function)
         if is_plain and _caller_cannot_await():
             return start()
@@ -87,6 +85,7 @@ def direct(function: Callable[..., Any], *, streams: bool | None = None) -> Call
             return _in_thread(start)
         if in_asyncio_task():
             return _in_asyncio(start, streams=True)
+        # `Block` wraps a context manager, and shows `usage` to a user who forgets the `async with`.
         if is_plain:
             return Block(values_from_thread(_with_plain_streams(start)), usage)
         return Block(_open_in_new_task(start), usage)
@@ -98,8 +97,9 @@ def direct(function: Callable[..., Any], *, streams: bool | None = None) -> Call
 def _caller_cannot_await() -> bool:
     """Return whether the current code is certainly synchronous, so that a plain function should run immediately.
 
-    That is so in any thread without an event loop, except in the main thread, which may be about to start a loop. While
-    the main thread runs a handler, it counts as any other thread.
+    That is so in any thread without an event loop, except in the main thread. There, the code may be about to start a
+    loop, as in ``asyncio.run(service.f())``, and then needs a coroutine. But a worker process may use its main thread
+    to run handlers, and during that time the main thread counts as any other thread.
     """
     if in_event_loop():
         return False
@@ -201,7 +201,10 @@ def _result_of(function: Callable[..., Any]) -> Any:
 
 
 def _with_plain_streams(call: functools.partial[Any]) -> Callable[[Portal], Any]:
-    """Return a function that makes a call in a thread, with its async arguments converted to plain iterators."""
+    """Return a function that makes a call in a thread, with its async arguments converted to plain iterators.
+
+    That function takes a ``Portal``, through which the iterators fetch their values from Trio.
+    """
 
     def start(portal: Portal) -> Any:
         def plain(value: Any) -> Any:

@@ -12,10 +12,6 @@ The rules of this file:
 * The worker process sets the start method and the filters after it has imported the application, which is the order
   that the program itself has usually had. Also, if a script chooses the start method at its top level, that call would
   fail if the method were already set.
-* Python refuses a second call of ``set_start_method``. But a service cannot know that its process has inherited a start
-  method. So in a worker process, a second call is allowed if it names the same method.
-* A filter has the name of its category instead of the class, so that no worker process imports a library only to ignore
-  its warnings.
 """
 
 from __future__ import annotations
@@ -37,7 +33,11 @@ from .scripts import MAIN, MAIN_IN_WORKER, Script
 
 
 class WarningFilter(NamedTuple):
-    """An entry of ``warnings.filters``, as plain data."""
+    """An entry of ``warnings.filters``, as plain data.
+
+    It has the name of its category instead of the class, so that no worker process imports a library only to ignore the
+    warnings of that library.
+    """
 
     action: Any
     message: str
@@ -78,6 +78,8 @@ def _name_of(category: type) -> str:
 
 
 def _current_filters() -> list[WarningFilter]:
+    """Return the warning filters of this process, the filter with the highest precedence first."""
+
     def pattern(part: Any) -> str:
         if isinstance(part, str):  # Python's default filters have a plain string, which must match exactly.
             return rf"{re.escape(part)}\Z"
@@ -104,7 +106,7 @@ class Inheritance:
     """The authentication key of ``multiprocessing``, without which the proxy of a ``Manager`` is refused."""
     warning_filters: Sequence[WarningFilter] = ()
     layout: str = ""
-    """On a remote host: where the program's files are, as the JSON of a ``Layout``. Otherwise empty."""
+    """If the process runs on another machine: where the program's files are there, as JSON. Otherwise empty."""
 
     @classmethod
     def of_this_program(cls, script: Script | None, *, with_warning_filters: bool) -> Self:
@@ -157,12 +159,16 @@ class Inheritance:
             # its precedence over the inherited filters.
             added_by_import = takewhile(lambda entry: entry not in filters_before_import, _current_filters())
             only_here = [entry for entry in added_by_import if entry not in self.warning_filters]
+            # Each filter is installed at the front, so the last one comes first.
             for entry in reversed([*only_here, *self.warning_filters]):
                 entry.install()
 
 
 def _allow_repetition(inherited: str) -> None:
     """Replace ``multiprocessing.set_start_method`` with a version that accepts the inherited method a second time.
+
+    Python refuses a second call of that function. But a service cannot know that its process has inherited a start
+    method, so its own call must not fail if it names the same method.
 
     This has to happen before the application is imported, which may copy the function with ``from ... import``.
     """

@@ -38,7 +38,7 @@ from rpcnet.errors import ConfigError
 DEFAULT_SPILL_OVER = 8
 """The default of ``spill_over``. If there are many keys, random differences in load then move under 1 % of the calls.
 
-A call spills over if its owner has this many calls more than twice the average of the other owners.
+A call spills over if the number of calls at its owner exceeds twice the average of the other owners by this much.
 """
 NEVER = 0
 """The threshold that stands for no spill-over, since JSON and frames have no infinity."""
@@ -47,6 +47,7 @@ _MAX_POSITION = 0xFFFF
 _MAX_STEPS = 8
 """The most names in the path to a key."""
 _MAX_CHARS = 256
+"""The most characters of a name in the path, or of a default key."""
 _UUID_BYTES = 16
 _OMITTED = object()
 """Stands for an argument or a field that a call does not contain."""
@@ -86,7 +87,10 @@ class KeyRule:
         return ".".join(self.path)
 
     def value_in(self, args: Sequence[object], kwargs: Mapping[str, object]) -> object:
-        """Return the value that is the key of a call, given the call's arguments without a stream."""
+        """Return the value that is the key of a call, given the call's arguments without a stream.
+
+        If the call omits the argument or one of the fields on the path, the result is the default for that step.
+        """
         path = self.path
         step = 0  # The index in the path that `value` belongs to.
         value = args[self.position] if self.position < len(args) else kwargs.get(path[0], _OMITTED)
@@ -224,6 +228,7 @@ def _can_be_key(annotation: Any) -> bool:
     is_simple = all(
         member.form in (Form.PLAIN, Form.ENUM, Form.LITERAL) or member.type is uuid.UUID
         for member in map(describe, members)
+        # Above, classes and containers are ruled out. Now check the types as which the values are sent.
     )
     if not is_simple:
         return False

@@ -57,6 +57,7 @@ T_co = TypeVar("T_co", covariant=True)
 LOADER = "__rpcnet_loaded__"
 """The attribute of a decorated method that holds its :class:`Loader`."""
 _RPC_MARK = "__rpcnet_rpc__"
+"""The attribute that ``@rpc`` sets on a method."""
 
 
 @attrs.frozen
@@ -111,6 +112,7 @@ class Loader:
 
 @asynccontextmanager
 async def _awaiting(start: Callable[[], Any]) -> AsyncIterator[Any]:
+    """Turn an async method that returns its value into a context manager, which has nothing to close."""
     yield await start()
 
 
@@ -121,7 +123,7 @@ class Cache(Protocol):
         """Return a context manager with which a thread uses the value for ``key``. ``start`` loads a missing value."""
 
     def use_async(self, key: Hashable, start: Callable[[], Any]) -> AbstractAsyncContextManager[Any]:
-        """Return a context manager like that of :meth:`use`, for a task of Trio or asyncio."""
+        """Return a context manager like :meth:`use` does, but for a task of Trio or asyncio."""
 
 
 served_caches: dict[int, dict[object, Mapping[Loader, Cache]]] = {}
@@ -151,6 +153,7 @@ class LoadedValue(Generic[T_co]):
         by_node = served_caches.get(id(self._service), {}).copy()
         # Several nodes may serve the same object. Prefer the node for which the current code runs.
         caches = by_node.get(own_node.get()) or next(iter(by_node.values()), None)
+        # Outside of a handler, as in a unit test, it is normal that no node serves the object.
         if caches is None and served_call.get() is not None:
             log.warning("%s is loaded for each use, because no node serves this object", self._name)
         return None if caches is None else caches[self._loader]

@@ -4,6 +4,8 @@ A decorator such as ``@rpc`` or ``@periodic`` leaves a *mark*: an attribute on t
 if the right code finds it. For example, nothing finds ``@periodic`` on a function outside of a service class, and the
 function would silently never run. So when a node starts to serve an object, it searches for such marks.
 
+It also finds middleware that is defined in a service class, but that was never installed.
+
 These are warnings and not errors, because programs with such mistakes do run. The search uses static lookups
 throughout, so that it does not run the code of proxies and properties.
 """
@@ -59,7 +61,7 @@ def _problems_in_class(
         inner = _unbound(member)
         # The mark may be on the member itself, or on a function that another decorator hides.
         layers = [inner, *hidden_functions(member, f"{base.__qualname__}.{name}")]
-        decorator = next(filter(None, map(_decorator_of, layers)), None)
+        decorator = next(filter(None, map(_decorator_of, layers)), None)  # The first decorator found, or None.
         if _is_middleware(inner):
             # If the class mentions the middleware, it may use it for something else, such as a client of its own.
             if id(_function_of(inner)) not in installed and not _is_mentioned(name, cls):
@@ -91,6 +93,7 @@ def _problems_outside_class(service: object) -> Iterator[tuple[str, str]]:
         return any(function is member for cls in classes for *_, member in _members(cls))
 
     # Functions at the top level of the service's module. Such a function is fine if a class uses it as a method.
+    # `service_functions` has the methods of all classes with @service.
     stray = [value for value in module_values if _is_marked(value) and value not in service_functions]
     stray = [function for function in stray if not is_method(function)]
     # Methods of the objects in the service's attributes, unless those objects are services themselves.
@@ -111,7 +114,7 @@ def _has(member: object, mark: str) -> bool:
 
 
 def _is_middleware(member: object) -> bool:
-    """Return whether a member is a hook, a function that wraps a hook, or middleware for asyncio."""
+    """Return whether a member is recognizably middleware: it has ``@hook``, wraps such a hook, or is for asyncio."""
     layers = [member, *referents(member)] if type(member) is FunctionType else [member]
     return any(_has(layer, HOOK_FUNCTION) for layer in layers) or _has(member, NEEDS_ASYNCIO)
 

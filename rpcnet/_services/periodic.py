@@ -4,8 +4,8 @@ This file has the decorator, and finds the periodic methods of a class. ``_handl
 
 The rules of this file:
 
-* The decorator only stores the schedule on the method. The method is not a part of the service's contract, so stubs do
-  not have it.
+* The decorator only stores the schedule on the method. The method is not a part of the service's *contract*, the
+  methods that callers see, so stubs do not have it.
 * An override keeps the schedule of the original method, unless the override has its own ``@periodic``.
 """
 
@@ -129,6 +129,7 @@ def periodic_methods(
         if name in rpcs:
             raise ConfigError(f"{where}: a method cannot be both periodic and an rpc; let one call the other")
         _check_method(member, where)
+        # `awaitable` sees through a plain decorator around an `async def`.
         if inspect.iscoroutinefunction(awaitable(member, asyncio=asyncio)):
             kind = Kind.ASYNCIO if asyncio else Kind.ASYNC
         else:

@@ -7,7 +7,7 @@ The rules of this file:
 
 * Both methods run in the same thread, because a database connection may have to be closed where it was opened.
 * A service in a worker process may have a *home thread*, in which all of its code runs. Then both methods run there.
-  Only if an abandoned handler still occupies the home thread, ``__exit__`` runs in a new thread.
+  If a cancelled handler has not ended and still occupies the home thread, ``__exit__`` runs in a new thread instead.
 * An object that also has ``__aenter__`` is only entered with that method.
 * ``@service(enter=...)`` says whether the node enters an object. Without that option, the node guesses, and logs its
   guess. It does not enter an object that the application seems to enter itself. That is the case if the object is
@@ -52,7 +52,7 @@ def lifetime_of(service: Any, home: HomeThread | None = None) -> AbstractAsyncCo
     Raises:
         ConfigError: the service has ``enter=True``, but the object is not a context manager.
     """
-    enter = service.__rpcnet_service__.enter
+    enter = service.__rpcnet_service__.enter  # The option of @service: True, False or None.
     name = type(service).__name__
     if isinstance(service, AbstractAsyncContextManager):
         return None if enter is False else service
@@ -101,6 +101,7 @@ def _enters_self(member: object) -> bool:
     """Return whether a method, or a decorator around it, contains ``with self``."""
     if not inspect.isfunction(member):
         return False
+    # Go down through the decorators, and stop at the first function that has such a block.
     return _has_with_self(inspect.unwrap(member, stop=_has_with_self))
 
 
@@ -136,7 +137,12 @@ def _loaded_variable(instruction: dis.Instruction) -> object:
 async def _in_thread(service: AbstractContextManager[Any], home: HomeThread | None) -> AsyncGenerator[None, None]:
     """Enter a service object in a thread, and leave it in the same thread at the end of the block.
 
-    Without a home thread, a thread runs ``with service:`` and waits inside that block until the service ends.
+    Without a home thread, a new thread runs ``with service:`` and waits inside that block::
+
+        this task                      the thread (`live`)
+        waits for `entered`            calls `__enter__`, and then blocks in `stay`, which sets `entered`
+        yields; the node serves
+        sets `leaving`                 returns from `stay`, and calls `__exit__`
     """
     entered = trio.Event()  # Also set if entering has failed.
     leaving = trio.Event()
@@ -154,8 +160,8 @@ async def _in_thread(service: AbstractContextManager[Any], home: HomeThread | No
     def live(portal: Portal) -> None:
         """Run the whole life of the service. This is the function of the thread."""
         with service:
-            note_app_context()
-            portal.run(stay)
+            note_app_context()  # Record the context variables that `__enter__` has set.
+            portal.run(stay)  # Like `trio.from_thread.run`.
 
     async def run() -> None:
         try:
@@ -193,7 +199,7 @@ async def _live_at_home(
 
     async def leave(*error: Any) -> bool | None:
         thread = home
-        if home.is_busy:  # An abandoned handler is still running there.
+        if home.is_busy:  # A cancelled handler is still running there.
             thread = HomeThread()
             thread.start(f"rpcnet exit of {type(service).__name__}")
         return await thread.run(context.run, entered.__exit__, *error)

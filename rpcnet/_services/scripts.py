@@ -55,7 +55,8 @@ class Script(NamedTuple):
         path = os.fsdecode(self.path)
         loader, code = _load(Path(path))
         if layout.current is not None:
-            # On a remote host, the path leads to a temporary copy. `__file__` and tracebacks should show the project.
+            # On a remote host, the path leads to a temporary copy of the script. `__file__` and tracebacks should show
+            # the script's path in the project instead, which `at_home` returns.
             path = layout.current.at_home(path)
             code = layout.in_file(code, path)
         module = module_from_spec(ModuleSpec(self.name or MAIN_IN_WORKER, loader, origin=path))
@@ -121,6 +122,7 @@ def lost_roots(names: Iterable[str]) -> list[str]:
     Args:
         names: the modules, as ``"module"`` or ``"module:attribute"``.
     """
+    # Python keeps a finder for each directory that it has ever searched, even if that has left `sys.path` since.
     searched = {finder.path for finder in list(sys.path_importer_cache.values()) if isinstance(finder, FileFinder)}
     lost = set(map(os.path.realpath, searched)) - {os.path.realpath(str(entry)) for entry in sys.path}
     roots: list[str] = []
@@ -152,6 +154,7 @@ def name_of_class(cls: type) -> str:
             f"{name} is defined in a notebook cell, a REPL or `python -c`, where worker processes cannot import it: "
             f"put it in a file, as with `%%writefile jobs.py`, and use `from jobs import {name.partition('.')[0]}`"
         )
+    # Follow a name such as "Outer.Inner" from the module, as a worker process would.
     is_found = reduce(lambda owner, part: getattr(owner, part, None), name.split("."), module) is not None
     if not is_found:
         if not is_main or "<locals>" in name:

@@ -6,6 +6,9 @@
 Two properties of a method follow from its signature. Its *shape* says which sides of a call are streams. Its *kind*
 says where it runs: in a Trio task, in a thread or in an asyncio task.
 
+For example, ``def lines(self, path: str) -> Iterator[str]`` has one parameter and streams its results. Its result type
+is ``str``, the type of one item, and it runs in a thread.
+
 The rules of this file:
 
 * Anything unsupported is rejected with a ``ConfigError`` that names the class, the method, the parameter and the rule.
@@ -63,9 +66,9 @@ class Mark:
     allow: Selector | None = None
     """A selector for the tags of allowed callers."""
     key: str | None = None
-    """The parameter or field that is the key of a call."""
+    """The parameter or field that is the *key* of a call. Calls with the same key go to the same process, its owner."""
     spill_over: float | None = None
-    """The threshold for calls to go to the next owner of their key; None for the default."""
+    """How busy the owner of a key must be for calls to go to another process instead; None for the default."""
     declines_asyncio: bool = False
     """Whether ``asyncio=False`` was passed explicitly."""
     concurrency: int | None = None
@@ -110,9 +113,10 @@ def define(  # noqa: PLR0917 - one caller, which passes them all
     check_name(name, where)
     if name.startswith("_"):
         raise ConfigError(f"{where}: the name of an rpc must not begin with an underscore")
+    # @rpc may have wrapped the method, for calls on the service object itself. That wrapper must be the outermost one.
     if is_covered(member):
         raise ConfigError(f"{where}: there is another decorator above @rpc; put @rpc on top")
-    function = written(member)
+    function = written(member)  # The method without that wrapper.
     # A closure with another name and without annotations is the wrapper of a decorator, not the method itself.
     if function.__name__ != name and not own_annotations(function) and getattr(function, "__closure__", None):
         raise ConfigError(f"{where}: the decorator below @rpc hides the signature; it must use functools.wraps")
@@ -160,13 +164,13 @@ def _key(function: Callable[..., Any], parameters: Sequence[Parameter], mark: Ma
         if mark.spill_over is not None:
             raise ConfigError(f"{where}: spill_over is for a method with key=")
         return None
-    default = DEFAULT_SPILL_OVER
+    default_threshold = DEFAULT_SPILL_OVER
     batching = batching_of(function)
     if batching is not None:
         # Calls that wait for their batch to fill are no sign of overload. Sending them to another process would only
         # make that process load the same model too.
-        default = min(max(DEFAULT_SPILL_OVER, batching.max_size), MAX_SPILL_OVER)
-    threshold = threshold_of(default if mark.spill_over is None else mark.spill_over, where)
+        default_threshold = min(max(DEFAULT_SPILL_OVER, batching.max_size), MAX_SPILL_OVER)
+    threshold = threshold_of(default_threshold if mark.spill_over is None else mark.spill_over, where)
     choices = {
         parameter.name: (parameter.annotation, None if parameter.is_required else parameter.default)
         for parameter in parameters
@@ -193,7 +197,10 @@ def is_ours(cls: type) -> bool:
 def _resolve(
     function: Callable[..., Any], names: Mapping[str, type], where: str, *, include_extras: bool = False
 ) -> dict[str, Any]:
-    """Return the evaluated annotations of a function. For a batched method, return the annotations of one item.
+    """Return the evaluated annotations of a function.
+
+    A method with ``@batched`` takes and returns lists, but its callers send one item. So for such a method, the result
+    has the annotations of one item.
 
     Args:
         function: the method.
@@ -254,6 +261,7 @@ def _constrained(function: Callable[..., Any], names: Mapping[str, type], where:
             logger.warning("%s: Depends() does not run, and the caller chooses the value; use middleware", location)
         full_hint = typing.Annotated[hint, written_default] if is_field_info(written_default) else hint
         try:
+            # A constraint may also convert a value, but only for arguments.
             constrained[name] = with_constraints(full_hint, location, converts=name != "return", default=default)
         except Unsupported as error:
             raise ConfigError(f"{location}: {show(hint)} is not supported: {error}") from None
@@ -410,6 +418,7 @@ def _check_errors(errors: Iterable[type[ApplicationError]], where: str) -> None:
         location = f"{where}: raises {error.__name__}"
         try:
             fields = class_fields(error)
+            # Without a custom __init__, or if the fields are its arguments, these fields are what is sent.
             has_custom_init = error.__init__ is not ApplicationError.__init__
             if has_custom_init and not any(field.argument for field in fields.values()):
                 # The attributes that the custom __init__ sets are the error's only data, so all of them must be sent.
@@ -447,6 +456,7 @@ def check_override(cls: type, contract: type, method: MethodDefinition, marks: S
         raise ConfigError(f"{where}: must be a plain method, with no decorator above @rpc")
     function = written(member)
     batching_of(function)  # This raises if there is a decorator between @rpc and @batched, which would be skipped.
+    # Check that the override can be called as the contract says.
     _check_result_shape(function, method, f"as in {contract.__name__}", where, is_wrapped=member is not function)
     name = misplaced(function, method)
     if name is not None:
@@ -458,6 +468,7 @@ def check_override(cls: type, contract: type, method: MethodDefinition, marks: S
     _check_promises(mark, method, contract.__name__, where)
     kind = _kind(function, method.shape, mark, where)
     _check_streams(_streams_of(cls, function, kind), kind, where)
+    # Combine the options. Every `allow` applies. For the other two, the most derived class that sets them wins.
     allow = functools.reduce(both, [mark.allow for mark in marks], method.allow)
     concurrency = next((mark.concurrency for mark in marks if mark.concurrency is not None), method.concurrency)
     timeout = next((mark.timeout for mark in marks if mark.timeout is not None), method.timeout)

@@ -12,14 +12,17 @@ The rules of this file:
 
 * An iterator stays in one thread from its first value to its last, so it may use objects that belong to a thread, such
   as a database cursor. For all that time, it occupies one of the node's threads.
-* Waking the other side costs more than a small value does. So if values are serialized in the thread, the thread may
-  run up to ``AHEAD_BYTES`` ahead of the reader, and wakes the reader only once for all values that are ready.
-* If values are not serialized, the thread only computes them when the reader asks, because a generator may change a
-  value after it has yielded it.
 * The thread notices a cancellation between two values. The generator is then closed, also in its thread.
 * A caller's iterator may wait for its next value forever, as ``iter(queue.get, None)`` does. Its thread is then
   abandoned, so that the call can end. A handler's thread is never abandoned, because it counts towards the node's
   limit of threads.
+
+:func:`values_from_thread` has two modes, which differ in how far the thread may run ahead of the reader:
+
+* With ``encode``, the thread serializes each value. Waking the other side costs more than a small value does. So the
+  thread may run up to ``AHEAD_BYTES`` ahead, and wakes the reader only once for all values that are ready.
+* Without ``encode``, the reader gets the objects themselves. The thread only computes them when the reader asks,
+  because a generator may change a value after it has yielded it.
 """
 
 from __future__ import annotations
@@ -65,6 +68,7 @@ CLOSE_TIMEOUT = 5.0
 """Seconds that an iterator has to close itself."""
 _MAX_SEARCHED = 200
 """The most objects that :func:`may_move_to_thread` looks at."""
+# One example of each built-in collection, from which `_IN_MEMORY` takes the types.
 _COLLECTIONS: tuple[Any, ...] = ([], (), range(0), set(), frozenset(), deque(), array.array("b"), {}, "", b"")
 _IN_MEMORY = frozenset(
     type(values).__iter__
@@ -87,11 +91,11 @@ def is_in_memory(values: object) -> bool:
 
 
 def may_move_to_thread(values: object) -> bool:
-    """Return whether an iterable may run in another thread: not if it uses sqlite3 or Trio, which refuse that.
+    """Return whether an iterable may run in another thread. It may not if it uses objects of sqlite3 or Trio.
 
-    The objects of sqlite3 and Trio only work in their own thread. To find them, this function does a breadth-first
-    search of the objects close to the iterable: its attributes, variables and arguments, then theirs, and so on. Many
-    harmless objects lead to Trio indirectly. So Trio only counts if a generator's code refers to one of its objects.
+    These objects only work in their own thread. To find them, this function does a breadth-first search of the objects
+    close to the iterable: its attributes, variables and arguments, then the objects that these refer to, and so on.
+    Many harmless objects lead to Trio indirectly. So Trio only counts if a generator's code refers to a Trio object.
     """
     sqlite3 = sys.modules.get("sqlite3")
     reached = [values]
@@ -228,6 +232,7 @@ async def values_from_thread(
         TypeError: the function does not return an iterable.
     """
     values: _ValuesFromThread[Any] = _ValuesFromThread(encode, wanted, is_large, on_error, around or nullcontext)
+    # The nursery would wrap an error of the block in a group. So the error is kept, and raised after the nursery.
     block_error: BaseException | None = None
     try:
         async with trio.open_nursery() as nursery:
@@ -282,9 +287,11 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
         self._is_announced = False
         """Whether a wake-up of the reader is already on its way to the event loop."""
         self._is_over = False
+        """Whether no more values will come: the function has ended, or the reader has left."""
         self._is_waiting = False
         """Whether the reader is waiting for a value."""
         self._is_abandoned = False
+        """Whether Trio has stopped waiting for the function, so that the thread must not wait for the reader."""
         self._news = trio.Event()
         """Wakes the reader: there are new values, or the function has ended."""
         self._request = trio.Event()
@@ -434,6 +441,7 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
     # --- in Trio, for the thread
 
     def _announce(self) -> None:
+        """Wake the reader, because there are new values."""
         # The flag is cleared before the reader looks at the deque. So a value that is added later is announced again.
         self._is_announced = False
         self._news.set()
