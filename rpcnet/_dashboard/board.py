@@ -6,7 +6,8 @@ that page last asked.
 The rules of this file:
 
 * The board numbers its changes. Each part of the board stores the number of its last change, and each reader stores the
-  number up to which it has read. So nothing is queued for any reader: a slow reader gets fewer and larger differences.
+  number up to which it has read. For example, a reader at 40 gets the parts that were changed at 41 or later, in their
+  current state. So nothing is queued for any reader: a slow reader gets fewer and larger differences.
 * Times are Unix times in seconds. Measurements are rounded to three significant digits, so that noise does not count as
   a change.
 * Only the latest events and samples are kept, for pages that open later. A *sample* is one point in the charts.
@@ -66,7 +67,7 @@ class Board:
     """Everything that pages show about one cluster, as one of its nodes sees it."""
 
     calls: CallBook = attrs.field(factory=CallBook, init=False)
-    """The call counters of the workers."""
+    """The call counters of the workers, which are the members with services."""
     change: int = attrs.field(default=0, init=False)
     """The number of the last change."""
     events: deque[tuple[int, dict[str, Any]]] = attrs.field(factory=lambda: deque(maxlen=MOST_EVENTS), init=False)
@@ -78,9 +79,11 @@ class Board:
     cluster: dict[str, Any] = attrs.field(factory=dict, init=False)
     """Facts about the cluster as a whole, and about the node that reports it."""
     cluster_changed: int = attrs.field(default=0, init=False)
+    """The number of the last change of ``cluster``."""
     services: dict[str, Any] = attrs.field(factory=dict, init=False)
-    """The tables of ``services.py``."""
+    """The tables at the top of the page: services, errors, pools and so on."""
     services_changed: int = attrs.field(default=0, init=False)
+    """The number of the last change of ``services``."""
     _reports: list[MemberReport] = attrs.field(factory=list, init=False)
     """The latest reports about the members, from which the tables are computed."""
     _joined: set[str | None] = attrs.field(factory=set, init=False)

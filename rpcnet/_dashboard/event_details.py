@@ -14,7 +14,7 @@ from rpcnet._builtin.admin_contract import EventReport
 from rpcnet._core.registry.readiness import ALL_SERVICES, NOT_READY_TAG
 
 _NO_ANSWER = re.compile(r"no answer to (\d+) accusers \(.*\), and no refutation for (\S+) s")
-"""The usual ``reason`` of ``NodeFailed``. Its groups are the number of accusers and the seconds."""
+"""The usual ``reason`` of ``NodeFailed``. Its groups are the number of members that got no answer, and the seconds."""
 
 
 def detail_of(event: EventReport) -> str:

@@ -131,9 +131,9 @@ class CallBook:
     running: dict[str, Mapping[str, int]] = attrs.field(factory=dict, init=False)
     """The running calls of each node, by service."""
     slots: dict[str, Mapping[str, int]] = attrs.field(factory=dict, init=False)
-    """How many calls each node can run concurrently, by service."""
+    """How many calls each node can run concurrently, by service. These are called its *slots*."""
     method_slots: dict[str, Mapping[str, Sequence[int]]] = attrs.field(factory=dict, init=False)
-    """``(running calls, slots)`` of each node, by method with ``concurrency``."""
+    """``(running calls, slots)`` of each node, for each method that has its own limit ``concurrency``."""
     run_times: dict[str, tuple[int, float]] = attrs.field(factory=dict, init=False)
     """By service: the weight of its earlier calls, and the moving average of their run times in seconds."""
     processes: dict[str, Sequence[Mapping[str, Any]]] = attrs.field(factory=dict, init=False)
@@ -141,7 +141,10 @@ class CallBook:
     oldest: dict[str, Sequence[CallReport]] = attrs.field(factory=dict, init=False)
     """The oldest calls of each node."""
     avoided: dict[str, Sequence[tuple[str, ...]]] = attrs.field(factory=dict, init=False)
-    """The avoided nodes that each node knows of, as ``(name, method, reason)``. An empty name means the node itself."""
+    """The nodes that callers avoid because calls fail there, as far as each node knows: ``(name, method, reason)``.
+
+    An empty name means the node itself.
+    """
     _errors: deque[tuple[float, Counter[tuple[str, int]]]] = attrs.field(factory=deque, init=False)
     """The time of each recent reading with new errors, and the number of these errors by method and status."""
     _last: dict[str, _Reading] = attrs.field(factory=dict, init=False)
@@ -153,10 +156,12 @@ class CallBook:
         """Store a reading of a worker's counters, by method, and compute its rates since the previous reading."""
         previous = self._last.get(node_id)
         self._last[node_id] = _Reading(now, counted)
+        # The name of a method is "service.method".
         for name, method in counted.items():
             self._take_runs(name.rpartition(".")[0], method, None if previous is None else previous.methods.get(name))
         if previous is None or now <= previous.at:
             return
+        # Divide the new calls of each method by the elapsed time, and add the rates up by service.
         seconds = now - previous.at
         services: dict[str, Rates] = {}
         errors = Counter[tuple[str, int]]()
@@ -226,8 +231,8 @@ class CallBook:
     def load_of(self, member: MemberReport) -> int:
         """Return the number of calls on a member.
 
-        The load that a member gossips is rough, and is no number at all while the member is full. So its running calls
-        are used if there are more of them.
+        The load that a member gossips is rough, and is no number at all while further calls have to wait there. So its
+        running calls are used if there are more of them.
         """
         return max(member.load, sum(self.running.get(member.id, {}).values()))
 

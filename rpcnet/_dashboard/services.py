@@ -1,7 +1,9 @@
 """Computes the tables at the top of the dashboard: services, recent errors, avoided nodes, pools and the oldest calls.
 
-A *worker* is a member that has services. The rows are plain dictionaries, which the page receives as JSON. A value of
-None means that the number is unknown.
+A *worker* is a member that has services. A *pool* is a group of worker processes of one member. Callers *avoid* a node
+on which their calls keep failing. The ``CallBook`` has the latest numbers from each node that has answered.
+
+The rows are plain dictionaries, which the page receives as JSON. A value of None means that the number is unknown.
 
 The rules of this file:
 
@@ -55,7 +57,7 @@ def summarize(members: Iterable[MemberReport], calls: CallBook) -> dict[str, Any
         "pools": _pools([calls.processes[worker.id] for worker in alive if worker.id in calls.processes]),
         "oldest": _oldest(alive, calls),
         "workers": len(alive),
-        "answered": sum(worker.id in calls.waiting for worker in alive),
+        "answered": sum(worker.id in calls.waiting for worker in alive),  # Each node that has answered has an entry.
     }
 
 
@@ -68,6 +70,7 @@ def _has_problem(service: _Row) -> bool:
 def _services(workers: Sequence[MemberReport], calls: CallBook) -> list[_Row]:
     """Return one row for each service, sorted by name."""
     waiting = sum(map(Counter, calls.waiting.values()), Counter[str]())  # By service, over all nodes.
+    # The workers of each service. A service for which calls wait is included even if it has none.
     by_service = defaultdict[str, list[MemberReport]](list, {service: [] for service in waiting})
     for worker in workers:
         for service in worker.services:

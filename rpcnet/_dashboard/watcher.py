@@ -8,9 +8,7 @@ The rules of this file:
 * One node provides the members, their states and the events. Call rates, waiting calls and worker processes come from
   the workers themselves, up to a maximum number of workers.
 * While no page is open, the nodes are still polled, but rarely, so that a new page can show some history.
-* After each poll of the members, the watcher pauses for twenty times as long as the poll took, so that polling stays
-  cheap in a large cluster. The pause is based on the faster of the last two polls. Otherwise a single stall of three
-  seconds would freeze the list of members for a minute.
+* Polling must stay cheap in a large cluster. So a slow poll of the members is followed by a long pause.
 * If a node does not answer, the dashboard shows that and continues.
 """
 
@@ -47,6 +45,7 @@ _SOON = 0.1
 _SHARE = 20
 """The pause after a poll of the members is at least this many times as long as the poll."""
 _TIMEOUT = 5.0
+"""Seconds that a node has to answer a poll."""
 _AT_ONCE = 16
 """How many workers are asked concurrently."""
 _OLD = 1.0
@@ -133,7 +132,8 @@ class Watcher:
             self._wake_pages()
             previous_duration = duration
             duration = trio.current_time() - begun
-            # Not even an event can shorten this first pause.
+            # This first pause grows with the duration of a poll, and not even an event can shorten it. It is based on
+            # the faster of the last two polls. Otherwise one stall of three seconds would freeze the list for a minute.
             least_pause = _SHARE * min(duration, previous_duration) if problem is None else _MEMBERS_INTERVAL
             await trio.sleep(max(_SOON, least_pause))
             await self._pause(_MEMBERS_INTERVAL, self._happened.wait)
@@ -173,6 +173,7 @@ class Watcher:
         return None
 
     async def _poll_workers(self) -> None:
+        """Ask the nodes about their calls at intervals, and add a point to the charts each time."""
         while True:
             workers = self._alive(has_services=True)[:MOST_WORKERS]
             others = self._alive(has_services=False)

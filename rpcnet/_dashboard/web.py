@@ -5,7 +5,8 @@ the complete state, and then the differences, a few times per second at most.
 
 The rules of this file:
 
-* Selectors are only evaluated here. The page sends their text to ``/api/select``.
+* Selectors, which are conditions on tags such as ``zone=eu``, are only evaluated here. The page sends their text to
+  ``/api/select``.
 * Nothing is queued for a page, so a page that is slow or gone costs no memory.
 * The dashboard is read-only: the only methods are GET and HEAD.
 * Without a token, the dashboard is only for this machine. But a foreign website in a local browser could still reach
@@ -118,8 +119,9 @@ class _Feed(Response):
             nursery.cancel_scope.cancel()
 
     async def _send_news(self, send: Send) -> None:
+        """Send the page what has changed on the *board*, which holds all the data, until cancelled."""
         reader = Reader(self._watcher.board)
-        with self._watcher.viewer():
+        with self._watcher.viewer():  # While a page is open, the watcher polls the nodes more often.
             while True:
                 news = reader.news(current_environment().wall_clock())
                 await send({"type": "http.response.body", "body": _event(news), "more_body": True})

@@ -33,8 +33,10 @@ from ._docs import PAGE, page
 from ._errors import HttpError, send_in_time
 
 PERMITTED = "rpcnet.permitted"
-"""A server may put an ``asyncio.Event`` under this key into ``scope["state"]``. The guard sets it if the request
-passes."""
+"""A server may put an ``asyncio.Event`` under this key into ``scope["state"]``.
+
+The guard sets the event if the request passes. The server can then prefer this connection to those of unknown clients.
+"""
 
 _TOKEN = re.compile(r"[!-~]{16,}")
 _NAME = r"[a-z0-9_.-]+"
@@ -123,12 +125,19 @@ class Guard:
         self._app = self._behind_token(app, ("GET", "POST"), (*_PROTOCOL_HEADERS, *_TRACE_HEADERS, *headers), docs=PAGE)
 
     def _behind_token(self, app: ASGIApp, methods: Sequence[str], headers: Sequence[str], docs: str | None) -> ASGIApp:
-        """Wrap an application in CORS and the check of the token. ``docs`` is the path of the page that asks for it."""
+        """Wrap an application in CORS and in the check of the token.
+
+        Args:
+            app: the application.
+            methods: the HTTP methods that CORS allows.
+            headers: the request headers that CORS allows.
+            docs: the path of the documentation page, which asks its user for the token; None if there is no such page.
+        """
         checked = functools.partial(self._authenticate, app, docs)
         return CORSMiddleware(checked, self._origins, methods, headers) if self._origins else checked
 
     def around(self, app: ASGIApp) -> ASGIApp:
-        """Return another application behind the same checks. Its responses get only the headers of CORS."""
+        """Put one of the user's own applications behind the same checks. Its responses get no security headers."""
         checked = self._behind_token(app, ("*",), ("*",), docs=None)
 
         async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
@@ -170,6 +179,7 @@ class Guard:
         return app(scope, receive, send)
 
     def _refusal(self, error: HttpError) -> ASGIApp:
+        """Count a refused request, and return its response."""
         self._on_refusal(error.status)
         return error.response()
 
@@ -193,19 +203,21 @@ class Guard:
                 return HttpError(Status.PERMISSION_DENIED, "without a token, the gateway serves no clients of a proxy")
             if not _is_own_name(host, self._hosts):
                 return HttpError(Status.PERMISSION_DENIED, "the Host header names a host that is not listed")
+        # A page may call the gateway if its origin is listed, or is the gateway itself, as for the documentation.
         for origin in origins:
             if origin not in self._origins and origin not in (f"http://{host}", f"https://{host}"):
                 return HttpError(Status.PERMISSION_DENIED, "the origin of this page is not listed")
         return None
 
     def has_own_token(self, header: str) -> bool:
-        """Return whether a word in the value of a header is the gateway's token."""
+        """Return whether a word in the value of a header is the gateway's token, so that it must not be passed on."""
         return any(map(self._is_token, _TOKEN.findall(header.replace(", ", " "))))
 
     def _is_token(self, text: str) -> bool:
         return self._digest is not None and hmac.compare_digest(_digest(text.strip()), self._digest)
 
     def _is_authenticated(self, scope: Scope) -> bool:
+        """Return whether a request has the token: in the token header if that is present, or else as a bearer token."""
         if self._token_header is not None and (values := header_values(scope, self._token_header)):
             return self._is_token(values[0])
         scheme, _, token = (header_values(scope, b"authorization") or [""])[0].partition(" ")
@@ -214,6 +226,7 @@ class Guard:
     def _authenticate(
         self, app: ASGIApp, docs: str | None, scope: Scope, receive: Receive, send: Send
     ) -> Awaitable[None]:
+        """Pass a request to ``app`` if it has the token or needs none. Otherwise respond with 401."""
         if self._digest is not None and not self._is_authenticated(scope):
             challenge = {"www-authenticate": "Bearer"}
             error = HttpError(Status.UNAUTHENTICATED, "the token is missing or wrong", headers=challenge)

@@ -1,7 +1,9 @@
 """``Gateway``, the ASGI application that turns each HTTP request into one RPC call.
 
-A request passes the request log (``_request_log.py``) and the guard (``_access.py``), and is then routed here. A
-``POST`` for an exposed method becomes an ``Exchange`` (``_exchange.py``), which makes the call and writes the response.
+A request first passes the request log (``_request_log.py``), and then the *guard* (``_access.py``), which checks its
+token and its source. It is then routed here. A ``POST`` for an exposed method becomes an ``Exchange``
+(``_exchange.py``), which makes the call and writes the response. The ``Catalog`` knows which methods the *workers*
+have, the nodes that offer the exposed services.
 
 The rules of this file:
 
@@ -46,6 +48,7 @@ from ._statistics import GatewayStatistics
 from ._waiting import WaitingRoom
 
 _MAX_COUNTED_METHODS = 1000
+"""The most methods that get counters of their own. Any further method counts as ``OTHER``."""
 _TRACE = "rpcnet.trace"
 """The key of the trace context in the scope of a request."""
 _OK, _CANCELLED = Status.OK, Status.CANCELLED  # looking up the member of an enum is slow
@@ -201,6 +204,7 @@ class Gateway:
         return self._guard(scope, receive, send)
 
     def _on_refusal(self, status: Status) -> None:
+        """Count and log a request that the guard has refused."""
         self._meter.end(OTHER, 0.0, status)
         note_field("status", status.name)
 
@@ -233,7 +237,10 @@ class Gateway:
                 note_field("status", status.name)
 
     def _route(self, scope: Scope, exchange: Exchange) -> Awaitable[None]:
-        """Choose between a call and a page. Like ``_guarded``, it returns a coroutine instead of adding another."""
+        """Choose between a call and a page, and return the coroutine that answers the request.
+
+        Like ``_guarded``, this is not an ``async def``, which saves one coroutine for each request.
+        """
         if len(self._running) > (limit := self._backend.limits.max_requests):
             self._backend.shed += 1
             raise overloaded(f"the gateway is at its limit of {limit} requests in progress")
@@ -247,11 +254,12 @@ class Gateway:
         return exchange.call(service, name, self._metadata(scope) if self._headers else scope[_TRACE])
 
     def _metadata(self, scope: Scope) -> dict[str, str]:
+        """Return the metadata for the call of a request: its trace context, and the headers in ``headers``."""
         return {**scope[_TRACE], **listed_headers(scope, self._headers, self._guard.has_own_token)}
 
     async def _send_page(self, scope: Scope, path: str, response: OutgoingResponse, *, is_method: bool) -> None:
-        """Answer a request that is not a call."""
-        if path in PATHS and scope["method"] == "GET":
+        """Answer a request that is not a call. ``is_method`` says whether its path names an exposed method."""
+        if path in PATHS and scope["method"] == "GET":  # The documentation page, or one of its files.
             await response.send_whole(await response_for(path))
         elif path == "/openapi.json" and scope["method"] == "GET":
             methods = await self._backend.require_catalog().newest()

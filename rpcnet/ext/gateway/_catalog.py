@@ -4,23 +4,20 @@ The gateway has no code of the services. It asks each *worker* (a node that offe
 description, through reflection. During a rolling upgrade, workers give different descriptions, so a method can have
 several *versions*. A request tries them in order, until one accepts its arguments (``_exchange.py``).
 
+For example, the first request for ``Shop.order`` finds two workers, and starts a task that asks each of them. If one
+has ``order(item)`` of version 1 and the other has ``order(item, count)`` of version 2, there are two versions, and
+version 2 is tried first. Later requests use these descriptions without asking.
+
 Apart from the version of its service, a node also has a release of rpcnet. A *current node* serializes its results as
 JSON itself, and so leaves out the fields and secrets that its models hide. An *older node* runs an rpcnet that cannot
-do so. The gateway converts the results of an older node instead, and can hide nothing.
+do so. So older nodes are avoided where possible; see ``Catalog._methods``.
 
 The rules of this file:
 
 * A name that is not exposed is never looked up, and only exposed methods get a stub.
-* Each worker is asked once for each exposed service, in the background, after the first request that sees the worker.
 * A node that reloads its worker processes can change a description without any event in the cluster. So the oldest
   descriptions are *renewed* (fetched again) for the OpenAPI document, and for a request that no version accepts. Until
   that succeeds, the old descriptions stay in use.
-* Versions are ordered by the version number that the service declares, the highest first. Among equal numbers, current
-  nodes come before older nodes, and then the latest description to appear comes first.
-* If current nodes have a method, the versions of older nodes with the same number are not tried. Otherwise a client
-  could get hidden fields, by sending arguments that only the older nodes accept.
-* A worker that has not answered yet may be a current node. So the versions of older nodes are only tried once all
-  workers of the service have described it.
 * A service without workers keeps its last descriptions, so that its methods are unavailable rather than unknown.
 """
 
@@ -49,7 +46,9 @@ _AT_ONCE = 16
 """The number of workers to ask concurrently."""
 _DESCRIBE_TIMEOUT = 10.0
 _RETRY_INTERVAL = 2.0
+"""Seconds after which a worker that has not answered is asked again."""
 _RENEW_INTERVAL = 5.0
+"""The least seconds between two renewals."""
 _RENEW_WAIT = 1.0
 """Seconds for which a renewal may delay requests."""
 
@@ -83,7 +82,10 @@ def _checked_name(name: object) -> str:
 
 
 class _Rank(NamedTuple):
-    """The key for sorting the versions of a service. The highest rank is tried first."""
+    """The key for sorting the versions of a service. The highest rank is tried first.
+
+    Among versions with equal numbers, current nodes come before older nodes, and then the latest description is first.
+    """
 
     number: int
     """The version number that the service declares."""
@@ -177,10 +179,15 @@ class Catalog:
         return usable
 
     def _methods(self, service: str, method: str) -> list[Method]:
-        """Return the versions of a method that requests may use."""
+        """Return the versions of a method that requests may use.
+
+        The gateway converts the results of an older node itself, and can hide nothing in them. So a request must not
+        reach an older node while a current node has the same version of the service.
+        """
         versions = [version for version in self._versions[service] if method in version.methods]
         if len(versions) > 1:
-            # Drop the versions of older nodes if current nodes have the same version number.
+            # Drop the versions of older nodes if current nodes have the same version number. Otherwise a client could
+            # get hidden fields, by sending arguments that only the older nodes accept.
             current_numbers = {version.rank.number for version in versions if version.rank.is_of_current_node}
             versions = [
                 version
@@ -188,7 +195,7 @@ class Catalog:
                 if version.rank.is_of_current_node or version.rank.number not in current_numbers
             ]
         if service in self._incomplete:
-            # Stop at the first older node, because a worker that has not answered yet may replace it.
+            # Stop at the first older node, because a worker that has not answered yet may be a current node.
             versions = list(itertools.takewhile(lambda version: version.rank.is_of_current_node, versions))
         return [version.methods[method] for version in versions]
 
@@ -228,6 +235,7 @@ class Catalog:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def _tasks_for(self, service: str) -> list[asyncio.Task[None]]:
+        """Return the tasks that are asking the workers of a service for the first time."""
         return [task for worker, task in self._asking.items() if worker.service == service and not task.done()]
 
     def _refresh(self) -> None:
@@ -250,6 +258,7 @@ class Catalog:
         self._sort_versions()
 
     def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run a coroutine in a background task, which :meth:`aclose` cancels."""
         task = asyncio.create_task(work, context=self._context.copy())  # it belongs to no request
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -319,9 +328,9 @@ class Catalog:
         service = read_service(description)
         if service.name != name or any(method.service != name for method in service.methods.values()):
             raise Unreadable(f"the node was asked for {name}, but describes another service")
-        described = None if json is None else read_json_service(json)
+        json_service = None if json is None else read_json_service(json)
         methods = {
-            method: Method(self._cluster, schema, description["methods"][method], described, self._style)
+            method: Method(self._cluster, schema, description["methods"][method], json_service, self._style)
             for method, schema in service.methods.items()
             if self._exposure.includes(name, method)
         }

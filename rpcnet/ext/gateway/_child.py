@@ -24,8 +24,10 @@ from rpcnet._processes.process_socket import ProcessSocket
 from ._server import Connect, GatewayServer
 
 _WAITING_AFTER = 3.0
-"""Seconds after which a child asks for connections even without a cluster. An attempt to reach a silent seed takes
-longer than this to fail, and a liveness probe must not wait for that."""
+"""Seconds after which a child asks for connections even if it has not reached the cluster.
+
+An attempt to reach a node that does not answer takes longer than this to fail. A liveness probe must not wait for that.
+"""
 
 
 class Message(enum.IntEnum):
@@ -34,7 +36,7 @@ class Message(enum.IntEnum):
     START = 0
     """To the child: ``sys.path``, the gateway's address, and the settings of the command."""
     WAITING = 1
-    """To the parent: the child serves, but lacks the cluster or a worker. The argument says why, and may be empty."""
+    """To the parent: the child serves HTTP, but has no cluster or no node for a service. The argument may say why."""
     JOINED = 2
     """To the parent: the child knows the cluster."""
     DRAINING = 3
@@ -45,6 +47,7 @@ class Message(enum.IntEnum):
 
 def tell(other: ProcessSocket, message: Message, argument: object = None) -> None:
     """Send a message; it is dropped if the other process has ended."""
+    # The frames are made for calls. Here, only one of their numbers is used, for the message, and the body.
     other.send(FrameKind.STATE, 0, message, 0, pickle.dumps(argument))
 
 
@@ -104,7 +107,13 @@ class GatewayChild:
         self._connections.close()
 
     def run(self, server: GatewayServer, connect: Connect, collect: Callable[[], list[Family]]) -> int:
-        """Serve the connections that the parent passes on until a signal arrives, and return the exit code."""
+        """Serve the connections that the parent passes on until a signal arrives, and return the exit code.
+
+        Args:
+            server: the gateway's server.
+            connect: makes one attempt to open a client of the cluster.
+            collect: returns the metrics of this process.
+        """
         return server.run(
             connect,
             listener=self._connections,
@@ -117,12 +126,13 @@ class GatewayChild:
     async def _reporting(
         self, server: GatewayServer, collect: Callable[[], list[Family]]
     ) -> AsyncGenerator[None, None]:
-        """Keep the parent informed while the block runs: send metrics on request, and report the start of the drain."""
+        """Keep the parent informed while the block runs: send metrics on request, and report a shutdown."""
 
         def answer_scrape() -> None:
+            """Handle input from the parent. After ``START``, its only message is a request for the metrics."""
             if self._parent.receive():
                 tell(self._parent, Message.METRICS, collect())
-            # The parent's reaper process normally kills an orphan, but the reaper may have been killed too.
+            # If the parent dies, a helper process normally kills its children. But the helper may have died too.
             if self._parent.has_ended:
                 os._exit(1)
 

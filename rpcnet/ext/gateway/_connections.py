@@ -1,16 +1,14 @@
 """Accepts the connections of ``rpcnet gateway``, and limits their number and their idle time.
 
-Anybody can open a connection, because the *guard* (``_access.py``) only checks the token of a request. So clients
-without a token must not be able to use up the connections. The rules of this file:
+Anybody can open a connection, because the *guard* (``_access.py``) can only check the token once there is a request.
+So clients without a token must not be able to use up the connections. For example, if the limit is 1000 and 1000
+connections send nothing, the next client must still be served.
+
+The rules of this file:
 
 * A connection counts against the limit from the moment it is accepted, before its TLS handshake.
-* At the limit, a new connection replaces the oldest idle connection, as in nginx. So connections that send nothing
-  cannot lock clients out. If no connection is idle, the new connection is closed.
-* Waiting connections are accepted in groups, because an iteration of a busy loop takes long. A group is a small part of
-  the limit, so that a new connection can send its request before it becomes the oldest.
-* A connection counts as idle until one of its requests has passed the guard, even if it leaves its refusals unread.
-  But a new connection whose first bytes have arrived is not idle until the guard has seen them. Otherwise the clients
-  of a burst would replace each other before any of them is served. With TLS, only decrypted bytes count.
+* At the limit, a new connection replaces the oldest *idle* connection, as in nginx. If no connection is idle, the new
+  connection is closed. ``_Connection.is_idle`` has the definition.
 * A connection that is closed to make room starts no call, because its client gets no response and may try again.
 * A connection without a request in progress is closed if it makes no progress for ``IDLE_TIMEOUT``, whether or not it
   has sent a token. Once its client has read a whole response, the keep-alive timeout applies instead.
@@ -64,7 +62,11 @@ class _Stage(enum.Enum):
 
 
 class _Connection(HttpConnection):
-    """Closes itself if the client sends its headers too slowly, stops reading, or sends no further request."""
+    """Closes itself if the client sends its headers too slowly, stops reading, or sends no further request.
+
+    The base class speaks HTTP. Its ``is_running`` says whether a request is in progress, ``answered`` counts the
+    responses, and ``idle_since`` is the time of the last response if nothing has arrived since.
+    """
 
     is_made = False
     """Whether the transport exists and the timers run."""
@@ -74,6 +76,8 @@ class _Connection(HttpConnection):
         self._permitted = asyncio.Event()
         """Set by the guard when a request has passed."""
         self._lost = asyncio.Event()
+        # The guard finds the event in the ASGI state. RESETS tells the gateway that this server resets a connection
+        # whose response is incomplete.
         super().__init__(app, tasks, {PERMITTED: self._permitted, RESETS: True})
         self._keep_alive = keep_alive
 
@@ -96,12 +100,15 @@ class _Connection(HttpConnection):
     @property
     def is_idle(self) -> bool:
         """Whether a new connection may replace this connection."""
+        # A new connection whose first bytes have arrived is not idle until the guard has seen them. Otherwise the
+        # clients of a burst would replace each other before any of them is served.
         if self._stage in (_Stage.ACCEPTED, _Stage.ARRIVING):
             return False
         if self._stage is _Stage.UNREAD:
             return not _has_input(self._socket)
         if self._stage is _Stage.UNDECRYPTED:
             return True  # Waiting bytes prove nothing: a client could keep sending parts of a record that never ends.
+        # Until one of its requests has passed the guard, a connection is idle, even if it leaves its refusals unread.
         is_permitted = self.is_made and self._permitted.is_set()
         if not is_permitted:
             return True
@@ -248,7 +255,11 @@ class LimitedServer:
                 await asyncio.sleep(0)  # sock_accept does not yield while clients wait, and the new tasks must start
 
     def _admit_waiting(self, listener: socket.socket) -> None:
-        """Accept the rest of a group of connections, without waiting."""
+        """Accept the rest of a *group* of waiting connections, without waiting.
+
+        An iteration of a busy loop takes long, so one connection per iteration would be too slow. But a group is only a
+        small part of the limit, so that a new connection can send its request before it becomes the oldest.
+        """
         with contextlib.suppress(OSError):  # none waits; sock_accept reports any other error
             for _ in range(min(_MAX_GROUP, self._max_connections // _MIN_GROUPS) - 1):
                 client = listener.accept()[0]
@@ -256,6 +267,7 @@ class LimitedServer:
                 self._admit(client)
 
     def _admit(self, client: socket.socket) -> None:
+        """Serve a new socket, or close it if there is no room."""
         if len(self._open) >= self._max_connections and not self._close_idle():
             client.close()
             return

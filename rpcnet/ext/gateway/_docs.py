@@ -3,8 +3,9 @@
 The rules of this file:
 
 * The page loads nothing from other hosts, and may run no script but its own and Swagger UI.
-* A browser cannot send a token when it opens a page, and so gets 401. That response has the page as its body too. The
-  page reveals nothing, because it is the same for every gateway. It asks for the token, and fetches the rest with it.
+* A browser cannot send a token when it opens a page, and so gets 401 from a gateway with a token. The body of that
+  response is this page too. The page reveals nothing, because it is the same for every gateway. Its script asks for the
+  token, and then uses it to fetch the OpenAPI document and the files of Swagger UI.
 """
 
 from __future__ import annotations
@@ -66,6 +67,8 @@ _HTML = f"""<!doctype html>
 <script>{_SCRIPT}</script>
 </html>
 """
+# The content security policy. The inline script is allowed by its hash. Swagger UI is allowed as a `blob:`, because the
+# script has to fetch it with the token.
 _POLICY = (
     f"default-src 'none'; script-src 'sha256-{base64.b64encode(hashlib.sha256(_SCRIPT.encode()).digest()).decode()}' "
     "blob:; style-src blob: 'unsafe-inline'; img-src data:; connect-src 'self'; base-uri 'none'; form-action 'none'; "

@@ -5,10 +5,11 @@ may also have a list of ``details``.
 
 The rules of this file:
 
-* A client gets the message of an error only if it is about the request: a declared error, or a status in ``_PUBLIC``
-  that the called service raised itself. Other messages may name nodes, addresses, selectors or other services, so they
-  go to the log, and the client gets a fixed text from ``_TEXTS``.
-* Tracebacks and the path of an error never reach a client. The call id does: it is only a reference to a node's log.
+* A client gets the message of an error only if it is about the request. That is true of an error that the method
+  declares with ``@rpc(raises=...)``, and of a status in ``_PUBLIC`` that the called service has raised itself.
+* Other messages may name nodes, addresses or other services. So they go to the log, and the client gets a fixed text.
+* Tracebacks, and the chain of nodes through which an error has passed, never reach a client. The call id does, because
+  it is only a reference to a node's log.
 """
 
 from __future__ import annotations
@@ -54,6 +55,7 @@ _PUBLIC = (
     *(Status.INVALID_ARGUMENT, Status.NOT_FOUND, Status.ALREADY_EXISTS),
     *(Status.FAILED_PRECONDITION, Status.ABORTED, Status.OUT_OF_RANGE),
 )
+"""The statuses that blame the request, so that their message may be shown."""
 _TEXTS = {
     Status.CANCELLED: "the call was cancelled",
     Status.DEADLINE_EXCEEDED: "the deadline has passed",
@@ -61,7 +63,9 @@ _TEXTS = {
     Status.UNAVAILABLE: "the service is unavailable",
     Status.INTERNAL: "internal error",
 }
+"""The texts that replace a private message. Any other status is replaced by its name."""
 WRITE_TIMEOUT = 10.0
+"""Seconds that a client has for reading a response that is not the result of a call."""
 _RESULT = re.compile(r"\bresult (has|of)\b|\bin the result\b")
 """Recognizes the messages which say that a result was too large, and not a request."""
 
@@ -163,6 +167,7 @@ def public_error(error: Exception, path: str) -> HttpError:
                 return HttpError(status, error.message)
         case _:
             status = Status.INTERNAL
+    # The message is private. Log it, and give the client a fixed text.
     level = logging.WARNING if HTTP_STATUS[status] >= 500 else logging.INFO
     traceback = None if isinstance(error, RpcNetError) else error
     log.log(level, "%r failed with %s: %r", path, type(error).__name__, str(error), exc_info=traceback)
@@ -177,7 +182,10 @@ def is_own_error(error: StatusError) -> bool:
 
 
 def _is_about_size(error: ResourceExhausted) -> bool:
-    """Return whether a message was too large. Only the text tells that from an overload, which has the same status."""
+    """Return whether a message was too large. An overload has the same status, so only the text can tell them apart.
+
+    ``TOO_REPETITIVE`` is the message for a result that is compact on the wire, but would be too large as JSON.
+    """
     return any(text in error.message for text in ("max_message_bytes", "max_metadata_bytes", TOO_REPETITIVE))
 
 

@@ -1,12 +1,19 @@
 """An *exchange* is one HTTP request for an exposed method, from its arguments to the end of its response.
 
-Its layers, from the outside in: ``call`` handles interruptions and the deadline, ``_wait_for_worker`` repeats the
-attempt while the service has no worker, ``_try_versions`` goes through the versions of the method that the workers have
-described (``_catalog.py``), and ``_try`` makes the RPC call. The rules of this file:
+In the ordinary case, an exchange reads the arguments, makes one RPC call, and sends the result. But the service may
+have no *worker* at the moment, which is a node that offers it. And during an upgrade, the workers may have different
+*versions* of the method; the ``Catalog`` lists them. So an :class:`Exchange` has these layers, from the outside in::
+
+    call                handles the deadline, and interruptions by a disconnect or a shutdown
+    _wait_for_worker    repeats the attempt while the service has no worker; only with `wait_for_worker`
+    _try_versions       goes through the versions of the method
+    _try                reads the arguments for one version, makes the call, and sends the response
+
+The rules of this file:
 
 * A request goes to the newest version of its method that accepts the arguments.
 * The time limit covers the whole request, and is the deadline of the call. A client can shorten it, but not extend it.
-* A request is only tried again if its call never ran, and nothing has been read from its stream of requests.
+* A request is only tried again if its call never ran, and nothing has been read from the stream that it uploads.
 * When the client disconnects, the call is cancelled. Noticing a disconnect takes an extra task, which is expensive. So
   an exchange starts *unwatched*, and only gets that task if it lasts for ``WATCH_AFTER``.
 * A request must be freed when it ends, without the garbage collector, because its body may be large. The traceback of
@@ -51,6 +58,7 @@ class Backend:
     def __init__(self, limits: GatewayLimits, waiting: WaitingRoom) -> None:
         self.limits = limits
         self.waiting = waiting
+        """Where requests wait for a worker. Its ``seconds`` is 0 if they must not wait."""
         self.catalog: Catalog | None = None
         """None while the gateway has no cluster."""
         self.shedders = defaultdict[str, Shedder](Shedder)
@@ -58,6 +66,7 @@ class Backend:
         self.shed = 0
         """How many requests were refused because of overload."""
         self.unwatched: set[Exchange] = set()
+        """The running exchanges for which no task watches for a disconnect yet."""
         self._timer_loop: asyncio.AbstractEventLoop | None = None
         """The loop in which the timer of :meth:`watch_soon` is pending; None if it is not."""
 
@@ -92,7 +101,7 @@ class Exchange:
     """One request and its response."""
 
     method_name = OTHER
-    """The full name of the method, once it is known to exist."""
+    """The full name of the method, for the statistics. It is ``OTHER`` until the method is known to exist."""
     has_disconnected = False
     _task: asyncio.Task[Any] | None = None
     """The task that makes the call, for as long as it can be interrupted."""
@@ -127,7 +136,7 @@ class Exchange:
         self._allowed = self.request.timeout()
         task: asyncio.Task[Any] = asyncio.current_task()  # type: ignore[assignment]
         self._task = task
-        cancelling = task.cancelling()
+        cancelling = task.cancelling()  # How many cancellations were already pending.
         backend = self._backend
         self.request.on_disconnect = self._on_disconnect
         backend.unwatched.add(self)
@@ -144,7 +153,7 @@ class Exchange:
             if self._reason is not None:
                 raise self._reason from None
         except (TimeoutError, rpcnet.DeadlineExceeded) as error:
-            # If time is left, some other deadline has passed, such as that of a call which the handler has made.
+            # If time is left, some other deadline has passed, such as the deadline of a call that the handler has made.
             if isinstance(error, TimeoutError) or self._remaining() < _CLOCK_TOLERANCE:
                 raise self._deadline_error() from None
             raise
@@ -170,6 +179,7 @@ class Exchange:
             self.interrupt(None)
 
     def _remaining(self) -> float:
+        """Return the seconds that are left, under the gateway's limit and the client's."""
         limits = self._backend.limits
         limit = limits.stream_timeout if self._has_streams else limits.timeout
         return self.started_at + min(self._allowed, limit) - time.monotonic()
@@ -184,7 +194,7 @@ class Exchange:
         """Try until a worker takes the call, for as long as the request may wait."""
         waiting = self._backend.waiting
         while True:
-            arrival = waiting.arrival
+            arrival = waiting.arrival  # Take the event before the attempt, so that no new worker is missed.
             try:
                 await self._try_versions(service, name, metadata)
             except (rpcnet.NoWorkers, rpcnet.Unavailable) as error:
@@ -202,6 +212,7 @@ class Exchange:
                 self._awaited = None
 
     def _may_repeat(self, error: rpcnet.StatusError) -> bool:
+        """Return whether a failed call can safely be made again."""
         return error.never_ran and self._is_untouched
 
     async def _try_versions(self, service: str, name: str, metadata: Mapping[str, str]) -> None:
@@ -253,7 +264,10 @@ class Exchange:
             errors[method] = error
 
     async def _call_unless_overloaded(self, function: Callable[..., Awaitable[object]], args: list[Any]) -> object:
-        """Make a call without streams, unless its client would give up before the answer; see ``_shedding.py``."""
+        """Make a call without streams, unless its client would give up before the answer.
+
+        The ``Shedder`` decides that. It learns from each call how long the method takes, and how long clients wait.
+        """
         shedder = self._backend.shedders[self.method_name]
         begun = time.monotonic()
         # If the client has named a deadline, the node sheds the load, and the gateway does not.
@@ -262,7 +276,7 @@ class Exchange:
                 self._backend.shed += 1
                 raise overloaded("the service is overloaded: its recent clients gave up before they were answered")
             begun = time.monotonic()
-        ahead = shedder.begin()
+        ahead = shedder.begin()  # The number of calls of this method that are already running.
         try:
             result = await function(*args)
         finally:
@@ -274,9 +288,9 @@ class Exchange:
         return result
 
     async def _passes_as_probe(self, shedder: Shedder, begun: float) -> bool:
-        """Let a refused request wait here if the shedder picks it as a probe, to learn how patient its client is.
+        """Let a refused request wait here if the shedder picks it as a *probe*, to learn how patient its client is.
 
-        Return whether it was a probe, and still has enough time left for its call.
+        Return True if the request was a probe, its client has stayed, and there is still enough time for its call.
         """
         seconds = min(shedder.start_probe(begun), self._remaining() - _CLOCK_TOLERANCE)
         if seconds <= 0:

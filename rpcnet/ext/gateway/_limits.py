@@ -11,6 +11,7 @@ from rpcnet.errors import ConfigError
 
 
 def _is_positive(_: object, field: attrs.Attribute[Any], value: Any) -> None:
+    """Validate a limit. The fields whose names begin with ``max_`` are counts, and the other fields are seconds."""
     is_count = field.name.startswith("max_")
     if type(value) not in ((int,) if is_count else (int, float)) or not 0 < value < math.inf:
         raise ConfigError(f"{field.name} = {value!r}: must be a {'whole' if is_count else 'finite'} number above 0")

@@ -14,18 +14,25 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from ._errors import send_in_time
 
 LINGER_TIMEOUT = 30.0
+"""Seconds for reading the rest of a request."""
 _SILENCE_TIMEOUT = 5.0
+"""Seconds without data after which the reading stops early."""
 
 
 def closes_after_a_body(scope: Scope) -> bool:
     """Return whether a request has a body, and may be the last one on its connection."""
     headers = dict(scope["headers"])
     is_last = scope.get("http_version") == "1.0" or b"close" in headers.get(b"connection", b"").lower()
+    # With `Expect: 100-continue`, an early answer closes the connection too, because the body may or may not follow.
     return (is_last or b"expect" in headers) and (b"content-length" in headers or b"transfer-encoding" in headers)
 
 
 async def answer_and_linger(app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
-    """Run an application. Its whole response is sent immediately, but is held open until the request has been read."""
+    """Run an application, and then read the rest of the request.
+
+    The whole response is sent immediately. But its last part claims that more follows, so that the server keeps the
+    connection open. The response is ended when the request has been read.
+    """
     has_more = True  # Whether more of the request's body is to come.
     is_held = False  # Whether the end of the response has been held back.
 

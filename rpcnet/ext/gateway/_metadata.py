@@ -1,8 +1,9 @@
-"""The headers of a request that become the metadata of its call.
+"""Picks the headers of an HTTP request that become the *metadata* of its RPC call, which the handler can read.
 
 The rules of this file:
 
-* Listed headers are passed on as they are, except an ``Authorization`` that has the gateway's own token.
+* The headers that the user has listed in ``Gateway(headers=...)`` are passed on as they are. The exception is an
+  ``Authorization`` that contains the gateway's own token, which services must not get.
 * ``traceparent`` is passed on if it is valid, and ``tracestate`` only together with it (W3C Trace Context, section 3).
 """
 

@@ -1,9 +1,12 @@
-"""One version of an exposed method: how it is called, and how its values become JSON.
+"""One version of a method that the gateway exposes: how it is called, and how its values become JSON.
 
-The rules of this file:
+The gateway has no code of the services. It builds a :class:`Method` from the description that a node gives of the
+method. During an upgrade, nodes may give different descriptions, and each of these is one *version*.
 
-* Models can hide fields and secrets, which only a process with their classes knows. So the node serializes results and
-  errors as JSON, and the gateway passes that text on.
+There are two ways in which a result becomes JSON:
+
+* Usually, the node serializes results and errors as JSON, and the gateway passes that text on as a ``JsonText``. The
+  reason is that models, such as pydantic's, can hide fields and secrets, and only a process with their classes knows.
 * An *older node* runs an rpcnet that cannot do so. Its values are converted here, according to its description of the
   method, and nothing is hidden.
 """
@@ -39,8 +42,8 @@ class Method:
         cluster: the client that makes the calls.
         description: the method's schema, from reflection.
         data: the same schema as plain data.
-        service: the description of the service's JSON; None for an older node.
-        style: the style of the JSON.
+        service: the node's description of how the service's values look as JSON; None for an older node.
+        style: which conventions the JSON follows, rpcnet's or FastAPI's.
     """
 
     def __init__(
@@ -57,20 +60,28 @@ class Method:
         self.is_of_older_node = service is None
         self.service: JsonService = service or json_service_of(description, style)
         self.json = self.service.methods[description.name]
+        """The JSON schemas of the method's parameters, result and errors."""
         self.values = Values(
             description, for_programs=True, classes=self.service.classes, has_bare_unions=style is Style.FASTAPI
         )
+        """Converts between JSON data and the method's values."""
+
+        # The functions that turn the parts of a request into arguments. Only older nodes refuse skipped ones.
         reader = RequestReader(description, self.values, self.json, fills_gaps=not self.is_of_older_node)
         self.signature = reader.signature
         self.arguments_from_body = reader.from_body
         self.arguments_from_query = reader.from_query
         self.item_from_line = reader.from_line
+
+        # Create the stub. Unless the node is older, its calls ask for the results as JSON text.
         if self.is_of_older_node:
             self._contract = described_service(data)
         else:
+            # If the client has middleware that sees results, the JSON has to be parsed for it.
             parses = cluster._caller.shows_results  # noqa: SLF001 - a part of the same package
             self._contract = json_contract(data, style, self.json.as_json, values=self.values, parses=parses)
         self._without_metadata: Any = getattr(cluster.stub(self._contract), description.name)
+        """The method of the stub, which sends no metadata."""
 
     def function(self, metadata: Mapping[str, str]) -> Callable[..., Any]:
         """Return a function that calls the method with this metadata.
@@ -79,10 +90,11 @@ class Method:
         """
         if not metadata:
             return cast("Callable[..., Any]", self._without_metadata)
+        # Stubs belong to Trio, so asyncio usually gets their methods in a wrapper. `passed` removes that wrapper.
         method: RemoteMethod = passed(self._without_metadata)
         target = method.target.changed(metadata=encode_metadata(metadata, method.config.max_metadata_bytes))
-        # `passed` has removed the wrapper through which asyncio awaits a Trio method. The new method needs that wrapper
-        # too, unless there was none, as in an asyncio service. The wrapper is a partial whose `args[0]` is the bridge.
+        # The new method needs the wrapper too, unless there was none, as in an asyncio service. The wrapper is a
+        # partial whose `args[0]` is the bridge between asyncio and Trio.
         if method is self._without_metadata:
             return RemoteMethod.of(method.caller, target, method.config)
         return method.for_asyncio(self._without_metadata.args[0], target)
@@ -102,7 +114,7 @@ class Method:
     def explained(self, error: rpcnet.ApplicationError) -> Exception:
         """Convert an error that the method declares into the error for the client, with its fields as JSON."""
         fields = vars(error).get(JSON_FIELDS)
-        if fields is None:
+        if fields is None:  # The node has not converted the fields.
             declared = self.description.errors[type(error).__name__].fields
             with JsonBudget(self.description.full_name):
                 fields = {field.name: self.values.to_json(getattr(error, field.name), field.type) for field in declared}

@@ -1,19 +1,11 @@
-"""Describes the exposed methods in OpenAPI 3.1.
+"""Builds the gateway's OpenAPI 3.1 document, which has one ``POST /Service/method`` for each exposed method.
 
-The rules of this file:
+The gateway has no classes of the services. So the nodes supply the JSON schemas of all values, in ``method.json``, and
+this file arranges them. An :class:`_Operation` describes one method, and copies the schemas that this method refers to
+into the document's ``components``.
 
-* The nodes supply the schemas of values; see ``_json/describing.py``. Only the schemas that an exposed method refers to
-  are included.
-* A class is called ``Service.Class`` in results and ``Service.Class-Input`` in arguments. During an upgrade it may have
-  several versions, which get numbers.
-* Client generators name their types after the titles of schemas, so every title is unique.
-* OpenAPI 3.1 cannot describe the items of a stream. So a stream is described in three ways, for three kinds of tools:
-
-  1. The schema of the stream's content type is the schema of one item.
-  2. That schema also allows a whole server-sent event, such as the final ``end`` event, because some tools check whole
-     events against it.
-  3. The body is also listed as plain text or bytes, because a generator that knows no streams would parse the whole
-     body as one item.
+A class is called ``Service.Class`` in results and ``Service.Class-Input`` in arguments. During an upgrade it may have
+several versions, which get numbers.
 """
 
 from __future__ import annotations
@@ -62,6 +54,7 @@ def openapi_document(
         token_header: the header for the token, if that is not ``Authorization``.
     """
     schemas = {"Error": _error({"type": "object"}), "ErrorCode": choice_schema(map(code_of, HTTP_STATUS))}
+    # The header parameters that every method takes.
     shared = [_TIMEOUT, *({"name": name, "in": "header", "schema": {"type": "string"}} for name in headers)]
     paths = {
         f"/{method.description.service}/{method.description.name}": {
@@ -85,7 +78,8 @@ def openapi_document(
         "components": {"schemas": schemas},
     }
 
-    # `choices` lists the alternative sets of credentials that a request may have. The first set has all of them.
+    # `choices` lists the alternative sets of credentials that a request may have. The first set has all of them. There
+    # are two credentials: the gateway's own token, and an `Authorization` of the user that is passed on to handlers.
     bearer = {"type": "http", "scheme": "bearer"}
     token_scheme = bearer if token_header is None else {"type": "apiKey", "in": "header", "name": token_header}
     choices = [{"token": token_scheme} if has_token else {}]
@@ -105,19 +99,23 @@ def _error(detail: Schema) -> Schema:
 
 
 def _with_titles(schemas: dict[str, Schema]) -> dict[str, Schema]:
-    """Give each schema a unique title: the name of its class, with its service and then a number where necessary."""
+    """Give each schema a unique title, because client generators name their types after the titles.
+
+    The title of ``Shop.Order`` is ``Order``. If another service has such a class too, it is ``ShopOrder``. If that is
+    taken as well, it is ``ShopOrder2``.
+    """
 
     def word(name: str) -> str:
         """Return a name in the form in which titles are compared: without case and punctuation."""
         return re.sub(r"[^a-z0-9]", "", name.lower())
 
-    short = {key: key.partition(".")[2] or key for key in schemas}
-    counts = Counter(map(word, short.values()))
+    class_names = {key: key.partition(".")[2] or key for key in schemas}
+    counts = Counter(map(word, class_names.values()))
     taken = set[str]()
     titled = {}
     for key in sorted(schemas):
-        is_class_name_unique = counts[word(short[key])] == 1
-        title = wanted = re.sub(r"[.-]", "", short[key] if is_class_name_unique else key)
+        is_class_name_unique = counts[word(class_names[key])] == 1
+        title = wanted = re.sub(r"[.-]", "", class_names[key] if is_class_name_unique else key)
         number = 1
         while word(title) in taken:
             number += 1
@@ -135,6 +133,7 @@ class _Operation:
         self._description = method.description
         self._json = method.json
         self._schemas = schemas
+        # An alias is another name for a parameter. The order is reversed, so that the first alias is written last.
         aliases = reversed(method.json.aliases.items()) if method.style is Style.FASTAPI else ()
         self._keys = {parameter.name: parameter.name for parameter in method.description.parameters}
         """The key of each parameter in a request: its first alias in FastAPI's style, and otherwise its name."""
@@ -143,6 +142,7 @@ class _Operation:
     def describe(self, shared: list[Schema]) -> Schema:
         """Return the method's OpenAPI operation. ``shared`` has the header parameters that all methods take."""
         method = self._description
+        # If the method takes a stream, that stream is the body, and the other arguments are in the query.
         query = [] if method.requests is None else list(map(self._query_parameter, method.parameters))
         return {
             "operationId": f"{method.service}_{method.name}",
@@ -163,6 +163,10 @@ class _Operation:
         return adopt(self._schemas, self._method.service.schemas, schema, lambda name: key_of(f"{service}.{name}"))
 
     def _request(self) -> Schema:
+        """Describe the body of a request: the arguments, a stream of bytes, or a stream of JSON lines.
+
+        JSON lines are also listed as bytes, because a generator that knows no streams would send just one item.
+        """
         if self._description.requests is None:
             return {"required": True, "content": {JSON: {"schema": self._arguments()}}}
         if request_type(self._description) == BYTES:
@@ -171,6 +175,15 @@ class _Operation:
         return {"description": "One JSON value per line, with either content type.", "content": content}
 
     def _response(self) -> Schema:
+        """Describe a successful response: a stream of bytes, one result, or a stream of server-sent events.
+
+        OpenAPI 3.1 cannot describe the items of a stream. So events are described in three ways, for different tools:
+
+        1. The schema of the stream's content type is the schema of one item.
+        2. That schema also allows a whole event, such as the final ``end``, because some tools check whole events.
+        3. The body is also listed as plain text, because a generator that knows no streams would parse the whole body
+           as one item.
+        """
         content_type = response_type(self._description)
         if content_type == BYTES:
             return {"description": "The bytes.", "content": _BINARY}
@@ -201,6 +214,7 @@ class _Operation:
         return adopt(self._schemas, detail, reference("detail"), lambda _: key_of(f"{full_name}-Detail"))
 
     def _query_parameter(self, field: FieldSchema) -> Schema:
+        """Describe an argument in the query. A complex value is written there as JSON."""
         schema = self._adopted(self._json.parameters[field.name])
         form = {"content": {JSON: {"schema": schema}}} if is_json_in_query(field.type) else {"schema": schema}
         notes = {"description": schema["description"]} if "description" in schema else {}
@@ -216,10 +230,10 @@ class _Operation:
 
 
 def _with_gaps(schema: Schema, parameters: Iterable[FieldSchema]) -> Schema:
-    """Add to the schema of a body that arguments for an older node must have no gaps.
+    """Add to the schema of a body that a request for a node with an older rpcnet must not skip arguments.
 
-    Such a node runs an rpcnet that cannot fill in a skipped argument. So if a request gives a later argument, it must
-    also give each earlier argument whose default only the node knows.
+    Arguments are sent by position, and such a node cannot fill in a skipped argument. So if a request gives a later
+    argument, it must also give each earlier argument whose default only the node knows.
     """
     needed: list[str] = []  # The earlier parameters whose defaults only the node knows.
     for field in parameters:

@@ -1,17 +1,22 @@
 """The parent of ``rpcnet gateway --processes``: it owns the port, and keeps the processes running that serve it.
 
-Each *child* process runs a gateway server with its own client of the cluster (``_child.py``). The rules of this file:
+Only the parent listens. It passes the descriptor of each connection to the next *child* process in turn, and never sees
+a request. Each child runs a gateway server with its own client of the cluster (``_child.py``).
 
-* Only the parent listens. It passes the descriptor of each connection to the next child in turn, and never sees a
-  request. With ``SO_REUSEPORT``, a second gateway could silently share the port, and a child that ends would reset the
-  connections in its backlog. With one inherited socket, the child that wakes first would take a client's whole pool.
+The two usual alternatives have drawbacks. With ``SO_REUSEPORT``, a second gateway could silently share the port, and a
+child that ends would reset the connections in its backlog. With one inherited socket, the child that wakes first would
+take all connections of a client's pool.
+
+The rules of this file:
+
 * A child receives connections only after it has discovered the cluster. If no child has done so yet, the waiting
   children receive them anyway, because health probes need an answer, and ``--wait-for-worker`` needs the requests.
 * If a child ends, the connections that it has not taken yet go to the other children.
-* A child that ends is replaced, with the same backoff as for worker processes. But if a child exits with an error at
-  its start while no other child serves, the reason applies to all children. The command then exits with that code.
-* The children have sessions of their own, so they get Ctrl-C only from the parent. If the parent dies, they are killed
-  by the *reaper*, the same helper process that cleans up worker processes.
+* A child that ends is replaced, with exponential backoff. But if a child exits with an error at its start while no
+  other child serves, the reason applies to all children. The command then exits with that code.
+* A signal starts the *drain*, in which the children finish their requests. They have sessions of their own, so they get
+  the signal only from the parent.
+* If the parent dies, the children are killed by the *reaper*, a small helper process.
 """
 
 from __future__ import annotations
@@ -70,12 +75,14 @@ class _Child:
         self.state = _State.STARTING
         self.process: trio.Process | None = None
         self.serving_since: float | None = None
+        """When the child began to serve, or reached the cluster; None if it never has served."""
         self.last_line = ""
-        """What the child has last reported as missing."""
+        """The child's last report of what it is waiting for."""
         self.metrics: list[Family] = []
         self.metrics_arrived = trio.Event()
         """Not set while a request for the metrics is unanswered."""
         self.metrics_arrived.set()
+        # There are two socket pairs: one for messages, and one for the descriptors of connections.
         ours, self._their_messages = map(stack.enter_context, socket.socketpair())
         self.messages = ProcessSocket(ours, waits=False)
         self._connections, theirs = map(stack.enter_context, socket.socketpair(type=socket.SOCK_DGRAM))
@@ -174,11 +181,15 @@ class GatewayParent:
 
         The context manager ``beside`` is open meanwhile, for example to serve the metrics.
         """
-        numbers = (signal.SIGTERM, signal.SIGINT)
-        with trio.open_signal_receiver(*numbers) as signals, exit_limit.started_by(numbers, self._drain_timeout):
+        signal_numbers = (signal.SIGTERM, signal.SIGINT)
+        with (
+            trio.open_signal_receiver(*signal_numbers) as signals,
+            exit_limit.started_by(signal_numbers, self._drain_timeout),
+        ):
             async with beside, running_reaper() as reap, trio.open_nursery() as self._tasks:
                 self._tasks.start_soon(self._follow_signals, signals)
                 self._tasks.start_soon(self._serve_and_drain)
+                # Each task here keeps one child running. The block ends when all children have ended for good.
                 async with trio.open_nursery() as slots:
                     for index in range(self._count):
                         slots.start_soon(self._keep_running, index, reap)
@@ -195,6 +206,7 @@ class GatewayParent:
         with trio.move_on_after(COLLECT_TIMEOUT):
             for child in asked:
                 await child.metrics_arrived.wait()
+        # A part is (labels, metrics). The labels tell the processes apart in the metrics that cannot be added up.
         parts: list[Part] = [(None, self._ended_metrics)]
         parts += [({"process": str(child.index)}, child.metrics) for child in self._children]
         return merged(parts)
@@ -218,6 +230,7 @@ class GatewayParent:
                 child.kill_group()
 
     async def _serve_and_drain(self) -> None:
+        """Accept connections until the gateway stops. Then let the children drain, and kill any that are late."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._accept)
             await self._stopping.wait()
@@ -248,7 +261,7 @@ class GatewayParent:
     async def _pass_on(self, connection: socket.socket) -> None:
         """Give a connection to a child. It is only a checkpoint if it has to wait for one."""
         with connection:
-            while not self._stopping.is_set() and not self._offer(connection):  # noqa: ASYNC110 - see the interval
+            while not self._stopping.is_set() and not self._offer(connection):  # noqa: ASYNC110 - there is no event
                 await trio.sleep(_RETRY_INTERVAL)
 
     def _offer(self, connection: socket.socket) -> bool:
@@ -333,6 +346,7 @@ class GatewayParent:
             child.kill_group()
             reap(-process.pid)  # A negative id makes the reaper forget the process.
             self._children.remove(child)
+        # The child has exited. Read its last messages, pass on its connections, and keep its final metrics.
         child.messages.receive_rest(take)
         self._retire(child)
         self._ended_metrics = merged([(None, self._ended_metrics), (None, child.metrics)])
@@ -340,7 +354,7 @@ class GatewayParent:
         return code
 
     def _on_message(self, child: _Child, frame: Frame) -> None:
-        match Message(frame.a):
+        match Message(frame.a):  # `tell` puts the kind of the message into this field of the frame.
             case Message.WAITING:
                 self._on_waiting(child, argument_of(frame))
             case Message.JOINED if child.state is not _State.ENDING:
@@ -352,6 +366,7 @@ class GatewayParent:
                 child.metrics_arrived.set()
 
     def _on_waiting(self, child: _Child, line: str) -> None:
+        """Record that a child serves HTTP. Report what it waits for, unless another child has reported the same."""
         if child.state is _State.STARTING:
             child.state = _State.WAITING
             child.serving_since = trio.current_time()

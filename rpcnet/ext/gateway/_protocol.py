@@ -7,24 +7,17 @@ request or response is everything before its body::
     socket -> data_received -> read_on -> parser -> on_headers_complete, on_body -> _Request.receive -> application
     socket <- write <------------------------------------------------------------- _Request.send <----- application
 
-The rules of this file:
+This file exists because uvicorn's protocol for httptools lacks these five rules:
 
 * The head of a request, its trailers and the line before a chunk each have at most ``MAX_HEAD_BYTES``. Trailers never
   become headers.
 * A request needs HTTP/1.0 or 1.1, one ``Host``, and no transfer coding but ``chunked`` (RFC 9112, 3.2 and 6.1).
 * An offer to upgrade the protocol is ignored, and the request keeps its body. curl and Java offer HTTP/2 in this way.
 * Nothing further is read while a pipelined request waits, or while the application does not take a body.
-* If the target is a whole URL, its host replaces the header ``Host`` (RFC 9112, 3.2.2).
-* Invalid HTTP is answered and not logged, so that a client without a token cannot fill the log.
-* If a client that expects ``100 Continue`` gets the final response instead, it may or may not send its body. So its
-  connection is not used again (RFC 9110, 10.1.1).
-* The head of a response is sent together with the start of its body. So the application must send both without a pause.
-* A long response is given to TLS in slices. Otherwise TLS would move all of it into a buffer whose size nobody can see,
-  and keep that much memory until the connection ends.
-* HTTP/1.0 has no chunks, so a body without a length ends when the connection does. If such a body is incomplete, the
-  connection ends with a TCP reset, even if the process is killed. Otherwise the client would take it for complete.
+* If an HTTP/1.0 body without a length is incomplete, the connection ends with a TCP reset; see
+  ``reset_unless_answered``.
 
-uvicorn has a protocol for httptools too, but that keeps none of the first four rules, nor the last.
+The head of a response is sent together with the start of its body. So the application must send both without a pause.
 """
 
 from __future__ import annotations
@@ -58,6 +51,7 @@ _UNREAD_BYTES = 64 << 10
 _SLICE_BYTES = 4 << 10
 """The parser gets this much at a time. It cannot be paused, and would parse all pipelined requests in its input."""
 _TLS_SLICE_BYTES = 64 << 10
+"""TLS gets this much at a time; see ``HttpConnection.write``."""
 _LINGER = struct.Struct("HH" if sys.platform == "win32" else "ii")
 """The value of ``SO_LINGER``: whether it is on, and its seconds. On with 0 seconds makes closing send a reset."""
 _RESET_ON_CLOSE = _LINGER.pack(1, 0)
@@ -148,7 +142,9 @@ class _Request:
         """Prepare the head of the response, and decide how the end of its body is marked."""
         self.has_started = True
         if self._expects_continue and self.has_more:
-            self.is_last = True  # The client may or may not send its body now, so the next bytes would be ambiguous.
+            # The client waits for `100 Continue`, but gets the final response. It may or may not send its body now, so
+            # the next bytes would be ambiguous (RFC 9110, 10.1.1).
+            self.is_last = True
         if b"content-length" not in dict(headers):
             if self.scope["http_version"] == "1.0":
                 self._connection.reset_unless_answered()
@@ -184,8 +180,9 @@ class HttpConnection(asyncio.Protocol):
         self._unparsed = b""
         """The bytes that the parser has not got yet, because a pipelined request is already waiting."""
         self._headers: Headers = []
+        """The headers of the request that is being parsed."""
         self._target = b""
-        """The headers and the target (the URL in the first line) of the request that is being parsed."""
+        """The URL in the first line of the request that is being parsed."""
         self._head_without_upgrade = b""
         """The head of a request that has offered an upgrade, rebuilt without that offer, to be parsed again."""
         self._head_bytes = 0
@@ -276,7 +273,11 @@ class HttpConnection(asyncio.Protocol):
             request.wake()
 
     def write(self, data: bytes) -> None:
-        """Send data after all that has been written."""
+        """Send data after all that has been written.
+
+        Long data is given to TLS in slices. Otherwise TLS would move all of it into a buffer whose size nobody can see,
+        and keep that much memory until the connection ends.
+        """
         if self._has_tls and (self._unwritten or len(data) > _TLS_SLICE_BYTES):
             view = memoryview(data)
             self._unwritten.extend(view[at : at + _TLS_SLICE_BYTES] for at in range(0, len(data), _TLS_SLICE_BYTES))
@@ -285,6 +286,7 @@ class HttpConnection(asyncio.Protocol):
             self.transport.write(data)
 
     def _write_slices(self) -> None:
+        """Write slices until the buffer is full. Continue a ``close`` that has been waiting for them."""
         while self._unwritten and self.drained is None and not self.transport.is_closing():
             self.transport.write(self._unwritten.popleft())
         if self._is_closed:
@@ -345,7 +347,10 @@ class HttpConnection(asyncio.Protocol):
             self._refuse(b"The headers are larger than the limit of %d bytes." % MAX_HEAD_BYTES)
 
     def _refuse(self, reason: bytes) -> None:
-        """End the connection because of invalid HTTP, after the answers to the complete requests before it."""
+        """End the connection because of invalid HTTP, after the answers to the complete requests before it.
+
+        Nothing is logged, so that a client without a token cannot fill the log.
+        """
         # If `_incoming` is set, the fault is in the body of that request. Otherwise it is in the head of a new request.
         if len(self._unanswered) > 1 and self._incoming is not None:
             # The invalid request is pipelined and has not started, so it is simply dropped.
@@ -373,6 +378,7 @@ class HttpConnection(asyncio.Protocol):
         self._headers.append((name.lower(), value.rstrip(b" \t")))
 
     def on_headers_complete(self) -> None:
+        """Check the head, and create the request. It starts now, unless an earlier request is still running."""
         parser: Any = self._parser
         headers = self._headers
         version = parser.get_http_version()
@@ -383,6 +389,7 @@ class HttpConnection(asyncio.Protocol):
             self._head_without_upgrade = _without_upgrade(method, self._target, version, headers)
             return
         path, _, query = self._target.partition(b"?")
+        # If the target is a whole URL, its host replaces the header `Host` (RFC 9112, 3.2.2).
         if path[:1] != b"/" and (url := _URL.fullmatch(path)):
             path = url[2] or b"/"
             headers = _with_host(url[1], headers)
@@ -458,7 +465,11 @@ class HttpConnection(asyncio.Protocol):
         return b"HTTP/1.1 %d %b\r\n%b\r\n\r\n" % (status, _PHRASES.get(status, b""), lines)
 
     def reset_unless_answered(self) -> None:
-        """Make the connection end with a reset, unless the running request is answered completely."""
+        """Make the connection end with a reset, unless the running request is answered completely.
+
+        HTTP/1.0 has no chunks, so a body without a length ends when the connection does. Without a reset, the client
+        would take an incomplete body for complete. The option is set in advance, so it works if the process is killed.
+        """
         self._resetting = self.transport.get_extra_info("socket").dup()
         self._resetting.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
 

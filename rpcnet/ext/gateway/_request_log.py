@@ -3,8 +3,8 @@
 The rules of this file:
 
 * Every request is logged, even if it is refused for its token or origin. Its query is not, because that has arguments.
-* If ``x-request-id`` is a logged header, the gateway generates an id for a request without one. The response has the
-  id.
+* If the user has listed ``x-request-id`` among the headers to log, every request gets an id. The gateway generates one
+  if the header is missing, and returns the id in the same header of the response.
 """
 
 from __future__ import annotations
@@ -23,11 +23,12 @@ from rpcnet.errors import Status
 from ._access import header_values
 
 _REQUEST_ID = b"x-request-id"
-_NO_RESPONSE = 499  # as in nginx
+_NO_RESPONSE = 499
+"""The HTTP status that is logged for a request that got no response, as in nginx."""
 
 
 def note_field(name: str, value: str) -> None:
-    """Set a field of the current request, if it has fields."""
+    """Set a log field of the current request. This does nothing if the request is not logged or traced."""
     if (fields := request_fields.get()) is not None:
         fields[name] = value
 
@@ -51,7 +52,7 @@ class RequestLog:
         self.is_enabled = has_access_log or bool(keys)
 
     async def answer(self, scope: Scope, receive: Receive, send: Send, trace: Mapping[str, str]) -> None:
-        """Answer an HTTP request, given its trace context."""
+        """Answer an HTTP request. ``trace`` has its headers ``traceparent`` and ``tracestate``, if they are valid."""
         if self._has_ids and not any(header_values(scope, _REQUEST_ID)):
             _add_request_id(scope)
         fields = self._fields(scope, trace)
@@ -75,6 +76,7 @@ class RequestLog:
                 _log(scope, fields, http_status, time.monotonic() - begun)
 
     def _fields(self, scope: Scope, trace: Mapping[str, str]) -> dict[str, str]:
+        """Return the log fields of a request: the listed headers, the client's address and the trace id."""
         headers = {key: ", ".join(header_values(scope, key.encode())) for key in self._keys}
         fields = fields_of({**headers, **trace}, self._keys)
         peer = field_text((scope.get("client") or ("-",))[0])
@@ -85,14 +87,14 @@ def _add_request_id(scope: Scope) -> None:
     if not isinstance(scope["headers"], list):
         scope["headers"] = list(scope["headers"])
     others = [header for header in scope["headers"] if header[0] != _REQUEST_ID]
-    # Change the list in place. The guard later hides the tokens in it, and would miss those in a copy.
+    # Change the list in place. The gateway later hides the tokens in this list, and would miss those in a copy.
     scope["headers"][:] = [*others, (_REQUEST_ID, uuid.uuid4().hex.encode())]
 
 
 def _log(scope: Scope, fields: Mapping[str, str], http_status: int, seconds: float) -> None:
     verb = field_text(scope["method"])
     path = field_text(scope["path"])
-    # The only error without a status field is the refusal of a CORS preflight.
+    # The field "status" has the RPC status of an error. The only error without it is the refusal of a CORS preflight.
     status = fields.get("status") or (Status.OK if http_status < 400 else Status.PERMISSION_DENIED).name
     more = {"http_method": verb, "path": path, "http_status": http_status, "status": status, "seconds": seconds}
     log_access(

@@ -1,9 +1,19 @@
-"""Reads HTTP requests: their arguments, and their streams of requests.
+"""Reads the arguments of a call from an HTTP request.
+
+Usually, the arguments are a JSON object in the body::
+
+    POST /Printing/submit                 {"text": "hello", "copies": 2}
+
+If the method takes a stream (its *stream of requests*), the body is that stream, and the other arguments are in the
+query. The body is then raw bytes, or has one JSON value, an *item*, on each line::
+
+    POST /Printing/submit_all?copies=2    "hello"
+                                          "world"
+
+During an upgrade, a method may have several *versions*, and a request is read for one version after another.
 
 The rules of this file:
 
-* The arguments of a method are a JSON object in the body. If the method takes a stream, the body is that stream, as raw
-  bytes or as one JSON *item* on each line. The other arguments are then in the query.
 * A web page can send some content types to another origin without a CORS preflight, as a form does. None of those types
   is accepted.
 * Limits are checked while the body arrives. A stream is only read as fast as the handler takes it.
@@ -40,10 +50,13 @@ BYTES = "application/octet-stream"
 _THREAD_BYTES = 32 << 10
 """Longer JSON is converted in a thread, so that other requests go on."""
 _LINES_AT_ONCE = 256
+"""The most lines that are converted and passed on as one group."""
 _MAX_GAPS = 4096
 """How many runs of blank lines are remembered. For an item before those, an error names its number, not its line."""
 _ITEM = re.compile(r"item ([0-9]{1,18}) of the stream: (.*)", re.DOTALL)
+"""The message with which a node refuses an item."""
 _RARE_HEADERS = (b"content-encoding", b"connect-protocol-version")
+# The headers that begin with "connect-" belong to Connect, the protocol for RPC over HTTP that the gateway follows.
 _TIMEOUT = re.compile(rb"[0-9]{1,10}")
 _CHARSET = re.compile(rb'(charset=("?)(utf-?8|(us-)?ascii)\2)?')
 """UTF-8, and ASCII as its subset."""
@@ -59,9 +72,9 @@ def request_type(method: MethodSchema) -> str:
 class IncomingRequest:
     """The headers and the body of one request.
 
-    ASGI reports a disconnect through the same ``receive`` as the body. At first, whoever needs the body calls
-    ``receive`` directly. After :meth:`start_watching`, a *watcher* task calls it instead, and passes the body on
-    through a queue.
+    ASGI reports a disconnect through the same ``receive`` as the body. So noticing a disconnect during a call needs a
+    task that keeps calling ``receive``, the *watcher*. Short requests do without it, and call ``receive`` directly for
+    their body. After :meth:`start_watching`, only the watcher calls it, and passes the body on through a queue.
     """
 
     on_disconnect: Callable[[], None]
@@ -75,8 +88,11 @@ class IncomingRequest:
     _body: bytes | None = None
     """The whole body, once it has been read. It is kept, because several versions of the method may have to try it."""
     _gaps: deque[tuple[int, int]] | None = None
-    """``(item number, line number)`` for the first item of a stream, and for each item after a blank line. Errors from
-    the node name an item, and these pairs translate that into its line."""
+    """``(item number, line number)`` for the first item of a stream, and for each item after a blank line.
+
+    Errors from the node name an item, and these pairs translate that into its line. For example, with ``(1, 1)`` and
+    ``(3, 5)``, item 4 is on line 6.
+    """
 
     def __init__(self, scope: Scope, receive: Receive, limits: GatewayLimits) -> None:
         self._headers: dict[bytes, bytes] = dict(reversed([*scope["headers"]]))  # the first of each name counts
@@ -109,7 +125,7 @@ class IncomingRequest:
         return self._watcher is not None
 
     def stop_watching(self) -> None:
-        """Stop receiving, and break the reference cycles through the exchange and the cancelled task."""
+        """Stop receiving, and break the reference cycles through ``on_disconnect`` and the cancelled task."""
         if self._watcher is not None:
             self._watcher.cancel()
             self._watcher = None
@@ -186,6 +202,7 @@ class IncomingRequest:
             raise InvalidInput("Connect-Protocol-Version: must be 1")
 
     def _check_length(self, limit: int) -> None:
+        """Refuse a body whose ``Content-Length`` exceeds a limit, before the body is read."""
         try:
             length = int(self._headers.get(b"content-length", b"0"))
         except ValueError:
@@ -206,6 +223,7 @@ class IncomingRequest:
     # --- streams
 
     async def _blocks(self) -> AsyncGenerator[bytes, None]:
+        """Yield the body in the blocks in which it arrives."""
         self.is_stream_taken = True
         size = 0
         has_more = True
@@ -235,30 +253,32 @@ class IncomingRequest:
         """Yield the items that have arrived, a few at a time. An error is raised after the items before it."""
         convert = method.item_from_line
         max_depth = self._limits.max_depth
-        number = 0  # The number of the current line.
-        count = 0  # The number of the current item. Blank lines are not items.
-        previous = -1  # The line of the previous item.
+        line_number = 0  # The number of the current line.
+        item_number = 0  # The number of the current item. Blank lines are not items.
+        previous_line = -1  # The line of the previous item.
         gaps = self._gaps = deque(maxlen=_MAX_GAPS)
         async with contextlib.aclosing(self._lines()) as groups:
             async for lines in groups:
                 items: list[Any] = []
                 try:
                     for line in lines:
-                        number += 1
+                        line_number += 1
                         _check_size("a line", len(line), self._limits.max_body_bytes)
                         if not line.strip():
                             continue
-                        count += 1
-                        if number != previous + 1:
-                            gaps.append((count, number))
-                        previous = number
+                        item_number += 1
+                        if line_number != previous_line + 1:  # The first item, or an item after a blank line.
+                            gaps.append((item_number, line_number))
+                        previous_line = line_number
                         if len(line) < _THREAD_BYTES:
                             items.append(convert(line, max_depth))
                         else:
                             items.append(await asyncio.to_thread(convert, line, max_depth))
                 except (InvalidInput, HttpError) as error:
                     yield items
-                    raise (error if isinstance(error, HttpError) else InvalidInput(f"line {number}: {error}")) from None
+                    raise (
+                        error if isinstance(error, HttpError) else InvalidInput(f"line {line_number}: {error}")
+                    ) from None
                 yield items
 
     def with_line(self, error: InvalidArgument) -> Exception:
@@ -274,7 +294,8 @@ class IncomingRequest:
 def _flattened(groups: AsyncIterable[list[Any]]) -> View:
     """Return a stream of the items in all groups, as the argument of a call.
 
-    The call runs in Trio. A ``View`` marks an object as belonging to Trio already, so the stub passes it on unwrapped.
+    The gateway runs in asyncio, but the call runs in Trio. ``CallerIterator`` lets Trio read an asyncio iterator. The
+    ``View`` marks the stream as belonging to Trio already, so that the stub does not convert it again, item by item.
     """
     return View(_Items(CallerIterator(asyncio.get_running_loop(), groups)), bridge_here())
 

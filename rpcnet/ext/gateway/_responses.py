@@ -1,15 +1,23 @@
 """Writes the results of calls as HTTP responses.
 
+A single result is sent as JSON, and a stream of bytes as a plain body. Any other stream is sent as server-sent events,
+with one value in each event::
+
+    data: {"temperature": 21}
+
+    data: {"temperature": 22}
+
+    event: end
+    data: {}
+
 The rules of this file:
 
-* A result is JSON. A stream of bytes is a plain body, and any other stream consists of server-sent events.
 * The response to a stream starts with its first value, so that an early error gets its own HTTP status. But a response
   with events starts after ``HEAD_AFTER`` seconds at the latest, because a subscription may be silent for hours.
-* A client can tell a complete stream from a broken stream. The last event is ``end`` or ``error``. A stream of bytes
-  that fails is cut off, without the final chunk of HTTP. HTTP/1.0 has no chunks, so rpcnet's own server resets the
-  connection instead. With other servers, the bytes are first *spooled* to a file, and then sent with their length.
-* A stream is only complete once the ``async with`` block of its call has been left. If the stream of requests fails,
-  the results may simply stop, and the error is only raised at the end of that block.
+* A client must be able to tell a complete stream from a broken stream. So the last event is ``end`` or ``error``, and a
+  stream of bytes that fails is cut off, without the final chunk of HTTP.
+* A response only ends after the ``async with`` block of its call has been left. The reason is that the results may
+  simply stop if the client's upload fails, and the error is then only raised at the end of that block.
 * The next value is only taken when the server has accepted the previous write. Events that have already arrived are
   written together, and none waits for a later one.
 """
@@ -39,6 +47,7 @@ StreamCall = contextlib.AbstractAsyncContextManager[AsyncIterator[Any]]
 
 EVENTS = "text/event-stream"
 HEAD_AFTER = 2.0
+"""Seconds after which a response with events sends its status and headers, even if there is no value yet."""
 KEEP_ALIVE_INTERVAL = 15.0
 """Seconds of silence after which a comment keeps proxies from closing a stream, as the HTML standard advises."""
 RESETS = "rpcnet.resets"
@@ -79,7 +88,13 @@ class _Unsendable:
 
 
 class OutgoingResponse:
-    """The response to one request."""
+    """The response to one request.
+
+    Args:
+        scope: the ASGI scope of the request.
+        send: ASGI's ``send``.
+        spools: provides temporary files, for downloads that must be complete before they are sent.
+    """
 
     def __init__(self, scope: Scope, send: Send, spools: Spools) -> None:
         self._scope = scope
@@ -115,7 +130,9 @@ class OutgoingResponse:
             await self._send_bytes(method, call)
 
     async def send_late_error(self, error: HttpError) -> None:
-        """End a response that has started with an error.
+        """Report an error that has occurred after the response has started.
+
+        A stream of events gets a final event ``error``. Any other response is cut off.
 
         Raises:
             ResponseAborted: the response has no place for an error, or the client does not read it.
@@ -138,7 +155,10 @@ class OutgoingResponse:
         return "app" in self._scope
 
     async def _send_bytes(self, method: Method, call: StreamCall) -> None:
+        """Make a call, and send its stream of bytes as the body."""
         headers = (_UNCOMPRESSED,) if self._is_in_starlette else ()
+        # HTTP/1.0 has no chunks, so a body that is cut off would look complete. rpcnet's own server prevents that by
+        # resetting the connection. With other servers, the body must have a length.
         if self._scope.get("http_version") == "1.0" and RESETS not in self._scope.get("state", ()):
             await self._send_spooled(method, call, *headers)
         else:
@@ -147,10 +167,11 @@ class OutgoingResponse:
                     data = _checked(method, block)
                     await self._start(BYTES, _UNBUFFERED, *headers)
                     await self._write(data)
-            await self._start(BYTES, *headers)
+            await self._start(BYTES, *headers)  # In case the stream was empty.
         await self._write(b"", is_last=True)
 
     async def _send_spooled(self, method: Method, call: StreamCall, *headers: tuple[bytes, bytes]) -> None:
+        """Collect the whole stream in a temporary file, a *spool*, and then send it with its length."""
         with self._spools.open() as spool:
             async with call as results:
                 async for block in results:
@@ -164,7 +185,7 @@ class OutgoingResponse:
         events = _Events(method, self._write_events)
         async with call as results:
             await events.write_all(results)
-        await self._start(EVENTS, _UNBUFFERED)
+        await self._start(EVENTS, _UNBUFFERED)  # In case the stream was empty.
         await self._write(b"event: end\ndata: {}\n\n", is_last=True)
 
     async def _write_events(self, events: bytes) -> None:
@@ -173,7 +194,7 @@ class OutgoingResponse:
         await self._send({"type": "http.response.body", "body": events, "more_body": True})
 
     async def _start(self, content_type: str, *more: tuple[bytes, bytes]) -> None:
-        """Send the head, once."""
+        """Send the status and the headers, unless they have been sent already."""
         if self.content_type is None:
             headers = [(b"content-type", content_type.encode()), *more]
             await self._send({"type": "http.response.start", "status": 200, "headers": headers})
@@ -204,6 +225,7 @@ class _Events:
         """When the next comment is due; infinity while events are being written."""
 
     async def write_all(self, results: AsyncIterator[Any]) -> None:
+        """Write all values of a stream. ``next_values`` returns the values that have arrived, and None at the end."""
         method = self._method
         unwritten = self._unwritten
         self._timer = self._loop.call_at(self._comment_at, self._on_timer)
@@ -229,6 +251,7 @@ class _Events:
                 self._comment = None
 
     async def _flush(self) -> None:
+        """Write the collected events, after any comment that is being written."""
         if self._unwritten:
             events = bytes(self._unwritten)
             self._comment_at = math.inf
@@ -239,6 +262,7 @@ class _Events:
             self._comment_at = self._loop.time() + KEEP_ALIVE_INTERVAL
 
     def _on_timer(self) -> None:
+        """Start writing a comment if one is due, and set the timer again."""
         now = self._loop.time()
         if now >= self._comment_at:
             self._comment_at = now + KEEP_ALIVE_INTERVAL
@@ -254,10 +278,12 @@ class _Events:
 
 
 def _checked(method: Method, block: object) -> bytes:
+    """Return an item of a stream of bytes, after checking its type."""
     if not isinstance(block, bytes):
         raise Internal(f"{method.description.full_name}: sent {type(block).__name__} in a stream of bytes")
     return block
 
 
 async def _encode(method: Method, value: object) -> bytes:
+    """Return a value as JSON. A large value is converted in a thread, so that other requests go on."""
     return await asyncio.to_thread(method.result_json, value) if method.is_large(value) else method.result_json(value)

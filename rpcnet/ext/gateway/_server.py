@@ -1,9 +1,12 @@
 """The server of the command ``rpcnet gateway``: it listens, connects to the cluster, answers probes, and drains.
 
+The ``Gateway`` is only an ASGI application. This file runs it as a program, with two tasks: one serves HTTP, and the
+other opens a client of the cluster and hands it to the gateway. A *worker* is a node that offers an exposed service.
+
 The rules of this file:
 
 * The address is bound before the cluster is contacted, so that a mistake in it is reported immediately.
-* The server answers requests even before the cluster does, and keeps trying the seeds for as long as it runs. Nodes may
+* The server answers requests even before it has reached the cluster, and keeps trying for as long as it runs. Nodes may
   start later, or load a model for minutes.
 * The probes ``/livez`` and ``/readyz`` need no token, so their answers name no service and no node.
 * Headers of proxies are ignored, so that a client cannot claim another address.
@@ -158,10 +161,12 @@ class GatewayServer:
             if not draining.done() and self._gateway.statistics().running:
                 self._exit_code = 1
                 self._gateway.cancel_requests()
+            # Give the clients of the cancelled requests a moment to read their errors.
             await asyncio.wait([draining], timeout=_ERROR_TIMEOUT)
             draining.cancel()
 
     def _on_signal(self, number: int) -> None:
+        """Begin the drain. A SIGINT during the drain ends it."""
         self.stopping.set()
         if number == signal.SIGINT:
             self._exit_code = self._exit_code or 128 + number
@@ -210,6 +215,7 @@ class GatewayServer:
             self._exit_code = 1  # The drain is over, and this request is lost. Its task ends here anyway.
 
     def _probe(self, path: str) -> PlainTextResponse:
+        """Return the response to ``/livez`` or ``/readyz``."""
         if path == "/livez":
             return PlainTextResponse("live\n")
         if self._security is not None and has_expired(self._security, time.monotonic(), time.time()):

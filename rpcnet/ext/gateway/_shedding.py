@@ -5,20 +5,21 @@ this file, an overloaded node would start each call just before that, and answer
 
 So the shedder learns the *patience* of a method's clients: the median time after which they have recently disconnected.
 For example, if clients leave after 2 s, and the queue ahead of a new request takes 5 s, that request gets 429
-immediately. If a client waits for its answer clearly longer than the others have, that is a *stay*, and enters the
-median as an infinite wait. Disconnects within ``_MOMENT`` seconds of each other form one *moment*.
+immediately. The patience is not a deadline, so a call that has started is never cut short.
 
-The rules of this file:
+The gateway uses a :class:`Shedder` like this, for each request::
 
-* The patience only decides which requests are refused. It is not a deadline, so a call that has started is never cut
-  short.
-* The patience is infinite unless most of the latest long waits have ended with a disconnect. A client that leaves
-  sooner than the method can answer at all does not count.
-* A client that crashes or is stopped drops all its requests at one moment, after different waits. That says nothing
-  about patience. So clients must have left at several moments, and within one moment, only the disconnects after about
-  the same wait as the first count.
-* A request is refused only with evidence of a queue, by the same rules as at a node: see ``ConcurrencyLimit``.
-* The patience is forgotten soon after the last disconnect. A refusal is no evidence, and does not prolong it.
+    if shedder.refuses(now): ...        respond with 429, unless the request becomes a probe (see below)
+    ahead = shedder.begin()             then make the call, and call `end`
+    shedder.on_answer(ahead, ...)       or `on_disconnect`, if the client has left
+
+Four things could make the patience wrong, and each has a remedy:
+
+* Only a few clients may be impatient. So a client that waits clearly longer than the others have is recorded too, as a
+  *stay*, which is an infinite wait. If most of the latest waits are stays, the median is infinite: nothing is refused.
+* A client that crashes drops all its requests at once, after different waits, which says nothing about patience. So
+  disconnects within ``_MOMENT`` seconds form one *moment*, and the patience is unknown until there are several moments.
+* The clients may change. So the patience expires soon after the last disconnect. A refusal does not prolong it.
 * Refusals prevent the long waits that would confirm or correct the patience. So a few requests become *probes*: instead
   of being refused, they wait in the gateway, where a client that leaves has wasted no work of a node.
 """
@@ -47,6 +48,7 @@ _RECOVERY_SHARE = 0.8
 A queue moves faster while clients leave it. Without a margin, it would grow too long again, and oscillate.
 """
 _REFUSALS_PER_PROBE = 128
+"""After this many refusals, the next probe is due almost immediately."""
 _PROBE_AFTER = 2.0
 """If refusals are rare, the next probe is due this many seconds after the last probe's client should have left."""
 _PROBE_LENGTH = 2.0
@@ -61,7 +63,7 @@ class Shedder:
 
     def __init__(self) -> None:
         self._limit = ConcurrencyLimit()
-        """Estimates from the recorded calls whether a new call would end within a given time."""
+        """Estimates whether a new call would end within a given time. It only refuses with evidence of a queue."""
         self._answers: deque[float] = deque(maxlen=_RECENT)
         """The seconds that the latest answers took."""
         self._waits: deque[float] = deque(maxlen=_RECENT)
@@ -75,8 +77,9 @@ class Shedder:
         self._moments = 0
         """At how many separate moments clients have left, since the patience last expired."""
         self._moment_at = -math.inf
+        """The time of the first disconnect of the latest moment."""
         self._moment_wait = 0.0
-        """These two are the time and the wait of the first disconnect of the latest moment."""
+        """The seconds that the client of that disconnect had waited."""
         self._probed_at = -math.inf
         self._refusals = 0
         """The refusals since the last probe."""
@@ -129,21 +132,22 @@ class Shedder:
         self._note_stay(seconds, now)
 
     def on_disconnect(self, ahead: int, seconds: float, now: float) -> None:
-        """Record a call whose client has left."""
+        """Record a call whose client has left after ``seconds``. ``ahead`` is the result of :meth:`begin`."""
         if self._is_too_soon(seconds):
             return
         self._limit.record(ahead, seconds, now, work=seconds, is_late=True)
         self._remember(seconds, now)
-        if now > self._moment_at + _MOMENT:
+        if now > self._moment_at + _MOMENT:  # A new moment begins.
             self._moment_at = now
             self._moment_wait = seconds
             self._moments += 1
+        # Within one moment, only the disconnects after about the same wait as the first one count.
         is_same_wait = max(seconds, self._moment_wait) <= _CLEARLY_LONGER * min(seconds, self._moment_wait)
         if is_same_wait:
             self._add_wait(seconds)
 
     def _is_too_soon(self, seconds: float) -> bool:
-        """Return whether a client has left sooner than the fastest of the recent answers took."""
+        """Return whether a client has left sooner than the method can answer at all. Such a client does not count."""
         return seconds < min(self._answers, default=0.0)
 
     def _note_stay(self, seconds: float, now: float) -> None:

@@ -19,6 +19,7 @@ from ._errors import HttpError
 MAX_SPOOL_BYTES = 1 << 30
 """The size of all spools of a gateway together. nginx allows as much for the temporary file of one response."""
 _BLOCK_BYTES = 256 << 10
+"""How much is written or read at a time. Each such step runs in a thread."""
 
 
 class Spools:
@@ -26,6 +27,7 @@ class Spools:
 
     def __init__(self) -> None:
         self.size = 0
+        """The bytes in all open spools together."""
 
     @contextlib.contextmanager
     def open(self) -> Iterator[Spool]:

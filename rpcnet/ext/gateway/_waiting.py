@@ -1,8 +1,8 @@
-"""Lets requests wait for a worker, so that they can wake a service that has been scaled to zero.
+"""Lets requests wait for a *worker*, a node that offers their service, so that they can wake a service with no nodes.
 
-An autoscaler only starts a worker if it sees demand. So the number of waiting requests must appear in some metrics:
-in the gateway's own metrics, if those are being scraped. Otherwise the gateway's client reports the number to a node,
-which shows it in its metrics.
+An autoscaler only starts a worker if it sees demand. So the number of waiting requests must appear in some metrics,
+and only once. If the gateway's own metrics are being scraped, they show the number. Otherwise the gateway's client
+reports the number to a node, which shows it in its metrics. ``UnseenDemand`` is the part of the client that does so.
 """
 
 from __future__ import annotations
@@ -46,17 +46,18 @@ class WaitingRoom:
         self.scraped_at = -math.inf
         """When the gateway's metrics were last read."""
         self._count: Callable[[], Mapping[str, int]] = dict
+        """Returns the number of waiting requests, by service. Like ``_demand``, it is replaced in :meth:`following`."""
         self._demand = UnseenDemand()
 
     def unseen_calls(self) -> Mapping[str, int]:
-        """Return for each service how many waiting requests a node should count; see ``UnseenDemand``."""
+        """Return for each service how many waiting requests a node should count. ``UnseenDemand`` calls this."""
         waiting = +Counter(self._count())  # The unary plus drops the services with a count of 0.
         # While the gateway's own metrics show the requests, a node must not count them again.
         return dict.fromkeys(waiting, 0) if time.monotonic() < self.scraped_at + _SCRAPED_FOR else waiting
 
     async def wait(self, arrival: asyncio.Event, seconds: float) -> None:
         """Wait until another attempt is worthwhile, but at most for so many seconds."""
-        self._demand.on_wait()
+        self._demand.on_wait()  # This makes the client start reporting.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(min(seconds, _RETRY_INTERVAL)):
                 await arrival.wait()
@@ -70,6 +71,7 @@ class WaitingRoom:
             yield
             return
         self._count = count
+        # `passed` removes the wrapper through which asyncio uses the client, which belongs to Trio.
         self._demand = passed(cluster)._host.demand  # noqa: SLF001 - a part of the same package
         self._demand.sources.add(self)
         task = asyncio.create_task(self._follow(cluster, catalog))
@@ -82,13 +84,14 @@ class WaitingRoom:
             self._wake()
 
     async def _follow(self, cluster: rpcnet.ClusterClient, catalog: Catalog) -> None:
+        """Wake the requests now that there is a cluster, and then whenever a new worker appears."""
         registry = cluster.registry
         nodes = registry.nodes()
         workers = catalog.workers()
         self._wake()
         async with registry.subscribe() as events:
             async for _ in events:
-                if registry.nodes() is not nodes:
+                if registry.nodes() is not nodes:  # The registry returns the same tuple until something changes.
                     before = workers
                     nodes = registry.nodes()
                     workers = catalog.workers()
