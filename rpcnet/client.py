@@ -1,7 +1,11 @@
 """The cluster client: chooses a worker for each call, and retries on another worker where that is safe.
 
-A *worker* is a node that serves the service in question. This file is the public interface of the client. The calls
-themselves are made by ``ClusterCaller`` in ``_clients/cluster_caller.py``.
+A *worker* is a node that serves the service in question. A *selector* is a condition on the tags of workers, such as
+``"zone=eu"``. The *contract* of a service is its class. A call may have a *key*, and all calls with the same key go to
+the same process, the key's *owner*.
+
+This file is the public interface of the client. The calls themselves are made by ``ClusterCaller`` in
+``_clients/cluster_caller.py``. It takes a *target*, which is a method together with the options of its calls.
 """
 
 from __future__ import annotations
@@ -74,7 +78,7 @@ class ClientHost:
     own_services: Callable[[], Collection[str]] = tuple
     """Returns the names of the services of the client's node, even while that node drains."""
     hooks: tuple[Middleware[ClientCall], ...] = ()
-    """The hooks that run around every call of every client of the node, outside the client's own middleware."""
+    """The node's own middleware for all of its clients. It runs outside of each client's middleware."""
     demand: UnseenDemand = attrs.field(factory=UnseenDemand, kw_only=True)
     """Counts the calls that wait in the clients and have not been reported to any worker."""
 
@@ -129,7 +133,7 @@ class ClusterClient:
         self._prewarmer = ConnectionPrewarmer(host.endpoint)
         self._stubs = Stubs(self._caller, host.config)
         self._blocking: Any = None
-        """The result of ``rpcnet.ext.sync.current_node()``, if this is the client of a node."""
+        """Caches the result of ``rpcnet.ext.sync.current_node()``, if this is the client of a node."""
         self._by_name = MethodsByName(host.config)
         self._has_warned_of_processes = False
         self.workers: WorkerRegistry = WorkerRegistry(host.registry, self._caller.choose_among, self._caller.view_of)
@@ -223,6 +227,7 @@ class ClusterClient:
 
         The call skips the application's middleware, which might ask for a user's token, or add one.
         """
+        # This flag says that the call has passed the middleware already.
         return await self._caller.call(method.target.changed(is_inside_layers=True), *args)
 
     def open_nursery(
@@ -372,6 +377,8 @@ class ClusterClient:
             remote = remote_method(method, self.stub).narrowed(selector)
             target = remote.target
             remote.check_unary()
+
+        # Find the workers to call.
         nodes = self._caller.usable(target, len(args))
         if not nodes:
             # If all workers have an incompatible version, call them anyway, so that the caller gets their errors.
@@ -386,6 +393,7 @@ class ClusterClient:
             return cast("Awaitable[Any]", pinned)
 
         results = await call_each(nodes, call, method=target.full_name, within=within, concurrency=concurrency)
+        # The user may expect the call to reach every process, but it reaches only one on each node. Warn of that once.
         if not self._has_warned_of_processes:
             self._has_warned_of_processes = warn_of_processes(self._host.endpoint, target, nodes)
         # The calls may have revealed further incompatible versions.

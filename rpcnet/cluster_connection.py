@@ -1,6 +1,7 @@
 """``rpcnet.connect_cluster``: a client of a cluster, for programs that are not members.
 
-This file checks the arguments. ``_assembly/client.py`` builds and runs the client.
+Such a program only needs a *seed*, the address of any node. From there it learns about the *workers*, which are the
+nodes that serve a service. This file checks the arguments. ``_assembly/client.py`` builds and runs the client.
 """
 
 from __future__ import annotations
@@ -89,7 +90,7 @@ def connect_cluster(
         balancing: chooses among the matching workers; by default the owner of a key, and otherwise the least busy.
         retry: when a failed attempt is retried; default ``RetryPolicy()``.
         hedge: when a slow call is also sent to a second worker; default never.
-        breaker: when a failing worker is avoided for a while; default never.
+        breaker: avoids a worker after a fixed number of failures; by default, only if it fails more than the others.
         limit: how many calls may be in flight on each worker, and how many may wait; default the workers' own limits.
         middleware: runs around every call, the outermost first; see :class:`Middleware`.
 

@@ -9,7 +9,9 @@ Some words that the docstrings use:
   member, such as "joined" or "failed", which gossip spreads.
 * *Events* and *queries* in :class:`GossipConfig` are the application's own messages, from ``Node.publish`` and
   ``Node.query``. They travel by gossip too.
+* A *seed* is the address of another node, through which a node joins its cluster.
 * A *peer* is the node or client at the other end of a connection. "Here" means the side that has the setting.
+* A *handler* is the code that serves a call. A *worker* is a node that offers the service in question.
 * Some docstrings give a value's name in the paper on SWIM, the membership protocol on which rpcnet builds.
 
 The rules of this file:
@@ -344,8 +346,8 @@ class RpcConfig:
     recognizes such calls by itself, but not if they come back through HTTP or a queue. So after this time, up to
     ``max_threads`` more calls start.
 
-    With None, the node waits for 30 seconds, and then only starts calls of other methods than the waiting handlers'.
-    Further calls of the same method may simply be queued behind slow calls, and for them ``max_threads`` must hold.
+    With None, the node waits for 30 seconds. It then only starts calls of methods that have no waiting handler. Further
+    calls of the same method may simply be queued behind slow calls, and for them ``max_threads`` must hold.
     """
     blocked_warning: float = attrs.field(default=1.0, validator=_between(0.001, 3600))
     """Seconds for which a handler may block the event loop before a warning with its name is logged."""
@@ -496,7 +498,8 @@ class SupervisionConfig:
 class PartitionConfig:
     """When the loss of many nodes counts as a partition, and which side may continue.
 
-    The side that may continue is *writable*: ``node.membership.writable`` is True on its nodes.
+    The side that may continue is *writable*: ``node.membership.writable`` is True on its nodes. By default, that is the
+    side with the majority. A member has a *vote* if it counts in that decision.
     """
 
     strategy: QuorumStrategy | None = attrs.field(factory=KeepMajority)

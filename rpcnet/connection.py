@@ -63,7 +63,9 @@ class Connection:
         self._config = config
         self._stubs = Stubs(caller, config)
         self._by_name = MethodsByName(config)
+        """Prepares the calls of :meth:`call`, which have no service class."""
         self._server = ""
+        """The name that the server has proved last."""
         self._remember_server_name()
 
     def __repr__(self) -> str:
@@ -116,7 +118,7 @@ class Connection:
 
     @sends_arguments
     async def call(self, method: str, /, *args: object, metadata: Mapping[str, str] | None = None) -> Any:
-        """Call a method by name, without its contract: ``await connection.call("printing.submit", job)``.
+        """Call a method by name, without its service class: ``await connection.call("printing.submit", job)``.
 
         Arguments are positional. Results are plain values; instances of classes arrive as dictionaries. Only for
         methods without streams. A checkpoint; cancelling it cancels the handler.
@@ -205,6 +207,7 @@ def connect(
     checked("server", server or "", str)
     assembly = ClientAssembly(name=name, security=security, config=config, retry=retry, middleware=middleware)
     opened = _connected(assembly, OnePeer(address, server or ""), relay)
+    # `Block` shows the correct usage to a user who forgets the `async with`.
     return Block(opened, "async with rpcnet.connect(...) as connection:")
 
 

@@ -263,7 +263,7 @@ class Unauthenticated(StatusError):
 
 
 _RESERVED = frozenset({"args", "status", "call_id", "never_ran", "hops", "remote_traceback", "wire_fields"})
-"""Attributes of every error, which a field must not hide. A field may be called ``message``, and then sets that."""
+"""The attributes of every error, which a field must not hide. But a field may be called ``message``."""
 _TEXT = "_text"
 """The attribute that stores the text which a custom ``__init__`` has passed to ``super().__init__``."""
 _MAX_SHOWN_PARTS = 10_000
@@ -279,7 +279,7 @@ _Plain = _Single | list[_Single] | dict[str, _Single]
 class _Message:
     """A descriptor for the ``message`` of an :class:`ApplicationError` that has not stored one.
 
-    The message is the text that the custom ``__init__`` has passed to ``super().__init__``, or else the repr.
+    The message is the text that a subclass's own ``__init__`` has passed to ``super().__init__``, or else the repr.
     """
 
     def __get__(self, error: Any, kind: type) -> Any:
@@ -316,6 +316,8 @@ class ApplicationError(StatusError):
         message = _Message()
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
+        # A subclass usually only declares fields, and attrs writes `__attrs_init__` for them. But it may also have a
+        # *custom* `__init__`, like an ordinary exception, which then calls this method through `super()`.
         if type(self) is ApplicationError:
             raise TypeError("ApplicationError is a base class: declare a subclass")
         has_custom_init = type(self).__init__ is not ApplicationError.__init__
@@ -326,7 +328,11 @@ class ApplicationError(StatusError):
         super().__init__(self.__dict__["message"] if "message" in self.__dict__ else repr(self))
 
     def _init_from_subclass(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        """Handle ``super().__init__(...)`` in a custom ``__init__``, which passes either the fields or a message."""
+        """Handle ``super().__init__(...)`` in a custom ``__init__``, which passes either the fields or a message.
+
+        For example, a class with the field ``tray`` may call ``super().__init__(tray)``. Or it may set ``self.tray``
+        itself, and call ``super().__init__(f"tray {tray} is empty")``. So the arguments are first tried as fields.
+        """
         text = args[0] if args and isinstance(args[0], str) else None
         set_by_subclass = dict(self.__dict__)
         try:

@@ -3,13 +3,20 @@
 A node reports what it learns about its cluster as events, which applications read with ``node.events()``. In this file,
 "this node" is the node that reports the event, as opposed to the node that the event is about.
 
+Nodes check each other with pings, called *probes*. A node that does not answer is first *suspected*. It can *refute*
+the suspicion by showing that it is alive, and is otherwise declared failed. So typical sequences are::
+
+    NodeJoined, NodeSuspected, NodeRecovered
+    NodeJoined, NodeSuspected, NodeFailed, NodeReaped
+    NodeJoined, NodeUpdated, NodeLeft, NodeReaped
+
 The rules of this file:
 
 * An event is a frozen value. It says what changed, when (Trio time), on which node, and for which cause.
 * The events about one node are in order. :class:`NodeJoined` comes first, before any :class:`NodeFailed` or
   :class:`NodeLeft`. The pair ``(boot_id, incarnation)`` of :class:`NodeInfo`, which is the version of what is known
   about the node, never decreases.
-* Events report changes, and snapshots hold the state: after :class:`EventsDropped`, read the snapshot again.
+* Events only report changes. After :class:`EventsDropped`, read the current state again, as from ``node.registry``.
 
 Events that only matter inside a node are in ``_core/signals.py``.
 """

@@ -1,5 +1,8 @@
 """Files as streams of bytes: :func:`read_file` sends a file in blocks, and :func:`save_file` saves one that arrives.
 
+For example, the caller runs ``await stub.upload(read_file("model.bin"))``, and the handler runs
+``await save_file("model.bin", blocks)``. The blocks go to ``model.bin.part``, which is renamed when the stream ends.
+
 A transfer can take long. Meanwhile the source may change, the sender may die, and a second transfer may want to write
 the same file. The rules make sure that none of this leaves a wrong file behind.
 
@@ -9,19 +12,14 @@ The rules of this file:
   depend on the size of the file.
 * While a file is being saved, it is a *partial file* with the suffix ``.part``, so that nobody mistakes it for the
   complete file. The partial file is kept after an error, so that the transfer can be resumed.
-* A stream ends without an error only if all of its blocks come from the same version of the file. If the file may have
-  changed, the range that was sent is read again and compared by checksum. So it is not an error if a file was only
-  touched, or if a log has grown.
-* Only one transfer at a time writes a partial file, and it locks the file. If a transfer receives no more blocks, a new
-  transfer of the same file takes over, as in the upload protocol tus. The first sender is probably dead, and the
-  connection would take much longer to find that out.
+* A stream ends without an error only if all of its blocks come from the same version of the file.
+* Only one transfer at a time writes a partial file, and it locks the file. But if a transfer receives no more blocks, a
+  new transfer of the same file may take over.
 * Only regular files are replaced, and they keep their permissions. Symbolic links are followed. Pipes and devices are
   written directly.
 * Another user who can write to the same directory could plant a link or a file there, to redirect or to read the data.
   So a link of another user is only followed to a file that this other user owns. And in a shared directory like /tmp,
   no data is written to the files and pipes of other users.
-* A file that the application has opened stays open after it was sent. The exception is a file that a handler has
-  returned, because nobody else could close that.
 """
 
 from __future__ import annotations
@@ -91,7 +89,11 @@ def blocks_of(file: IO[bytes]) -> Iterator[bytes]:
 
 
 def _blocks_of_one_version(file: IO[bytes], raw: io.FileIO) -> Iterator[bytes]:
-    """Yield the blocks of a regular file, and then raise ``DataLoss`` if they may come from different versions."""
+    """Yield the blocks of a regular file, and then raise ``DataLoss`` if they may come from different versions.
+
+    If the file may have changed, the range that was sent is read again and compared by checksum. So it is not an error
+    if a file was only touched, or if a log has grown.
+    """
     before = os.fstat(raw.fileno())
     # If the file has just been changed, another change could get the same timestamp, and go unnoticed.
     is_recent = time.time() - max(before.st_mtime, before.st_ctime) < _TIMESTAMP_RESOLUTION
@@ -162,7 +164,8 @@ class FileBlocks(AsyncIterator[bytes]):
         blocks: yields the blocks, in a thread.
         start: the position of the first block.
         progress: called with the position after each block that was taken.
-        owned: a file to close at the end.
+        owned: a file to close at the end. A file that the application has opened usually stays open. The exception is
+            a file that a handler has returned, because nobody else could close that.
     """
 
     def __init__(
@@ -300,7 +303,11 @@ async def save_file(
 
 
 class _Transfer:
-    """Writes a stream to an output. If the stream stalls, another transfer of the same file may take over."""
+    """Writes a stream to an output. If the stream stalls, another transfer of the same file may take over.
+
+    The upload protocol tus does the same. The first sender is probably dead, and its connection would take much longer
+    to find that out.
+    """
 
     def __init__(self, output: _Output, progress: Progress | None) -> None:
         self._output = output
@@ -314,6 +321,7 @@ class _Transfer:
         """Set when the output has been closed, so that another transfer can open it."""
 
     async def run(self, blocks: AsyncIterable[bytes]) -> None:
+        """Save all blocks, and close the output however that ends."""
         output = self._output
         transfers = _transfers_of_run()
         await self._take_over(transfers.get(output.path))

@@ -1,7 +1,7 @@
 """A node: one member of a cluster, for the duration of its ``async with`` block.
 
-This file is the public interface. ``_assembly/node.py`` builds the node: a Trio nursery in which
-``_tasks/supervisor.py`` runs four tasks, and restarts one that fails.
+This file is the public interface. It delegates to the node's *assembly* (``_assembly/node.py``), which builds and runs
+the parts. These are a Trio nursery in which ``_tasks/supervisor.py`` runs four tasks, and restarts a task that fails:
 
 * ``_tasks/membership.py`` gossips about the members, and detects partitions.
 * ``_tasks/failure_detector.py`` schedules probes, and decides when a member has been silent for too long.
@@ -160,7 +160,7 @@ class Node(AsyncOnly):
 
     async def __aenter__(self) -> Self:
         """Bind the port, start the tasks and join the cluster."""
-        report_node(self, "joining")
+        report_node(self, "joining")  # This only has an effect in a simulation, which observes its nodes.
         try:
             await self._assembly.enter()
         except BaseException:

@@ -98,7 +98,7 @@ class ProcessPool:
     _is_executor = False
     """Whether the pool belongs to an executor. Messages then omit the service class, which users would not know."""
     _launcher: Any = None
-    """A ``Launcher`` that starts the processes instead of the usual one."""
+    """The object that starts the processes, if it is not the usual ``Launcher``."""
 
     @hides_variables
     def __init__(
@@ -146,13 +146,18 @@ class ProcessPool:
         """The name of the middleware in the worker processes."""
         self.client_middleware: str | Sequence[str] | None = client_middleware
         """The name of the client middleware in the worker processes."""
+
+        # Record what the processes need in order to import the application and to unpickle its arguments. If the
+        # application is given by name, it is expected to be importable as it is.
         referenced = self._set_arguments({} if arguments is None else arguments)
         is_given_by_name = isinstance(app, str)
         script = _needed_script(apps, [] if is_given_by_name else referenced)
         self._inheritance = Inheritance.of_this_program(script, with_warning_filters=self._passes_warning_filters)
+        """The state of this program that the processes adopt, such as its script and ``sys.argv``."""
         self._roots = [] if is_given_by_name else lost_roots([*apps, *(str(value.__module__) for value in referenced)])
         """Directories that the processes need for their imports, although they are no longer on ``sys.path``."""
         self._on_reload: list[Callable[[], None]] = []
+        """A callback for each node that runs this pool, which :meth:`reload` calls."""
 
     def _set_arguments(self, arguments: Mapping[str, object]) -> list[Any]:
         """Set the arguments of the processes that start from now on; return the classes and functions in them."""

@@ -4,21 +4,27 @@ When the network splits a cluster, each side sees the other side fail. If both s
 conflicting changes (split brain). So every node computes ``node.membership.writable``: whether it may do what only one
 side may do. The classes here only describe the strategies; ``_core/partition/`` evaluates them.
 
+For example, five nodes split into three and two. With the default, ``KeepMajority``, the three stay writable, and the
+two do not.
+
 The rules of this file:
 
 * Every node of a cluster must use the same strategy. Each node evaluates it from its own view of the cluster.
-* ``KeepMajority`` and ``KeepOldest`` only count the members that are *voters*. On a writable side, a new member becomes
-  a voter within about a minute, and a failed member stops being one. On a side that is not writable, a new member gets
-  no vote, so that starting more nodes cannot turn a minority into a majority.
-* So a node that starts on a side that is not writable is not writable either, until it meets a writable side. This
-  lasts even if all older nodes of its side are gone. The only other remedy is then to stop all nodes of the side
-  together. ``StaticQuorum`` is different: it counts the new node towards the quorum.
 * ``KeepMajority`` and ``KeepOldest`` are best effort, because they rely on the failure detector, which may be late.
 * ``StaticQuorum`` and ``LeaseQuorum`` give a guarantee, because a node is only writable while a quorum has answered it
   recently. Two sides are writable together for at most four times ``pause_tolerance``, or for 8 s if that is more.
   ``docs/reference/failures.md`` lists the assumptions.
 * No strategy is a lock: a process can pause between reading ``writable`` and writing.
 * No strategy ends a process. A strategy decides ``writable``, and the application decides what follows from that.
+
+Starting more nodes must not turn a minority into a majority. So ``KeepMajority`` and ``KeepOldest`` only count the
+members that are *voters*:
+
+* On a writable side, a new member becomes a voter within about a minute, and a failed member stops being one.
+* On any other side, a new member gets no vote. It is not writable until it meets a writable side, even if all older
+  nodes of its side are gone. The only other remedy is to stop all nodes of the side together.
+
+``StaticQuorum`` is different: it counts a new node towards the quorum on any side.
 """
 
 from __future__ import annotations
@@ -75,9 +81,10 @@ class StaticQuorum(QuorumStrategy):
 class KeepOldest(QuorumStrategy):
     """The side with the member that started first stays writable; for clusters in which that member has a special role.
 
-    The oldest member is the one with the lowest boot id. If only that member is cut off or crashes, the whole rest of
-    the cluster would stop being writable. ``down_if_alone`` prevents that: the rest stays writable instead of the
-    oldest member, provided that the rest has at least two members. Like ``KeepMajority``, this strategy is best effort.
+    The oldest member has the lowest boot id, a number that is based on the time of its start. If only that member is
+    cut off or crashes, the whole rest of the cluster would stop being writable. ``down_if_alone`` prevents that: the
+    rest stays writable instead of the oldest member, provided that the rest has at least two members. Like
+    ``KeepMajority``, this strategy is best effort.
     """
 
     down_if_alone: bool = attrs.field(default=True)

@@ -1,6 +1,8 @@
 """A standalone server: services at an address, without a cluster.
 
-This file is the public interface. ``_assembly/server.py`` builds and runs the server.
+This file is the public interface. It delegates to the server's *assembly* (``_assembly/server.py``), which builds and
+runs the parts. To *drain* means to reject new calls and to wait for the running ones. A *slot* is room for one running
+call.
 """
 
 from __future__ import annotations

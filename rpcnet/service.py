@@ -7,15 +7,16 @@ send and what they get back. The decorators work in two steps. ``@rpc`` stores i
 
 The rules of this file:
 
-* A marked method is called in the same way on a stub and on the service object itself: a plain ``def`` is awaited, and
-  a method that returns a stream is entered with ``async with``. So ``@rpc`` wraps such methods (see
-  ``_services/direct.py``). It returns any other method as it is.
+* A marked method is called in the same way on a stub and on the service object itself, which is a *local call*: a plain
+  ``def`` is awaited, and a method that returns a stream is entered with ``async with``. So ``@rpc`` wraps such methods
+  with ``direct``, and ``written`` returns the original function again. Any other method is returned as it is.
 * Anything unsupported is rejected when the class is defined, not at the first call. The error names the class, the
   method and the parameter.
 * A subclass of a decorated class, protocol or abstract class serves the inherited contract, and may implement each
   method in its own way (``def``, ``async def``, ...). If the subclass is decorated too, it has a contract of its own,
   which consists of the inherited methods and its own.
-* ``allow`` can only become stricter: an override, decorated or not, cannot open a method to more callers.
+* The option ``allow``, which restricts the callers, can only become stricter: an override, decorated or not, cannot
+  open a method to more callers.
 """
 
 from __future__ import annotations
@@ -235,7 +236,7 @@ def _mark(
     name = method.__qualname__
     if hasattr(method, LOADER):
         raise ConfigError(f"{name}: @loaded must be its only decorator of rpcnet")
-    declines_asyncio = asyncio is False
+    declines_asyncio = asyncio is False  # As opposed to None, which means that the option was not given.
     if asyncio is None:
         asyncio = False
     for option, value in (("idempotent", idempotent), ("asyncio", asyncio)):
@@ -255,6 +256,7 @@ def _mark(
         timeout = float(timeout)
     mark = Mark(idempotent, tuple(raises), asyncio, selector, key, spill_over, declines_asyncio, concurrency, timeout)
     setattr(method, _MARK, mark)
+    # `awaitable` repairs an `async def` below a plain decorator, and `direct` adds the wrapper for local calls.
     return direct(awaitable(method, asyncio=asyncio))
 
 
@@ -344,7 +346,7 @@ def _declare(cls: Any, *, name: str | None, version: Any, asyncio: Any, enter: A
     periodic = periodic_methods(cls, service_name, marks, asyncio=asyncio)
     if not marks and not periodic:
         raise ConfigError(f"service {cls.__name__}: no method is marked with @rpcnet.rpc")
-    names = names_in(cls)
+    names = names_in(cls)  # Further names that annotations may use, such as nested classes.
     methods = {
         method: define(cls, service_name, method, functions[method], marks[method], names) for method in sorted(marks)
     }
@@ -354,6 +356,7 @@ def _declare(cls: Any, *, name: str | None, version: Any, asyncio: Any, enter: A
     for method, definition in methods.items():
         _adopt_method(cls, functions[method], definition)
     count_entries(cls)  # So that a node can tell whether the application has entered an object itself.
+    # Remember the functions of all services, so that a node can warn of marked functions that belong to none.
     members = vars(cls).copy().values()
     service_functions.update(written(member) for member in members if type(member) is types.FunctionType)
     if asyncio:
@@ -486,7 +489,8 @@ def _make_awaitable(cls: type, name: str, *, asyncio: bool) -> Any:
     If the method is a plain wrapper around an ``async def``, it is replaced in the class with an async wrapper.
     """
     member = getattr(cls, name)
-    # If @rpc has wrapped the method, it has already taken care of this.
+    # If @rpc has wrapped the method, it has already taken care of this. "Covered" means that yet another decorator is
+    # on top of that wrapper.
     if isinstance(member, types.FunctionType) and written(member) is member and not is_covered(member):
         replaced = awaitable(member, asyncio=asyncio)
         if replaced is not member:
@@ -510,6 +514,7 @@ def _method_with_override(cls: type, definition: ServiceDefinition, method: Meth
     """Return the definition of one method of a contract as an undecorated subclass implements it."""
     name = method.name
     contract = definition.contract
+    # Collect the marks of all overrides, beginning with the most derived class.
     classes_before_contract = cls.__mro__[: cls.__mro__.index(contract)]
     overriding_classes = [base for base in classes_before_contract if name in vars(base)]
     if not overriding_classes:
@@ -544,6 +549,7 @@ def _marked_methods(cls: type) -> dict[str, Mark]:
         for name, member in vars(base).copy().items():
             mark = _mark_of(member)
             if mark is not None:
+                # The new mark replaces the inherited one, but keeps its limits. Both selectors of `allow` apply.
                 inherited = marks.get(name, Mark())
                 marks[name] = attrs.evolve(
                     mark,

@@ -1,6 +1,7 @@
 """The result of ``Node.statistics()``: a frozen copy of the counters of a node and of its parts.
 
 A *slot* is room for one running call. For example, a method with ``concurrency=4`` has four slots in each process.
+*Membership datagrams* are the probes and the gossip with which nodes keep track of each other. Calls travel over QUIC.
 """
 
 from __future__ import annotations

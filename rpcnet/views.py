@@ -2,6 +2,10 @@
 
 The tasks of a node post snapshots of their state on the node's bus (``_tasks/bus.py``). A view has no state of its own:
 each access reads the latest snapshots. This file also re-exports the views ``node.registry`` and ``node.workers``.
+
+A node that does not answer a ping, called a *probe*, is *suspected*. Unless it *refutes* the suspicion by showing that
+it is alive, it is declared failed. If a partition splits the cluster, the *strategy* in ``PartitionConfig`` says which
+side has a *quorum*, and so stays *writable*. By default, that is the side with the majority.
 """
 
 from __future__ import annotations
