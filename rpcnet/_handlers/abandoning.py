@@ -6,10 +6,10 @@ A nursery waits for all its tasks, so one handler that ignores its cancellation 
 The rules of this file:
 
 * A cancelled handler has ``CLEANUP_TIMEOUT`` seconds for cleaning up, even in shielded scopes. Then its shields are
-  removed, and a task that catches every cancellation is not resumed any more.
-* A thread cannot be killed. A handler that waits for one is cancelled, and the thread is abandoned. If the thread uses
-  Trio later, a system task handles that, and is cancelled at its first checkpoint.
-* An asyncio task that catches its cancellation is abandoned in the same way.
+  removed. If its task still does not end, because it catches every cancellation, that task is never resumed again.
+* A thread cannot be killed. So the handler that waits for a thread is cancelled, and the thread is abandoned. If the
+  thread later calls into Trio, a system task runs that request, and is cancelled at its first checkpoint.
+* An asyncio task that catches its cancellation is abandoned too, so that the Trio task that waits for it can end.
 * Trio has no public API for any of this; see ``_util/trio_internals.py``.
 """
 
@@ -40,7 +40,9 @@ Running = Callable[[], Mapping[Task, str]]
 
 
 async def end_tasks(running: Running, ended: trio.Event) -> None:
-    """Wait until cancelled tasks have ended, and force them if they do not. A checkpoint; needs a shielded scope.
+    """Wait until cancelled tasks have ended, and force them to end if they do not.
+
+    This is a checkpoint, so call it in a shielded scope.
 
     Args:
         running: returns the tasks.
@@ -68,6 +70,7 @@ async def end_tasks(running: Running, ended: trio.Event) -> None:
 
 
 async def _is_set(event: trio.Event, timeout: float) -> bool:  # noqa: ASYNC109 - returns the outcome, raises nothing
+    """Wait up to ``timeout`` seconds for an event, and return whether it is set."""
     with trio.move_on_after(timeout):
         await event.wait()
     return event.is_set()

@@ -1,6 +1,7 @@
 """The access log of a server: one record for each call, when it ends.
 
-The node writes it, and not a worker process, so that it also has the calls that were refused or whose process crashed.
+The node writes this log, even for methods that run in worker processes. So the log also has the calls that were
+refused, or whose worker process crashed.
 """
 
 from __future__ import annotations
@@ -26,7 +27,8 @@ def log_call(node: str, table: HandlerTable, call: IncomingCall, seconds: float,
     peer = call.session.peer_name or ""
     outcome = Status(status).name
     fields = {"node": node, "method": method, "peer": on_one_line(peer), "status": outcome, "seconds": seconds}
-    with suppress(StatusError):  # the call was refused for its metadata
-        seen: Any = table.call_of(call)
-        fields |= seen._log_fields()  # noqa: SLF001 - private only for users
+    # Add the trace id and the logged metadata. That fails if the call was refused because of its metadata.
+    with suppress(StatusError):
+        view: Any = table.call_of(call)
+        fields |= view._log_fields()  # noqa: SLF001 - private only for users
     log_access(fields, "%s %s %s %.1f ms", field_text(peer), method, outcome, seconds * 1000)

@@ -1,15 +1,19 @@
 """Decodes the arguments of a call on a server.
 
+Decoding may run *validators*: constructors, checks and converters that the application has written for its types. So it
+matters when and in which thread the arguments are decoded. Normally the event loop does it, just before the handler.
+
 The rules of this file:
 
-* Decoding runs the validators of the application. So it comes after all hooks and middleware, which may refuse the
-  caller, unless they ask for the arguments themselves.
+* Decoding comes after all middleware, unless the middleware asks for the arguments itself. So a caller whom the
+  middleware refuses cannot make validators run.
 * Validators may use objects that their module has created in the main thread, and that only work there. Normally, the
   event loop runs in that thread. But a service may get the main thread as its *home*, the only thread in which it runs,
   while the event loop moves to another thread. The arguments of that service are then decoded in the main thread too.
 * Validators may also share objects with each other, and must not be split between two threads. So if any validator has
   to run outside the main thread, all of them do.
-* Invalid arguments are reported in the same way wherever they are found.
+* *Bulky* arguments have so many objects that decoding them would block the event loop. A thread decodes them.
+* Invalid arguments are reported in the same way wherever they are found; see :func:`note_undecodable`.
 """
 
 from __future__ import annotations
@@ -53,8 +57,9 @@ def _may_run_code(annotations: Iterable[Any]) -> bool:
 def home_of_validators(services: Sequence[object], home_of: Callable[[object], HomeThread | None]) -> HomeThread | None:
     """Return the main thread if the arguments with validators are to be decoded there; None for the event loop.
 
-    That needs a service whose home is the main thread. Also, no validator may have to run while a handler occupies that
-    thread, as for a stream of requests, or for a service that runs elsewhere.
+    The main thread must be the home of a service. And all validators must be able to run there, which is not so for
+    two kinds of arguments, because they may arrive while a handler occupies that thread: streams of requests, and the
+    arguments of a service with another home or none.
     """
     main = None
     for service in services:
@@ -107,6 +112,7 @@ def decoding(codec: MethodCodec | None, run: Invoke[T]) -> Invoke[T]:
 
 
 async def _in_thread(codec: MethodCodec, call: IncomingCall) -> list[object]:
+    """Decode bulky arguments in a thread. Raise ``Cancelled`` afterwards if the call was cancelled meanwhile."""
     arguments = await decode_in_thread(codec.decode_arguments, call.body)
     await trio.lowlevel.checkpoint_if_cancelled()
     return arguments

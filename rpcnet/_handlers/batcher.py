@@ -10,22 +10,18 @@ A, B and C arrive while no batch runs::
 The rules of this file:
 
 * Each call waits in its own task, inside its middleware, limits and cancel scope. One of these calls, the *leader*,
-  collects and runs the next batch. So the batcher needs no task of its own, and a node drains and ends batches like any
-  other handler.
-* If the method has a routing key, a batch has only calls with the key of its leader. The oldest call leads, so no key
-  starves. The key is read from the arguments here, and not taken from the caller.
-* One batch runs at a time. But a batch that waits for a value of ``@loaded(interleave=True)`` *steps aside*: batches of
-  other keys run meanwhile, and it later *returns* between two of them, ahead of the queue. Batches of one key never
-  overlap.
-* A batch belongs to no single call. It sees the context of none of its calls, and goes on while any of them waits for
-  it. Its deadline is the latest deadline of its calls, and the calls that its handler makes inherit that. Its tracing
-  span has links to the spans of its calls.
+  collects and runs the next batch. So the batcher needs no task of its own, and a node that stops treats batches like
+  any other handler.
+* If the method has a routing key, such as the name of a model, a batch has only calls with the key of its leader. The
+  oldest call leads, so no key starves.
+* One batch runs at a time. The exception is a batch that waits for a value of ``@loaded(interleave=True)``, such as a
+  model that is being loaded. That batch *steps aside*, so that batches of other keys can run meanwhile. It later
+  *returns* between two of them, ahead of the queue. Batches of one key never overlap.
+* A batch belongs to no single call. It goes on while any of its calls waits for it; see :class:`_Batch`.
 * The handler may fill the same objects for each batch. So the outcome of every call is *captured*, which means encoded
   or copied, as soon as the handler returns.
-* A call that is cancelled or has expired does not enter a batch. Neither does a call that has waited for
-  ``queue_timeout``. That setting has no default here, because each batch ends at some time.
-* A draining node still serves a short queue: two more batches, of one key. It refuses the other calls if they can go to
-  another node.
+* A call does not enter a batch if it is cancelled, has expired, or has waited for ``queue_timeout``. Without that
+  setting, a call may wait for any length of time, because each batch ends at some time.
 """
 
 from __future__ import annotations
@@ -73,7 +69,7 @@ _MAX_ASIDE = 100
 """How many batches may step aside, each perhaps with a thread. Beyond that, no batch starts until one has returned."""
 
 Place = Callable[..., Awaitable[Any]]
-"""Runs a function with arguments where the handler belongs, and returns its result."""
+"""Runs a function with arguments in a thread or in asyncio, as the handler requires, and returns its result."""
 
 
 @attrs.define(eq=False, repr=False)  # an error report about one call must not show the arguments of others
@@ -82,6 +78,7 @@ class _Member:
 
     call: IncomingCall
     capture: Capture[Any]
+    """Encodes or copies the outcome of this call."""
     arguments: list[object]
     arrived: float
     deadline: float
@@ -101,7 +98,12 @@ class _Member:
 
 @attrs.define(eq=False)
 class _Batch:
-    """The calls that run together. While the handler runs, this object stands in for a call in ``served_call``."""
+    """The calls that run together.
+
+    A batch sees the context variables of none of its calls. Instead, this object stands in for a call in the variable
+    ``served_call``. Its deadline is the latest deadline of its calls, and the calls that its handler makes inherit that
+    deadline. Its tracing span has links to the spans of its calls.
+    """
 
     batcher: Batcher
     members: list[_Member]
@@ -119,7 +121,7 @@ class _Batch:
         return self.members[0].call.affinity if self.members else None
 
     def columns(self) -> list[list[object]]:
-        """Return the list of values for each parameter."""
+        """Return a list of values for each parameter: calls with ``(1, "a"), (2, "b")`` give ``[1, 2], ["a", "b"]``."""
         return [list(column) for column in zip(*(member.arguments for member in self.members), strict=True)]
 
     def span(self, method: str) -> AbstractContextManager[object]:
@@ -140,9 +142,9 @@ class Batcher:
         function: the handler, which takes a list for each parameter.
         place: runs the handler in a thread or in asyncio; None for Trio.
         queue_timeout: seconds that a call may wait for its batch; None for no limit.
-        around: surrounds each batch in its thread or task.
+        around: the ``with`` blocks of ``@around_calls``, which surround each batch in its thread or task.
         timeouts: learns when a call enters a batch.
-        drain: decides whether there is time for another batch.
+        drain: decides whether a node that is stopping has time for another batch.
     """
 
     def __init__(
@@ -181,6 +183,7 @@ class Batcher:
         self._meter = BatchMeter()
         self._drain = drain
         self._durations = Durations()
+        """How long recent batches have taken."""
 
     def statistics(self) -> BatchStatistics:
         """Return the counters."""
@@ -201,9 +204,10 @@ class Batcher:
         return [member.call for member in tuple(self._waiting)]
 
     def hand_back(self, stays: Callable[[IncomingCall], bool]) -> None:
-        """Refuse the calls that wait behind the next two batches, because the node drains.
+        """Refuse the calls that wait behind the next two batches, because the node *drains*: it is about to stop.
 
-        A call for which ``stays`` returns True is kept in any case.
+        Both of these batches have the key of the next leader. ``stays`` returns True for a call that is kept in any
+        case, for example because it cannot go to another node.
         """
         first = self._leader if self._leader in self._waiting else next(iter(self._waiting), None)
         if first is None:
@@ -223,6 +227,7 @@ class Batcher:
         omitted = [parameter.make_default() for parameter in self._parameters[len(arguments) :]]
         deadline = min(call.deadline, trio.current_effective_deadline())  # middleware may have set an earlier one
         arguments = [*arguments, *omitted]
+        # The key is read from the arguments here, and not taken from the caller.
         key = None if self._method.key is None else _exact(self._method.key.value_in(arguments, {}))
         member = _Member(call, capture, arguments, trio.current_time(), deadline, key)
         self._waiting[member] = None
@@ -244,6 +249,7 @@ class Batcher:
         if member.outcome is None:  # the call has expired, or its batch was cancelled
             await trio.lowlevel.checkpoint()  # raises if its caller has cancelled it
             raise DeadlineExceeded("the deadline passed before the batch had ended")
+        # Copy an error of the handler. A `final_error` is rpcnet's own refusal of this call, and must stay as it is.
         if isinstance(member.outcome, Failed) and member.outcome.error is not member.call.final_error:
             note_failure()
             # A shared error would collect the frames, and so the variables, of the middleware of other callers.
@@ -340,6 +346,7 @@ class Batcher:
             leader.outcome = leader.capture.error(overloaded(leader.call, DRAINING))
             return
 
+        # Take the batch, run it in a child task, and wait for the leader's own outcome.
         batch = self._running = self._take(leader.key, now)
         leader.woken = trio.Event()  # the first event may have been used to make it the leader
         # The batch gets a context of its own, with only what the blocking clients of its handler need.
@@ -391,7 +398,7 @@ class Batcher:
                 now = trio.current_time()
                 self._durations.record(now - begun, now)
                 for member, captured in zip(batch.members, outcomes, strict=True):
-                    # A bulky outcome still needs a thread, which is only worthwhile if its call still waits.
+                    # `Later` is an outcome so large that a thread must encode it. Skip that if its call has left.
                     needs_finishing = isinstance(captured, Later) and member.batch is batch
                     member.outcome = await captured.finish() if needs_finishing else captured
         except BaseException as error:  # a handler may raise anything, and only its calls end
@@ -452,7 +459,7 @@ class Batcher:
 
 
 def while_batch_is_blocked(call: object) -> AbstractAsyncContextManager[None]:
-    """Return a block during which a served call steps aside, if it is a batch."""
+    """Return a context manager inside which ``call`` steps aside if it is a batch. Otherwise it does nothing."""
     return call.batcher.stepping_aside(call) if isinstance(call, _Batch) else nullcontext()
 
 

@@ -1,10 +1,13 @@
 """Lists the running and waiting calls of a node and of its worker processes, for ``rpcnet calls``.
 
+:func:`list_calls` first builds a :class:`CallReport` for each call from what the node knows. It then asks the worker
+processes, the child processes that run some of the handlers, about the calls that they have.
+
 The rules of this file:
 
 * Calls pay nothing for this. The list is computed on request, from the queues that exist anyway.
-* The node knows every call, also those that it has passed to a worker process. That process is only asked for their
-  states and stacks. So the calls are listed even if the process hangs.
+* The node knows every call, including the calls that it has passed to a worker process. That process is only asked for
+  their states and stacks. So the calls are listed even if the process hangs.
 * A call gets its id when it is first listed. If it fails later, it is logged under that id.
 """
 
@@ -132,6 +135,7 @@ async def list_calls(
         reports[call] = CallReport(
             method=handler.definition.full_name,
             caller=call.session.peer_name or "",
+            # For a method of worker processes, `may_have_run` says that the call has been passed on to their pool.
             state="waiting for process" if handler.is_forwarded and call.may_have_run else state,
             age=now - arrived_at,
             time_left=None if call.deadline == math.inf else call.deadline - now,
@@ -152,7 +156,10 @@ async def list_calls(
 def _arrivals(
     table: HandlerTable, queued: Iterable[IncomingCall], now: float
 ) -> Iterable[tuple[float, IncomingCall, Handler]]:
-    """Yield each call of the application as the earliest time that is known of it, the call, and its handler."""
+    """Yield ``(arrival time, call, handler)`` for each call, except the calls of built-in services.
+
+    Not every call records its arrival, so the earliest time that is known of it is used.
+    """
     begun = {running.call: (running.suspended_at or now) - running.first_step_seconds for running in table.suspended}
     for call in (*begun, *table.held_calls(), *(waiter for waiter in queued if not waiter.is_cancelled)):
         handler = table.get(call.number)
@@ -205,4 +212,5 @@ def _finished(reports: Mapping[IncomingCall, CallReport]) -> Iterable[CallReport
 
 
 def _size(stacks: Iterable[Iterable[str]]) -> int:
+    """Return the number of bytes in these stacks."""
     return sum(len(line.encode()) for stack in stacks for line in stack)

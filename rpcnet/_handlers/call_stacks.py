@@ -14,7 +14,7 @@ The rules of this file:
   following what a coroutine awaits.
 * A stack has only file names, line numbers and function names. No code of the application runs, not even a ``repr``.
 * This may run in another thread, so that it works while the event loop is blocked. But the loop may go on at any time,
-  so each collection is copied in one step.
+  so each list or set of the loop is copied in one step before it is read.
 * Before Python 3.13, reading ``f_locals`` leaves a copy of the variables in the frame, which keeps them alive. So it is
   only read from frames that end with their call, and coroutines are searched with ``gc.get_referents``.
 """
@@ -40,7 +40,9 @@ from .running import RunningCall, drive
 MAX_STACKS = 8
 """The most stacks that are shown for one call, after duplicates have been removed."""
 MAX_FRAMES = 64
+"""The most frames that are shown for one stack."""
 _MAX_LINE = 300
+"""The most characters in the line for one frame."""
 _MAX_VISITED = 200
 """The number of tasks and futures that are followed for one call."""
 _PLUMBING = frozenset({"rpcnet", "trio", "trio_asyncio", "asyncio", "outcome", "threading", "concurrent", "contextlib"})
@@ -98,19 +100,19 @@ class StackFinder:
         stacks: list[_Frames] = []
         # A breadth-first search through coroutines, threads and futures.
         own_coroutine = None if running is None else running.coroutine
-        left = deque([own_coroutine, *self._parts.get(call, ())])
+        to_visit = deque([own_coroutine, *self._parts.get(call, ())])
         seen = dict[int, object]()
-        while left and len(seen) < _MAX_VISITED:
-            part: Any = left.popleft()
+        while to_visit and len(seen) < _MAX_VISITED:
+            part: Any = to_visit.popleft()
             if part is None or id(part) in seen:
                 continue
             seen[id(part)] = part  # keeps the part alive, so that its id stays unique
             if type(part) is tuple:  # the frames of a thread
                 stacks.append(part)
             elif _is_future(part):
-                left += [*self._parts.get(part, ()), *_behind(part)]
+                to_visit += [*self._parts.get(part, ()), *_behind(part)]
             else:
-                stacks.append(self._follow(part, left))
+                stacks.append(self._follow(part, to_visit))
 
         shown = [frames for frames in map(_without_plumbing, stacks) if frames]
         if not shown:
@@ -187,7 +189,7 @@ def _served_in(context: object) -> Sequence[IncomingCall]:
     served = context.get(served_call) if isinstance(context, Context) else None
     if isinstance(served, IncomingCall):
         return [served]
-    return [member.call for member in getattr(served, "members", ())]
+    return [member.call for member in getattr(served, "members", ())]  # a batch has `members`; None has none
 
 
 def _is_instance(value: object, module: str, name: str) -> bool:
@@ -217,7 +219,7 @@ def _tasks_among(variables: Iterable[Any], *, is_waiting: bool) -> Iterator[obje
     taken to wait for every future in its variables, so those futures are yielded too.
     """
     for value in variables:
-        if _is_instance(value, "rpcnet._asyncio.host", "_HostedTask"):
+        if _is_instance(value, "rpcnet._asyncio.host", "_HostedTask"):  # an asyncio task that a Trio task waits for
             yield value._task  # noqa: SLF001 - only read
         elif _is_instance(value, "asyncio", "TaskGroup"):
             yield from tuple(getattr(value, "_tasks", ()))[:_MAX_VISITED]

@@ -23,16 +23,16 @@ The rules of this file:
 
 * The leader takes calls from the queue and runs each handler inside its own task. A handler that never suspends needs
   no task, no cancel scope and no scheduler turn of its own. When the queue is empty, the leader flushes the answers
-  and, if it has taken over the *reading role* from the pump (``pump.py``), reads the port itself.
-* When a handler suspends for the first time, it keeps its task, and another task becomes the leader. Trio's traps are
-  forwarded, so that scopes, nurseries, context variables and exceptions work in a handler as in a task of its own.
-* If more calls of that method wait, a task is woken for each. They lead one after another in the same turn of the
-  scheduler, for at most ``SLICE_SECONDS``.
-* The leader starts calls in slices of that length. If it falls behind, it pauses after each, so that answers are sent,
-  probes are answered, and calls that would be late are refused.
-* Inside a ``CallbackLoop``, a callback leads while the queue begins with calls for free threads or worker processes,
-  which need no task. It leaves all other calls, and the pause, to a task. In a worker process, it starts only one call
-  in each iteration. If that call takes the GIL or crashes, the node can still give the unstarted calls to others.
+  and, if it has taken over the *reading role* from the pump, reads the port itself. The *pump* (``pump.py``) is the
+  object that otherwise reads and flushes the port.
+* When a handler suspends for the first time, it keeps its task, and another task becomes the leader. Whatever the
+  handler yields is forwarded to Trio, so scopes, nurseries, context variables and exceptions work as in its own task.
+* If more calls of that method wait, they will probably suspend too, so a task is woken for each. These tasks lead one
+  after another in the same turn of the scheduler, for at most ``SLICE_SECONDS``.
+* The leader starts calls in *slices* of at most ``SLICE_SECONDS``. If calls remain, it *is behind*, and pauses after
+  each slice. So answers are sent, other nodes' probes are answered, and the *shedder* refuses calls that would be late.
+* Calls for free threads or worker processes need no task: they are *offloaded*. If Trio runs inside rpcnet's own
+  ``CallbackLoop``, a plain callback leads while the queue begins with such calls. It leaves all other calls to a task.
 * A task enters its cancel scope once and serves many calls in it, until one of them is cancelled or reaches its
   deadline. Each call gets a copy of a clean context with the environment of its node; see ``app_context.py``.
 * Only Ctrl-C and a cancellation from outside end a task.
@@ -151,6 +151,7 @@ class Dispatcher:
         self._woken = 0
         """How many tasks were woken to lead, and have not run yet."""
         self._slice_ends = math.inf
+        """When the tasks that were woken together must stop claiming the lead, on the clock of the watch."""
         self.base: contextvars.Context = clean_context()
         """The context that each handler gets a copy of."""
         self.base.run(serving_run.set, current_serving_run())
@@ -202,7 +203,8 @@ class Dispatcher:
         if self.calls.room <= 0:  # the server has filled up or ended meanwhile
             self.hand_over_lead(None)
             return
-        # A worker process starts only one call in each iteration of the loop.
+        # A worker process (`claims_calls`) starts only one call in each iteration of the loop. If that call takes the
+        # GIL or crashes the process, the node can still give the unstarted calls to other processes.
         is_paced = self._threads.is_paced = self._threads.claims_calls
         try:
             running, is_behind = self.run_slice(CALLBACK, 1 if is_paced else SLICE_CALLS)
@@ -363,11 +365,13 @@ class Dispatcher:
         return True
 
     def _start_task(self, first: IncomingCall | RunningCall | None = None) -> None:
+        """Start a new task, which runs the call ``first``, or tries to become the leader if there is no call."""
         self._n_tasks += 1
         self.base.run(self._nursery.start_soon, self._work, first)
 
     @enable_ki_protection
     async def _work(self, first: IncomingCall | RunningCall | None) -> None:
+        """Be one task of the pool, until it is no longer needed or the server ends."""
         task = self._tasks[current_task()] = _HandlerTask(self, first)
         del first  # otherwise its request and its connection stay in memory as long as the task
         try:

@@ -17,7 +17,7 @@ _TIME_TO_ANSWER = 0.05
 
 @attrs.define(eq=False)
 class Drain:
-    """The drain of one server, or of the node of a worker process."""
+    """The drain of one server. In a worker process, this describes the drain of the node that owns the process."""
 
     own_name: str = ""
     """The name of the node, by which its own calls are recognized."""
@@ -30,7 +30,7 @@ class Drain:
         return self.ends_at != math.inf
 
     def is_too_late(self, caller: str | None, seconds: float) -> bool:
-        """Return whether a call that takes so many seconds must not start now.
+        """Return whether a call that is expected to take ``seconds`` must not start now. ``caller`` is a node's name.
 
         The node's own calls are never too late, because its running handlers depend on them.
         """

@@ -2,13 +2,14 @@
 
 The rules of this file:
 
-* A ``StatusError`` that a handler raises is passed on unchanged, and a declared error with its fields. Everything else
-  becomes ``Internal``.
+* A ``StatusError``, such as ``NotFound``, reaches the caller with its status and message. An ``ApplicationError`` that
+  the method has *declared* also keeps its fields. Everything else becomes ``Internal``.
+* If a call that the handler made has found no node (``NoWorkers``), the status is ``Unavailable``.
 * An error has *hops*: the path of nodes through which it has come. If a call that the handler made has failed, its hops
-  are kept, even if the handler raised another exception because of it. If that call found no node, the status is
-  ``Unavailable``.
-* A group with a single error is replaced by that error, because it comes from a nursery. A group of errors with one
-  status is replaced by the first, so that the status does not depend on how many tasks failed at the same time.
+  are kept, even if the handler raised another exception because of that failure.
+* An exception group with a single error is replaced by that error, because the group only comes from a nursery. If all
+  errors of a group have the same status, the first error replaces the group. So the status does not depend on how many
+  tasks failed at the same time.
 """
 
 from __future__ import annotations
@@ -40,12 +41,18 @@ _WRONG_TYPE = re.compile(
     r": (returned the wrong type: result(?:\.\w+|\[[^]]*\])*)(: expected [^;:]+?, got [A-Za-z_][\w.]*)?"
     r"|: (returned an unsupported value: result.{,500})"
 )
-"""Matches the parts of the codec's message about a result that are safe to show to the caller: the path and the types,
-or why a data frame is rejected. Other messages may quote the value."""
+"""Matches the parts of the codec's message about a bad result that are safe to show to the caller.
+
+These are the path and the types, as in ``: returned the wrong type: result.age: expected int, got str``, or the reason
+why a data frame is rejected. Other messages may quote the value.
+"""
 
 
 def note_failure() -> None:
-    """Keep the context in which the served call first fails, because its error is logged after middleware has ended."""
+    """Keep the context variables with which the served call first fails.
+
+    The error is only logged after the middleware has ended, and may have reset these variables.
+    """
     call = served_call.get()
     if isinstance(call, IncomingCall) and call.failed_in is None:
         call.failed_in = copy_context()
@@ -64,6 +71,7 @@ def leading_error(error: BaseException) -> BaseException:
 
 
 def _leaves(error: BaseException) -> Iterator[BaseException]:
+    """Yield the errors inside nested groups, or the error itself if it is not a group."""
     if isinstance(error, BaseExceptionGroup):
         for inner in error.exceptions:
             yield from _leaves(inner)
@@ -81,8 +89,8 @@ def answer_to(error: BaseException, codec: MethodCodec, *, may_block: bool) -> S
     """Return the error to send for an exception of a handler; None if the handler did not declare it.
 
     Raises:
-        Bulky: it is declared, its fields are bulky, and ``may_block`` is False.
-        TypeError: it is declared, but a field does not have the annotated type or cannot be sent.
+        Bulky: the error is declared, its fields would take long to encode, and ``may_block`` is False.
+        TypeError: the error is declared, but a field does not have the annotated type or cannot be sent.
     """
     error = leading_error(error)
     if isinstance(error, getattr(sys.modules.get("asyncio"), "CancelledError", ())):
@@ -104,6 +112,7 @@ def answer_to(error: BaseException, codec: MethodCodec, *, may_block: bool) -> S
 
 
 def _status_of(error: StatusError, message: object) -> StatusError:
+    """Return a new error to send, with the status and the call id of ``error``, and the hops of its causes."""
     return error_for_status(error.status, str(message), call_id=error.call_id, hops=_hops_behind(error))
 
 
@@ -124,16 +133,16 @@ def _wrong_type(error: BaseException, method: str) -> str:
 
 def _hops_behind(error: BaseException) -> tuple[Hop, ...]:
     """Return the hops of the first failed call among the causes of an error, in a depth-first search."""
-    left: list[BaseException | None] = [error]
+    to_visit: list[BaseException | None] = [error]
     seen = set[int]()  # an error that was raised out of its group has that group as its context
-    while left:
-        cause = left.pop()
+    while to_visit:
+        cause = to_visit.pop()
         if cause is None or id(cause) in seen:
             continue
         seen.add(id(cause))
         if isinstance(cause, StatusError) and cause.hops:
             return cause.hops
-        left.append(cause.__cause__ if cause.__suppress_context__ else cause.__context__)
+        to_visit.append(cause.__cause__ if cause.__suppress_context__ else cause.__context__)
         if isinstance(cause, BaseExceptionGroup):
-            left.extend(reversed(cause.exceptions))
+            to_visit.extend(reversed(cause.exceptions))
     return ()

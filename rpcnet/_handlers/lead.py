@@ -1,7 +1,8 @@
 """The right to take calls from the queue. Its holder, the *leader*, is one Trio task or one group of asyncio tasks.
 
-``dispatch.py`` explains the pattern. The *pump* (``pump.py``) reads the port and sends the answers. The leader may take
-over its *reading role*, and read the port itself.
+A server has one queue of incoming calls, and at most one leader, which starts their handlers; ``dispatch.py`` explains
+the pattern. The *pump* (``pump.py``) reads the port and sends the answers. The leader may take over the pump's *reading
+role*, and read the port itself. The *shedder* (``shedding.py``) refuses calls when the node is overloaded.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ class Lead:
 
     def take(self) -> bool:
         """Become the leader if there is none, and a waiting call can start. Return whether that has happened."""
-        if self.is_taken or not self.waiting or self._calls.room <= 0:
+        if self.is_taken or not self.waiting or self._calls.room <= 0:  # `room`: how many more handlers may run
             return False
         self.is_taken = True
         return True
@@ -51,7 +52,10 @@ class Lead:
             self.pump.release_reading()
 
     def review(self) -> None:
-        """Refuse the waiting calls that would be late, if a review of the queue is due, and send those answers."""
+        """Let the shedder refuse the waiting calls that would miss their deadline, and send those answers.
+
+        This does nothing until the shedder's next review of the queue is due.
+        """
         now = self._calls.now()
         shedder = self._calls.shedder
         if now >= shedder.loop.review_at:

@@ -1,15 +1,19 @@
 """The record of a value of a ``@loaded`` method, and the choice of a busy value that has to make room for another.
 
-``loaded_values.py`` has the cache, which only closes a value when no *use*, a ``with`` block of a handler, has it.
+A ``@loaded`` method loads values such as models, and ``loaded_values.py`` keeps at most ``max_items`` of them. A *use*
+is a ``with`` block in which a handler uses a value. The cache only closes a value that has no use.
+
+For example, the only value is the model A, which took 5 s to load, and a call now needs the model B. A stays available
+for its first 5 s. Then A is paused, its last use ends, and it is closed to make room for B.
 
 The rules of this file:
 
 * A value whose uses overlap never becomes unused by itself. So it is *paused*: new uses wait behind the other keys,
   until the current uses have ended and the value has been closed.
-* Before a busy value is paused, it has its *turn*, which is as long as its load took. So at most half of the time is
-  spent on loading.
-* A pause is useless if a current use never ends, as in an endless stream. It is a deadlock if a current use waits for
-  a new use. So a value is not paused while one of its uses is *stuck*: it takes much longer than any earlier use.
+* Before a busy value may be paused, it has its *turn*: it stays available for as long as its load took. So at most half
+  of the time is spent on loading.
+* A use is *stuck* if it has taken twice as long as any earlier use. A value with such a use is not paused. The use may
+  never end, as in an endless stream, or it may be waiting for a new use, so that a pause would be a deadlock.
 * The load of one value may use another value, and keep it open. The first value is then a *holder* of the second, and
   is paused and closed together with it.
 """
@@ -35,7 +39,7 @@ class EntryCache(Protocol):
     name: str
 
     def evict(self, entry: Entry) -> bool:
-        """Close a value unless it is in use."""
+        """Close a value unless it is in use, and return whether it will be closed."""
 
     def resume(self, entry: Entry) -> None:
         """End the pause of a value."""
@@ -51,6 +55,7 @@ class Use:
     loading: Entry | None
     """The value whose loading method has begun this use, if any."""
     begun: float
+    """When the use began, or when its value became available if the use had to wait."""
 
     @property
     def holder(self) -> Entry | None:

@@ -68,6 +68,7 @@ from .value_collector import SLOW_LOAD, ValueCollector, may_have_cycle
 
 log = logging.getLogger("rpcnet.rpc")
 _REVIEW_INTERVAL = 0.1
+"""Seconds between two reviews of the places, while keys are waiting for one."""
 _own_entry: ContextVar[Entry | None] = ContextVar("rpcnet loaded value", default=None)
 """The value that the current task or thread opens and closes."""
 
@@ -95,6 +96,7 @@ class ValueCache:
         self.paused: list[Entry] = []
         """The values that are paused to make room here. That includes their holders, also in other caches."""
         self._reloads = Reloads(name, loader.max_items)
+        """Notices *thrashing*: keys that evict each other, and so are loaded again and again."""
         self._reviewing: trio.CancelScope | None = None
         """Cancels the task of :meth:`_keep_reviewing`; None while that task does not run."""
         self._n_ending = 0
@@ -117,7 +119,7 @@ class ValueCache:
         return LoadedStatistics(*counts, self._load_seconds, len(self._placed), waiting)
 
     def room_seconds(self) -> float | None:
-        """Return for how many seconds the idlest value has been unused.
+        """Return for how many seconds the value that has been unused the longest has been unused.
 
         That is infinity if a place is free, and None if all values are in use.
         """
@@ -171,9 +173,9 @@ class ValueCache:
             return use
 
     def _is_awaited(self, call: object) -> bool:
-        """Return whether a pause is waiting for the current call or load, because that already uses the paused value.
+        """Return whether the current call or load already uses a paused value, so that the pause is waiting for it.
 
-        Such code may go on using paused values. If it had to wait for a pause in turn, there could be a deadlock.
+        Such code may begin new uses of paused values. If it had to wait for a pause in turn, there could be a deadlock.
         """
         own_entry = _own_entry.get()
         uses = (use for cache in self._owner.caches for entry in cache.paused for use in list(entry.uses))
@@ -201,13 +203,14 @@ class ValueCache:
                 self._owner.token.run_sync_soon(self._on_unused, entry)
 
     def _on_unused(self, entry: Entry) -> None:
+        """In the thread of Trio, react to a value that has lost its last use: it may now have to make room."""
         entry.changed.set()  # its task starts the idle timeout
         self._review()
         if entry.paused_for:
             self.evict(entry)
 
     async def _wait_for_thread(self, use: Use, deadline: float) -> None:
-        """Wait on behalf of a plain handler, whose place among the node's threads may go to another call meanwhile."""
+        """Wait in Trio on behalf of a handler in a thread. Another call may run in place of that handler meanwhile."""
         check_thread(self._owner.thread)
         async with self._owner.threads.while_blocked(use.call, interleave=self._loader.interleave):
             await self._wait(use, deadline)
@@ -236,7 +239,7 @@ class ValueCache:
     # --- places
 
     def _review(self, *, is_due: bool = False) -> None:
-        """Give the free places to waiting keys, and make room for the other keys.
+        """*Review* the places: give the free ones to waiting keys, and make room for the other keys.
 
         With ``is_due``, the values to pause are chosen again even if as many places are lacking as before.
         """
@@ -262,6 +265,7 @@ class ValueCache:
             if is_due or max(lacking, 0) != self._lacking:
                 self._lacking = max(lacking, 0)
                 self._pause(choose_to_pause(list(self._placed.values()), self._lacking, self._owner.now()))
+        # Keep reviewing for as long as places are lacking.
         if lacking > 0 and self._reviewing is None:
             self._reviewing = trio.CancelScope()
             self._owner.start_task(partial(self._keep_reviewing, self._reviewing), self.name)
@@ -369,6 +373,7 @@ class ValueCache:
                 raise
             self._note_error(entry, error)
         finally:
+            # Count a failed load, and then free the place in any case.
             if entry.error is not None:
                 self._failures += 1
                 seconds = trio.current_time() - begun
@@ -411,6 +416,7 @@ class ValueCache:
                 self._note_error(entry, error)
 
         def in_thread(portal: Portal) -> None:
+            # `portal` lets this thread run functions in Trio.
             try:
                 if loader.is_generator:
                     run_generator(portal)
@@ -486,6 +492,7 @@ def _value_of(entry: Entry) -> Any:
 
 
 def _bridge() -> Any:
+    """Return the bridge through which asyncio and Trio run functions for each other."""
     from rpcnet._asyncio.guest import bridge_here  # noqa: PLC0415 - Trio programs do not import asyncio
 
     return bridge_here()
@@ -496,7 +503,7 @@ class LoadedValues:
 
     Args:
         queue_timeout: seconds for which a call may wait for a place; None for no limit.
-        threads: those of the plain handlers.
+        threads: limits the threads of the plain ``def`` handlers.
     """
 
     # `running` sets these attributes. The first two identify the run of Trio and its thread.
@@ -522,6 +529,7 @@ class LoadedValues:
         """The caches of each service object, by the ``id()`` of that object."""
         self.caches: list[ValueCache] = []
         self._changes = trio.lowlevel.ParkingLot()
+        """Where :meth:`closing_unused` waits for a value to be opened or closed."""
 
     def __bool__(self) -> bool:
         """Return whether there are any caches."""
@@ -545,8 +553,8 @@ class LoadedValues:
     def start_task(self, function: Callable[[], Awaitable[None]], name: str) -> None:
         """Start the task of a value. It sees the variables that the application has set, and none of any call."""
         context = self._context.copy()
-        if (of_app := context.get(app_context)) is not None:
-            context.run(of_app.apply)
+        if (app_variables := context.get(app_context)) is not None:
+            context.run(app_variables.apply)
         context.run(lambda: self._nursery.start_soon(function, name=name))
 
     def note_change(self) -> None:

@@ -2,10 +2,11 @@
 
 The rules of this file:
 
-* The code that runs handlers measures each of their *steps*, which is the code between two suspensions.
-* A thread that holds the GIL stops the loop too. That only shows as a late timer, so the log names the methods that
-  had a thread meanwhile, unless a step of a handler explains the delay.
-* At most one line per method and minute is logged; the callback is called each time.
+* The code that runs handlers measures each of their *steps*, which is the code between two suspensions. A step that
+  takes longer than the limit is reported.
+* A thread that holds the GIL stops the loop too. No step shows that, but the node's timers fire late. So if no step
+  explains a late timer, the log names the methods that have been running in threads meanwhile.
+* At most one line per method and minute is logged. ``on_blocked`` is still called for every long step.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class LoopWatch:
     clock: Callable[[], float] = time.perf_counter
     """A clock that is fast to read."""
     on_blocked: Callable[[float, str], None] | None = None
-    """Called each time with the number of seconds and the method."""
+    """Called for each step that is too long, with its seconds and the name of its method."""
     in_threads: Callable[[float], Sequence[str]] = lambda _: ()
     """Returns the methods that have had a thread since a time."""
     turns: Turns = attrs.field(factory=Turns)
@@ -51,7 +52,7 @@ class LoopWatch:
     """How often each warning has been left out since then."""
 
     def on_step(self, name: str, begun: float) -> None:
-        """Report one step of a handler."""
+        """Check a step that has just ended. ``name`` is its method, and ``begun`` its start, on ``clock``."""
         now = self.clock()
         if now - begun > self.limit:
             self._report(name, now - begun, now)

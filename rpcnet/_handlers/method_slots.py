@@ -4,8 +4,9 @@ That is the least of four limits: the method's ``concurrency``, ``max_threads``,
 ``max_running_handlers``. The first two apply to each process, so they are multiplied by the number of worker processes.
 For example, ``concurrency=2`` in 4 processes gives 8 slots, or 5 if ``method_limits`` allows only 5 calls.
 
-``SlotKeeper`` and its *scheduler* use the results to offer free slots to callers. A *held* call waits at this node for
-a slot. In this file, ``room`` is the number of further calls that the limits applied so far would allow.
+``SlotKeeper`` and its *scheduler* use the results to offer free slots to callers. Calls normally wait for such an offer
+at their callers, whereas a *held* call waits at this node. In this file, ``room`` is the number of further calls that
+the limits applied so far would allow.
 """
 
 from __future__ import annotations
@@ -46,16 +47,17 @@ Usage = tuple[int, int, int, int, int | None]
 
 * ``processes``: how many processes take calls;
 * ``threads``: the calls that have a thread in those processes, or wait for one;
-* ``aside``: a correction to ``concurrency * processes``. Running calls that use none of the method's slots, such as
-  calls that are queued for a key, add to it. Slots that must stay empty are subtracted;
-* the same correction for the ``concurrency`` of the whole service;
+* ``aside``: a correction that is added to ``concurrency * processes``. It rises for each call that counts as running
+  but uses no slot, such as a call that is queued for the process of its key. It falls for each slot that must stay
+  empty;
+* the same correction, for the ``concurrency`` of the whole service;
 * ``vacant``: the processes without a call, if each call needs a process of its own; otherwise None.
 """
 
 
 @attrs.define(eq=False, kw_only=True)
 class MethodSlots:
-    """The slots of one method with ``concurrency``, or of all other methods with the same limits."""
+    """The slots of one method with ``concurrency``, or the slots that methods with the same other limits share."""
 
     config: RpcConfig
     concurrency: int | None
@@ -79,15 +81,15 @@ class MethodSlots:
         if self.concurrency is not None or self.limits:
             kind = SlotKind.LIMIT if self.concurrency is None else SlotKind.CONCURRENCY
             return SlotRule(kind, slots, timeout)
-        # Only the node's general limits apply. If the node's queue is short, the application wants calls to be refused,
-        # and a queue at the caller would undo that.
+        # Only the node's general limits apply. Announce no slots if the node's queue is short in time or in length: the
+        # application then wants calls to be refused, and a queue at the caller would undo that.
         is_short = timeout < PATIENT_AFTER or config.max_waiting_calls < config.max_calls_per_connection
         if is_short or slots >= config.max_calls_per_connection:  # in the second case, the connection is the limit
             return None
         return SlotRule(SlotKind.SHARED, slots, timeout)
 
     def _size(self, processes: int) -> int:
-        """Return the number of slots, whether free or not, with so many processes."""
+        """Return the number of slots, whether free or not, for this number of processes."""
         sizes = [self.config.max_running_handlers, *[limit.most for limit in self.limits]]
         if self.uses_threads:
             sizes.append(self.config.max_threads * processes)
@@ -114,7 +116,8 @@ class MethodSlots:
     def own_capacity(self, room: int, usage: Usage | None = None) -> Capacity:
         """Return the capacity of this method alone, given what ``max_running_handlers`` and its service allow.
 
-        ``own_capacity(0).slots`` is simply the number of slots. ``usage`` saves asking for it again.
+        A ``Capacity`` counts all slots, the free slots, and the calls that ``concurrency`` alone would still allow.
+        So ``own_capacity(0).slots`` is simply the number of slots. ``usage`` saves asking for it again.
         """
         usage = usage or self.usage()
         processes, _, aside, _, _ = usage
@@ -129,13 +132,13 @@ class MethodSlots:
         usage = self.usage()
         allowed = service.allowed(usage)
         free = min(room, allowed)
-        known = dict[int, Capacity]()
+        by_number = dict[int, Capacity]()
 
         def of_method(number: int) -> Capacity:  # cached by hand, because functools.cache is slow to set up
-            if number not in known:
+            if number not in by_number:
                 slots = service.methods[number]
-                known[number] = slots.own_capacity(free, usage if slots is self else None)
-            return known[number]
+                by_number[number] = slots.own_capacity(free, usage if slots is self else None)
+            return by_number[number]
 
         processes = usage[0]
         return Capacity(service.concurrency * processes, free, allowed, of_method)

@@ -1,13 +1,14 @@
 """Lets unary calls wait for a thread or a worker process without a task. Such calls are *offloaded*.
 
-A task would cost as much as the rest of a short call.
+A Trio task would cost as much as the rest of a short call. So the code that takes a call from the queue only starts its
+work, which is a ``Pending``, and goes on. When that work ends, a callback answers the caller.
 
-The rules of this file:
+A call still gets a task if anything else happens to it:
 
-* The code that takes a call from the queue starts its work and goes on. The callback that learns of the end of that
-  work answers the caller.
-* A call gets a task for anything else: a cancellation, a deadline that is near, a request of its thread to Trio, an
-  error of its worker process, and the end of the node.
+* it is cancelled, or its deadline is near;
+* its thread calls into Trio;
+* there is an error in its worker process;
+* the node stops.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from .handlers import Pending
 from .running import RunningCall
 
 _NEAR = 0.02
-"""Calls whose deadlines are within so many seconds get their tasks together, so that the calls are scanned rarely."""
+"""Seconds. Calls whose deadlines are this close get their tasks together, so that all calls are scanned less often."""
 
 
 class OffloadedCalls:
@@ -54,7 +55,7 @@ class OffloadedCalls:
         """When the timer fires: at the earliest deadline among the calls, or before it."""
 
     def add(self, running: RunningCall, pending: Pending) -> HandlerScope:
-        """Watch the work of a call, and return what cancels it."""
+        """Watch the work of a call, and return an object that cancels the call, like a cancel scope."""
         offloaded = _Offloaded(self, running, pending)
         self.calls[offloaded] = None
         pending.watch(offloaded.on_change)
@@ -64,7 +65,7 @@ class OffloadedCalls:
         return offloaded
 
     def give_tasks(self, until: float = math.inf) -> None:
-        """Give a task to every call whose deadline is not after a time."""
+        """Give a task to every call whose deadline is at or before ``until``; by default, to all calls."""
         for offloaded in [waiter for waiter in self.calls if waiter.running.call.deadline <= until]:
             offloaded.give_task()
 

@@ -5,12 +5,12 @@ Some methods should run on only one node of a cluster. The node that is to run s
 
 The rules of this file:
 
-* A run is an ordinary incoming call, without a connection. The method has a number, but the node does not announce it,
-  and its guard only admits calls from this file.
-* Runs are due when the Unix time is a multiple of their interval. So the rhythm survives a restart or a change of the
-  node, however long the interval is. Times that pass during a run are skipped, with a warning.
+* A run goes through the same code as an incoming call, but has no connection. Its method has a number like any other.
+  But the node does not tell other nodes that number, and only admits calls of it that come from this file.
+* Runs are due when the Unix time is a multiple of their interval, such as at each full minute for ``every=60``. So the
+  rhythm survives a restart, or a move of the turn to another node. Runs that become due during a run are skipped.
 * A run lasts until its handler has ended, even if it was cancelled, or middleware has answered in its place.
-* A draining node starts no run, and gives a run that has begun ``drain_timeout`` seconds to end.
+* A node that is about to stop, or *drains*, starts no run. A run that has begun gets ``drain_timeout`` seconds to end.
 """
 
 from __future__ import annotations
@@ -34,8 +34,9 @@ from .handlers import Handler
 
 log = logging.getLogger("rpcnet.rpc")
 _CHECK_INTERVAL = 0.25
-"""Seconds between two checks of the turn during a run; not everything that it depends on has an event."""
+"""Seconds between two checks, during a run, that the node still has the turn. No event announces every such change."""
 _WARNING_INTERVAL = 600.0
+"""Seconds for which a warning is not repeated for the same method."""
 _CANCELLED = "the run of %s is cancelled, because %s"
 _DRAINED = "it did not end within drain_timeout"
 
@@ -104,6 +105,7 @@ class PeriodicCalls:
         self._has_turn = has_turn
         self._announce_runs = announce_runs
         self._warned_at: dict[tuple[str, str], float] = {}
+        """When each warning was last logged, by its message and the name of the method."""
         self.running: set[str] = set()
         """The full names of the methods with a run in progress."""
 
@@ -138,6 +140,7 @@ class PeriodicCalls:
                     nursery.cancel_scope.cancel()
 
     async def _warn_of_skipped_runs(self, method: MethodDefinition, every: float) -> None:
+        """Warn when a run outlasts its interval of ``every`` seconds. This is cancelled when the run ends."""
         begun = trio.current_time()
         await trio.sleep(every)
         while not self._draining.is_set():

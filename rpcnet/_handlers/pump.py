@@ -1,8 +1,12 @@
 """What the code that runs handlers needs from the transport: the UDP port of a node, or a worker process's socket.
 
-While a pump is *busy*, answers are only buffered, so that several can be sent together. A pump normally reads by
-itself. The task that takes calls from the queue may take over that *reading role*, which saves a task switch for each
-call.
+A *pump* reads calls from that transport into a queue, and sends their answers.
+
+While a pump is *busy*, answers are only buffered, so that several can be sent together. The typical use is ``cork()``,
+then several handlers that write their answers, and then ``finish()``.
+
+A pump normally reads by itself. The task that takes calls from the queue may take over that *reading role*, which saves
+a task switch for each call.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Notices *thrashing*: keys of a ``@loaded`` method that evict each other, and so are loaded again and again."""
+"""Notices *thrashing*: keys of a ``@loaded`` method that evict each other, and so are loaded again and again.
+
+Such a method caches ``max_items`` values, such as models, by key. With ``max_items=1`` and calls that alternate between
+two keys, every call has to load its model again.
+"""
 
 from __future__ import annotations
 
@@ -10,15 +14,16 @@ from rpcnet._util.bounded_dict import BoundedDict
 
 log = logging.getLogger("rpcnet.rpc")
 _MAX_KEYS = 1024
+"""The most keys whose loads are remembered."""
 _SOON = 60.0
 _SOON_IN_LOADS = 10
-"""Two loads of a key are *in a row* if the second comes within ``_SOON`` seconds, plus this many times its own
-duration."""
+"""Two loads of a key are *in a row* if at most ``_SOON + _SOON_IN_LOADS * load_seconds`` seconds lie between them."""
 _THRASHING_LOADS = 3
-"""A key is thrashing from this many loads in a row."""
+"""A key is thrashing once it has had this many loads in a row."""
 _WARNING_LOADS = 10
-"""A warning is logged from this many loads in a row."""
+"""A warning is logged once a key has had this many loads in a row."""
 _WARNING_INTERVAL = 600.0
+"""Seconds for which the warning is not repeated."""
 
 
 class Reloads:
@@ -48,5 +53,5 @@ class Reloads:
         return now - last if count >= _THRASHING_LOADS else None
 
     def forget(self, key: Hashable) -> None:
-        """Take note that a value is closed for another reason than a lack of room."""
+        """Forget the loads of a key whose value is closed although there is room, because that is not thrashing."""
         self._loads.pop(hash(key), None)

@@ -1,13 +1,16 @@
 """Enters the service objects that are context managers before the first call, and leaves them after the last one.
 
+For example, a service opens a database pool in ``__aenter__``. The node enters it while it starts, serves calls, and
+runs ``__aexit__`` when it stops. This file says *enter* and *leave* for these two steps.
+
 The rules of this file:
 
 * All services are entered and left in one task, so that they may keep nurseries and cancel scopes open in between. They
   are entered in their order, and left in reverse.
-* They are left after the node has drained, announced that it leaves the cluster, and cancelled the remaining handlers.
-  Then they have a limited time, in which nothing else cancels them.
-* A cancelled start cancels only the service that is being entered. The services before it keep their tasks and their
-  asyncio loop, and are left as usual.
+* They are left only after the node has waited for its running calls, announced that it leaves the cluster, and
+  cancelled the remaining handlers. Leaving has a time limit, and nothing else cancels it.
+* If the start of the node is cancelled, only the service that is being entered is cancelled. The services before it
+  keep their tasks and their asyncio loop, and are left as usual.
 * An error while entering is raised as the error of the start, without a group. A later error, from a nursery of a
   service or while leaving, crashes the node, because the state of its services is unknown.
 """
@@ -41,8 +44,8 @@ class ServiceLifetimes:
 
     Args:
         services: the service objects; those that are not context managers are ignored.
-        table: has the asyncio loop and the loaded values that they need.
-        around: entered before them and left after them.
+        table: has the asyncio loop, and the cached values of ``@loaded`` methods, which the services may need.
+        around: further context managers, which are entered before the services and left after them.
     """
 
     def __init__(
@@ -96,6 +99,7 @@ class ServiceLifetimes:
         outcome: BaseException | None = None
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._hold_open, on_crash, exit_timeout)
+            # Wait until that task has entered the services, and then run the block.
             try:
                 async with trio.open_nursery() as beside:
                     beside.start_soon(meanwhile)
@@ -113,7 +117,9 @@ class ServiceLifetimes:
             with trio.CancelScope(shield=True):
                 await self._settled.wait()
                 await self._wait_exited(exit_timeout())
-            nursery.cancel_scope.shield = True
+            nursery.cancel_scope.shield = (
+                True  # so that leaving the nursery raises no `Cancelled` in place of the outcome
+            )
         if (outcome := self._start_failure or outcome) is not None:
             raise outcome
 
@@ -128,7 +134,7 @@ class ServiceLifetimes:
     async def _hold_open(self, on_crash: Callable[[Exception], None], exit_timeout: Callable[[], float]) -> None:
         """Be the task that enters all managers, keeps them open until ``_leaving`` is set, and leaves them."""
         self._task = current_task()
-        note_app_context()
+        note_app_context()  # records the context variables that the application has set, for its handlers
         serving_run.set(current_serving_run())  # for the blocking client of the node
         scope = trio.CancelScope(shield=True)  # only its own deadline, which is set for leaving, cancels it
         try:
@@ -141,7 +147,7 @@ class ServiceLifetimes:
                             self._settled.set()
                             await self._leaving.wait()
                     except Exception as error:
-                        add_hint(error, "in __aenter__")
+                        add_hint(error, "in __aenter__")  # if the service seems to lack `asyncio=True`
                         self._start_failure = error
                         raise
                     finally:  # this runs just before the stack leaves the managers
@@ -165,8 +171,8 @@ class ServiceLifetimes:
         for manager in self._managers:
             if self._leaving.is_set():
                 return False
-            # `_entering` lets a cancelled start stop this manager alone. `exiting` is only used below, to shield the
-            # manager from that cancellation if it has been entered nevertheless.
+            # Each manager gets two nested scopes. A cancelled start cancels the outer scope, `_entering`, and so only
+            # this manager. If the manager is entered nevertheless, the inner scope shields its exit from that.
             self._entering = stack.enter_context(trio.CancelScope())
             exiting = stack.enter_context(trio.CancelScope())
             await stack.enter_async_context(manager)
@@ -190,6 +196,7 @@ class ServiceLifetimes:
             raise
 
     def _report(self, failure: Exception) -> None:
+        """Log the first failure of a service after the start, and crash the node."""
         on_crash = self._on_crash
         self._on_crash = None
         if on_crash is not None:

@@ -51,15 +51,17 @@ def needs_asyncio_loop(application: object, middleware: Sequence[object]) -> boo
 
 
 def _is_for_asyncio(middleware: object) -> bool:
+    """Return whether a middleware, or any in nested lists of middleware, needs asyncio."""
     if isinstance(middleware, (list, tuple)):
         return any(map(_is_for_asyncio, middleware))
     return hasattr(middleware, NEEDS_ASYNCIO)
 
 
 def _needs_asyncio(application: object) -> bool:
+    """Return whether an application has an asyncio service; see :func:`run_serving`."""
     definition = getattr(application, "__rpcnet_service__", None)
     if definition is not None:
         return bool(definition.asyncio)
     if isinstance(application, Sequence) and not isinstance(application, str):
         return any(map(_needs_asyncio, application))
-    return bool(asyncio_services)
+    return bool(asyncio_services)  # its services are unknown so far, so go by all that have been declared

@@ -4,12 +4,16 @@ Calls wait in the port's queue for one of two resources. They wait for the *even
 earlier calls. They wait for a *slot* while ``max_running_handlers`` handlers are suspended, which means that they have
 started and are waiting for something. The node is then *full*.
 
+For example, each call takes 0.1 s of the event loop, and 30 calls are queued. A new call with 1 s until its deadline
+would wait 3 s, so it is refused. A *review* is such a check of all waiting calls.
+
 The rules of this file:
 
 * ``max_waiting_calls`` and ``queue_timeout`` only apply while the maximum number of handlers is suspended. A burst that
   the node can start immediately is not an overload, whatever its length.
-* Calls that would miss their deadline are refused, whether they wait for a slot, for the event loop (``QueuePolicy``),
-  or would wait inside their handler (``ConcurrencyLimit``). ``threads/limiter.py`` does the same for threads.
+* Calls that would miss their deadline are refused. A ``QueuePolicy`` predicts the wait for a slot or for the event
+  loop. A ``ConcurrencyLimit`` predicts how much the running calls of a method would slow a new call down inside its
+  handler. ``threads/limiter.py`` does the same for threads.
 * Nothing is measured until a call with a deadline arrives.
 * Built-in services do not wait: health checks and clients that look for other nodes need an answer from a full node.
 * A rejected call never ran, and its caller is notified immediately, so that it can use another node in time.
@@ -35,7 +39,9 @@ from rpcnet.config import RpcConfig
 from rpcnet.errors import ResourceExhausted, StatusError, Unavailable
 
 DEFAULT_QUEUE_TIMEOUT = 30.0
+"""Seconds that a call waits for a thread or a process that may never come, unless ``queue_timeout`` is set."""
 DRAINING = "the node is draining"
+"""The message with which a node that is about to stop refuses a call."""
 
 
 def overloaded(call: IncomingCall, message: str) -> StatusError:
@@ -189,6 +195,7 @@ class Shedder:
                 waiting.append(call)
 
     def _shed_call(self, call: IncomingCall, why: str) -> None:
+        """Refuse a call because of overload, or only drop it if its caller has cancelled it."""
         if call.is_cancelled:
             self._drop(call)
             return

@@ -43,7 +43,9 @@ class SignalExit:
         """
         for number in signal.valid_signals():
             if has_own_handler(number):
-                continue  # A fork would take the wrapper for a handler of the application, and ignore SIGTERM.
+                # rpcnet's own handler stays as it is. A forked process would take a wrapper for a handler of the
+                # application, and would ignore SIGTERM.
+                continue
             handler = signal.getsignal(number)
             package = str(getattr(handler, "__module__", "")).partition(".")[0]
             if callable(handler) and package not in _OWN_PACKAGES:

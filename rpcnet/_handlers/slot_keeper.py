@@ -5,6 +5,12 @@ still go to whichever node becomes free first. A caller sends a *demand* to say 
 answers with an *offer* when it has a slot. The state machine ``SlotScheduler`` (``_core/scheduling/slots.py``) makes
 the decisions. This file connects it to calls, connections and a timer, on behalf of ``ActiveCalls``.
 
+For example, a method has ``concurrency=1``, and its slot is in use::
+
+    a caller sends a demand for one call      `on_demand` records it; the slots are now *contended*
+    the running call ends                     `advance` sends an offer to that caller
+    the caller sends its call                 `admit` lets the call start
+
 The ``binding`` of a call says how it is treated:
 
 * ``LOOSE``: it could go to another node. If there is no room, it is usually *returned* to its caller.
@@ -12,16 +18,19 @@ The ``binding`` of a call says how it is treated:
 * ``GRANTED``: it was held, and now has a slot.
 * ``QUEUED``: it waits in the port's queue, because ``max_running_handlers`` is reached.
 
-A *tentative* call was sent before its slot was free. It only starts after its caller has confirmed it. A call that
-takes a slot while callers are waiting *overtakes* them, and the scheduler makes up for that later. A *large* call has
-a QUIC stream of its own, and is too expensive to be returned and sent again without need.
+Three more terms:
+
+* A *tentative* call was sent before its slot was free. It only starts after its caller has confirmed it.
+* A call *overtakes* the waiting callers if it gets a slot ahead of them. The scheduler makes up for that later.
+* A *large* call has a QUIC stream of its own. It is too expensive to be returned and sent again without need.
 
 The rules of this file:
 
-* A call is held or returned before its hooks begin. So a returned call leaves no trace in hooks, logs and metrics.
+* A call is held or returned before any middleware sees it. So a returned call leaves no trace in logs and metrics.
 * Slots become free when calls end. A timer, which only runs while somebody waits, notices all other causes, such as a
   worker process that has started.
-* A held call obeys its deadline, ``queue_timeout`` and ``max_waiting_calls``. A draining node may refuse it.
+* A held call obeys its deadline, ``queue_timeout`` and ``max_waiting_calls``. A node that *drains*, which means that it
+  is about to stop, may refuse it.
 """
 
 from __future__ import annotations
@@ -104,11 +113,13 @@ class SlotKeeper:
         """The slots for which a held call or a caller is waiting."""
         self._timer = DeadlineTimer(lambda: self._due, self._on_timer)
         self._due = math.inf
+        """When the timer fires next."""
         self._interval = _FIRST_INTERVAL
         self._is_draining = False
         self._cancelled: dict[tuple[int, float | None], str] = {}
         """The cancelled handlers that still ran at the last check: their method names, by ``id()`` and start."""
         self._check_at = -math.inf
+        """When to look for such handlers again."""
 
     def _room(self) -> int:
         """Return how many more handlers may suspend, less the queued calls that are already waiting for that."""
@@ -131,10 +142,10 @@ class SlotKeeper:
         session = cast(ServerSession, call.session)
         if call.is_tentative:
             verdict = scheduler.on_tentative_call(call, session, call.number, self._now())
-        elif binding is Binding.LOOSE and len(call.body) <= self._config.lane_limit_bytes:
+        elif binding is Binding.LOOSE and len(call.body) <= self._config.lane_limit_bytes:  # the call is not large
             verdict = scheduler.on_loose_call(call, session, call.number, capacity, self._now())
         elif handler.is_forwarded and call.affinity is not None:
-            verdict = Verdict.START  # it waits in the process that owns its key
+            verdict = Verdict.START  # the call has a routing key, and waits in the worker process that owns that key
         elif binding is Binding.LOOSE and (
             offered := scheduler.on_large_call(call, session, call.number, capacity, self._now())
         ):
@@ -149,8 +160,8 @@ class SlotKeeper:
         if call.is_tentative or (
             binding is Binding.LOOSE and scheduler.awaits_offer(session, call.number, is_large=call.own_stream)
         ):
-            # The caller may need a new offer for its next upload. The timer makes that offer in a moment, because this
-            # call does not count as running yet.
+            # The caller may be waiting for a new offer before it uploads its next call. That offer cannot be made here,
+            # because this call does not count as running yet. So let the timer make it in a moment.
             self._watch(slots, 0.0)
         if binding is BOUND and verdict is Verdict.START and capacity.free <= 0:
             self._on_overtaken(call)
@@ -166,14 +177,14 @@ class SlotKeeper:
         A loose call is held or returned, so that it can go to another node. The other calls stay, as ``QUEUED``.
         """
         waiting = self._queue.waiting
-        new = list[IncomingCall]()
+        new = list[IncomingCall]()  # the calls at the end of the queue that have not been looked at
         while waiting and waiting[-1].binding not in (Binding.QUEUED, Binding.GRANTED):
             new.append(waiting.pop())
         for call in reversed(new):
             handler = self._table.get(call.number)
             if handler is not None and handler.slots is not None and call.binding is Binding.LOOSE:
-                # A call that is going to be dropped or refused must not take a slot. A tentative call would keep one
-                # while its caller is asked, before `allow` has refused it.
+                # A call that is going to be dropped or refused must not take a slot. In particular, a tentative call
+                # from a caller without permission would keep its slot while that caller is asked to confirm it.
                 will_end = call.is_cancelled or (
                     call.is_tentative and not _is_allowed(call.session, call.number, handler)
                 )
@@ -266,7 +277,7 @@ class SlotKeeper:
     # --- callers
 
     def on_demand(self, session: ServerSession, number: int, demand: Demand) -> None:
-        """Take note of the calls that wait at a caller.
+        """Take note of the calls that wait at a caller. ``number`` is the number of their method.
 
         Raises:
             ProtocolError: the method has no slots.
@@ -312,7 +323,8 @@ class SlotKeeper:
         for call in actions.give_back:
             self.give_back(call)
         for session, number, offer in actions.offers:
-            # The cost of a call lets the caller refuse its own late calls, so it is hidden if the node would not.
+            # An offer says how long a call takes (`cost`), so that the caller can refuse its own late calls. Hide that
+            # if this node is configured not to refuse late calls.
             session.send_offer(number, offer if self._config.refuse_late_calls else offer._replace(cost=0.0))
         if not slots.scheduler.held:
             n_free = slots.policy.servers - slots.running - len(actions.start)
@@ -387,7 +399,7 @@ class SlotKeeper:
 
 
 def _is_allowed(session: CallSession, number: int, handler: Handler) -> bool:
-    """Return whether the guard of a method would accept a call from this connection, by trying a dummy call."""
+    """Return whether a method's guard, which checks permissions, would accept a dummy call from this connection."""
     if handler.guard is not None:
         call = IncomingCall(session, 0, 0, number, b"")
         call.own_stream = True

@@ -1,13 +1,16 @@
 """Records the moment at which a handler starts, and enforces the limit that ``@rpc(timeout=)`` sets from then on.
 
+For example, with ``@rpc(timeout=2)``, a call waits 5 s for a thread and then starts. Two seconds later, the node
+answers it with ``DeadlineExceeded``, and cancels the handler.
+
 The rules of this file:
 
-* A handler starts inside its middleware, when it has its slot and its thread or batch. Its timeout then becomes the
-  deadline of the call, unless that is earlier, so nested calls inherit it.
-* The caller does not know this deadline, and a thread may never end. So the node answers at the deadline, and cancels
-  the handler, which keeps its slot until it has ended.
-* A worker process reports the start to its node, before the handler can block the process. The node then answers and
-  cancels at the deadline, as for its own handlers. If the handler goes on, ``kill_after`` ends its process.
+* The timeout begins when the handler itself starts: after its middleware, and after any wait for a thread or a batch.
+  It then becomes the deadline of the call, unless the caller's deadline is earlier. So nested calls inherit it.
+* The caller does not know this deadline, and a thread may never end. So the node answers at the deadline, without
+  waiting for the cancelled handler. The handler still counts as running until it has ended.
+* If the handler runs in a worker process, that process reports the start to its node, before the handler can block it.
+  The node then answers and cancels at the deadline. If the handler goes on, ``kill_after`` ends its process.
 """
 
 from __future__ import annotations
@@ -46,6 +49,7 @@ class HandlerTimeouts:
         self._now = trio.lowlevel.current_clock().current_time
         self._timer = DeadlineTimer(lambda: self._due, self._expire)
         self._due = math.inf
+        """When the timer fires next."""
 
     def start(self, call: IncomingCall, timeout: float | None) -> None:
         """Record that the handler of a call starts now."""
@@ -69,7 +73,10 @@ class HandlerTimeouts:
         return invoke if timeout is None else run
 
     def has_expired(self, call: IncomingCall, answer: object) -> bool:
-        """Return whether a call that is ending has been cut off by its timeout, given what it would be answered."""
+        """Return whether a call that is ending has been cut off by its timeout.
+
+        ``answer`` is the result or the error that the call would otherwise get.
+        """
         is_cut = call.is_cancelled or isinstance(answer, DeadlineExceeded)
         return is_cut and self._now() >= call.deadline - _RESOLUTION
 
@@ -91,5 +98,5 @@ class HandlerTimeouts:
 def timeout_error(running: RunningCall) -> DeadlineExceeded:
     """Return the answer to a call whose timeout has passed."""
     name = running.handler.definition.full_name
-    node = running.context.get(logged_as)
+    node = running.context.get(logged_as)  # the name of this node
     return DeadlineExceeded(f"{name} did not end within its limit, @rpc(timeout={running.call.timeout:g}) (on {node})")

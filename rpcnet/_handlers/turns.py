@@ -1,7 +1,8 @@
 """Lets handlers that compute after a wait take turns, so that the node reads its port between them.
 
 Trio runs all tasks that are ready before it looks at a socket again. So a hundred handlers that wake together and
-compute for 50 ms each would stop the node for five seconds: it would neither refuse a call nor answer a probe.
+compute for 50 ms each would stop the node for five seconds. It would refuse no call, and answer no *probe*, with which
+other nodes check that it is alive.
 
 A *step* of a handler is the code between two of its suspensions. When a step has been long, the next step of the same
 method first pauses for a few iterations of the scheduler, in which the port is read. Such handlers wait for each other
@@ -17,9 +18,9 @@ import trio
 LONG_STEP = 0.002
 """Seconds above which a step is long. Reading the port costs little beside that."""
 SLICE_SECONDS = 0.01
-"""Seconds after which the code that starts handlers pauses."""
+"""Seconds after which a dispatcher, which starts the handlers of waiting calls one after another, must pause."""
 SLICE_CALLS = 256
-"""Calls after which it pauses."""
+"""The number of calls after which a dispatcher must pause."""
 _PAUSE_TURNS = 4
 """The iterations of Trio's scheduler that it takes to read a probe and answer it."""
 

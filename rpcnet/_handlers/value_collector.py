@@ -19,12 +19,13 @@ from types import FunctionType, ModuleType
 import trio
 
 SLOW_LOAD = 0.1
-"""Seconds. The size of a value is unknown, above all on a GPU, so the duration of its load stands for it."""
+"""Seconds from which a load is slow. A slow load suggests a large value, whose real size is unknown, as on a GPU."""
 _MAX_REFERENCES = 5000
 """The search for a cycle gives up after this many references."""
 _PERMANENT = (type, ModuleType, enum.Enum, logging.Logger)
 """Objects that outlive any value, so that their cycles do not matter."""
 _MAX_BUDGET = 1.0
+"""The most seconds of CPU time that the budget can save up."""
 _SHARE_OF_TIME = 0.02
 """The budget grows by this share of the time that passes."""
 _RETURN_TIME = 0.01
@@ -55,6 +56,7 @@ def may_have_cycle(value: object) -> bool:
 
 
 def _parts_of(owner: object) -> list[object]:
+    """Return the objects to which an object refers."""
     if type(owner) is FunctionType:  # its globals belong to a module
         return [owner.__closure__, owner.__defaults__, owner.__kwdefaults__, vars(owner)]
     return gc.get_referents(owner)

@@ -4,9 +4,10 @@ Such code fails with errors like "no running event loop", which do not say what 
 
 The rules of this file:
 
-* At startup, the bytecode of each method is searched. That only finds direct uses: of a function of asyncio, or of a
-  lock or queue of the service. They are logged and not rejected, because the code may pass them to another loop.
-* Any other use fails when it first waits. Its error then gets a note.
+* At startup, the bytecode of each method is searched. That only finds direct uses: a call of a function of asyncio, or
+  an asyncio lock or queue in an attribute of the service. Such a use is only logged, because it may be correct: the
+  method may pass the work to another loop.
+* Any other use of asyncio fails when it first waits. The hint is then added to its error, as a note.
 """
 
 from __future__ import annotations

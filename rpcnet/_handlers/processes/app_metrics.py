@@ -1,4 +1,8 @@
-"""A metric, as a child of the gateway sends it to its parent. See ``__init__.py`` for why it is here."""
+"""A Prometheus metric of the application, as a child process of the HTTP gateway pickles it for its parent.
+
+A pickle names the module of its class, and after an upgrade the parent may be older than its children. So this class
+must keep its module, its name and its fields; see ``__init__.py``.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,7 @@ from typing import Any, NamedTuple
 
 
 class Family(NamedTuple):
-    """One metric."""
+    """One metric with all its samples, which Prometheus calls a metric family."""
 
     name: str
     documentation: str
@@ -28,5 +32,5 @@ class Family(NamedTuple):
 
     @property
     def buckets(self) -> set[str]:
-        """The upper bounds of a histogram that has samples."""
+        """The upper bounds of the buckets, from the ``le`` labels; empty unless this is a histogram with samples."""
         return {labels["le"] for _, labels, _ in self.samples if "le" in labels and self.type == "histogram"}

@@ -1,15 +1,23 @@
 """Runs plain ``def`` handlers in threads, with as few changes of thread as possible.
 
 ``trio.to_thread.run_sync`` wakes a thread and then the event loop for every call, which takes much longer than a short
-handler does. The rules of this file:
+handler does. Here, threads take *jobs*, which are calls of handlers, from a shared queue. For example, three fast calls
+arrive together::
+
+    the event loop queues three jobs (`start`), which wakes one thread
+    the event loop blocks for a moment (`wait_briefly`), while the jobs run
+    the last job ends and unblocks the loop, which answers all three calls
+
+The rules of this file:
 
 * While calls wait, one thread is always *looking* for work: it has been woken, or is between two calls. A thread that
   takes a call and leaves others behind therefore wakes the next thread. So a handler that blocks never delays another
   handler, and short handlers run one after another in the same thread.
 * The event loop is woken once for all results that are ready.
-* Suspending and resuming a task costs more than a fast handler does. So the event loop may simply block until the calls
-  that it has just started have ended. These are the *short* jobs. The loop blocks for less time than any thread may
-  keep the GIL. If a call has not ended by then, the next 1, 3, 7, ... calls of its method do not count as short.
+* Suspending and resuming a task costs more than a fast handler does. So the event loop may simply block until the jobs
+  that it has just started have ended. Jobs for which it blocks are called *short*. This delays the loop by less than a
+  thread that keeps the GIL could anyway.
+* If a short job has not ended in time, its method backs off: its next 1, 3, 7, ... calls do not count as short.
 * For a handler, the thread is like one of ``trio.to_thread``: ``trio.from_thread`` works, and cancellation waits.
 * The threads come from Trio's cache, which ends idle threads. ``ThreadLimiter`` limits how many calls get here.
 * A method may have a *home* thread, in which all its calls must run. Other threads never see those calls.
@@ -56,7 +64,10 @@ class _Backoff:
 
 
 class Job(ThreadWait):
-    """One call of a function in a thread. ``method`` is the number of the method that the function serves."""
+    """One call of a function in a thread. ``method`` is the number of the method that the function serves.
+
+    The base class makes ``trio.from_thread`` work in the function, and lets a task wait for the job.
+    """
 
     def __init__(self, method: int, function: Callable[..., object], arguments: Sequence[object]) -> None:
         super().__init__()
@@ -106,6 +117,7 @@ class HandlerThreads:
         """The short jobs that have not ended. The last one to end releases ``_done``, on which the loop blocks."""
         self._done: threading.Lock | None = None
         self._backoffs = defaultdict[int, _Backoff](_Backoff)
+        """By method number."""
 
     def start(self, job: Job, *, may_block: bool) -> int:
         """Let a thread run a job. ``may_block`` says whether the event loop may block for it.
@@ -204,9 +216,11 @@ class HandlerThreads:
             return job
 
     def _deliver(self) -> None:
+        """Deliver the ended jobs, in the event loop, which a thread has woken for that."""
         self._is_reported = False  # before looking, so that no result is missed
         self._finish_ended()
 
     def _finish_ended(self) -> None:
+        """Pass the outcome of each ended job to the task or the callback that waits for it."""
         for job in [self._ended.popleft() for _ in range(len(self._ended))]:
             job.finish(cast("Outcome[Any]", job.outcome))

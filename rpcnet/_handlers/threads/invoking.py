@@ -1,14 +1,17 @@
 """Builds the functions that run a plain ``def`` handler in a thread, for unary and for streaming methods.
 
+Ordinarily, a call waits for a free thread, runs its handler there, and gives the thread back; see :func:`in_thread`.
+A *unary* call, which has no streams, can do without a Trio task if a thread is free; see :func:`offloading`.
+
 The rules of this file:
 
-* A plain ``def`` runs in a thread, with at most ``max_threads`` at a time on one node. A thread cannot be killed. When
-  its call is cancelled, the caller gets its answer immediately, but the handler counts as running until its function
-  returns, and a draining node waits for it, within bounded time. ``trio.from_thread`` works in the function;
-  ``trio.from_thread.check_cancelled()`` lets a long one notice the cancellation.
+* At most ``max_threads`` handlers run at a time on one node.
+* A thread cannot be killed. When its call is cancelled, the caller gets its answer immediately, but the handler counts
+  as running until its function returns. A node that stops waits for it, for a limited time.
+* ``trio.from_thread`` works in the function. So a long function can notice a cancellation with ``check_cancelled()``.
 * A streaming handler runs in one thread until its last value. It gets requests as a plain iterator, and may be a
-  generator. The thread counts towards ``max_threads`` all that time, and the call is only accepted when it has one.
-* The service's ``@around_calls`` runs in the same thread, around the function and all its values.
+  generator. The thread counts towards ``max_threads`` all that time, and the stream only opens once it has the thread.
+* The service's ``@around_calls``, such as a transaction, runs in the same thread, around the function and its streams.
 * The outcome is *captured*, which means encoded or copied, in the handler's thread; see ``../capture.py``.
 """
 
@@ -60,7 +63,7 @@ def in_thread(
     around: Around | None,
     timeouts: HandlerTimeouts,
 ) -> Invoke[T]:
-    """Return a function that waits for a thread, and runs a method of any shape there; see ``handlers.in_task``."""
+    """Return a function that waits for a thread, and runs a unary or a streaming method there."""
     method: MethodDefinition = codec.definition
     index = method.requests_index  # the position of the stream of requests; None if the method has none
     called = _calling(capture, around)
@@ -78,10 +81,10 @@ def in_thread(
             threads.release(use)
 
     async def run_with_streams(call: IncomingCall, arguments: list[object]) -> Captured[T]:
-        stream = call.open_stream(window if index is not None else 0)
+        stream = call.open_stream(window if index is not None else 0)  # the bytes of requests that may be buffered
         requests = ReceivedValues(stream, codec.request_decoder())
         has_started = False
-        source = threads.source_for(call)
+        source = threads.source_for(call)  # where the thread comes from: Trio's cache, or the service's own thread
 
         def start(portal: Portal) -> object:
             # This runs in the thread, which reaches Trio through the portal to fetch the requests.
@@ -112,6 +115,7 @@ def in_thread(
 
 
 def _add_failure(failures: list[Captured[T]], capture: Capture[T], error: Exception) -> None:
+    """Capture an error of a streaming handler, in its thread, and append it to ``failures``."""
     failures.append(capture.error(error))
 
 

@@ -13,25 +13,25 @@ waiting for it. A further ``order`` still has to queue.
 Terms:
 
 * The *depth* of a call is the number of threads that wait for it in a chain of nested calls, on all nodes.
-* A handler is *calling* while it waits in a blocking client, and *blocked* while it waits for a value of ``@loaded``.
-* A blocked handler may *step aside*: it keeps its thread, but does not count against the limit until it *returns*.
+* A handler is *calling* while it waits for a nested call in a blocking client.
+* A handler is *blocked* while it waits for a value of ``@loaded``, such as a model that is being loaded. It may then
+  *step aside*: it keeps its thread, but does not count against the limit until it *returns*.
 * The threads are *stuck* if all are in use, some handlers are calling, and the other handlers are blocked or serve
   streams. If that lasts for ``deadlock_timeout``, or by default for 30 seconds, it is a *stall*.
 * A *review* of the queue refuses the calls that would get a thread too late for their deadline; see ``QueuePolicy``.
+* A node that is about to stop *drains*: it waits a limited time for its running calls.
 
 The rules of this file:
 
-* Calls get threads in the order of their arrival. A call is still refused if it would only slow down the running calls
-  of its method; see ``ConcurrencyLimit``.
+* Calls get threads in the order of their arrival. But a call is refused if the running calls of its method would slow
+  it down beyond its deadline; see ``ConcurrencyLimit``.
 * The queue has no task of its own. It is reviewed when a thread becomes free, and by the tasks of the waiting calls.
-* A slow load must leave threads for other calls. So once half of the threads are blocked or calling, further blocked
-  handlers step aside, and later return ahead of the queue. Below that half, a handler does not step aside, because it
-  may hold a lock. With ``@loaded(interleave=True)``, every blocked handler steps aside.
 * A calling handler may be waiting for any deeper call, also through other nodes. So that handler's thread does not
   count against the limit for a deeper call, and the deepest call in a cluster always gets a thread. The exception is
   ``max_threads=1``, with which handlers never overlap.
-* A nested call arrives with depth 0 if it passes through HTTP or a message queue. So after a stall, the waiting calls
-  are treated as deeper than the calling handlers; :meth:`ThreadLimiter._end_stall` has the exception.
+* A nested call loses its depth if it passes through HTTP or a message queue, and so can still cause a deadlock.
+  :meth:`ThreadLimiter._end_stall` resolves that after a stall.
+* A slow load must leave threads for other calls; :meth:`ThreadLimiter.while_blocked` decides who steps aside.
 * Without a ``queue_timeout``, a call waits for as long as a thread can be expected to become free;
   :meth:`ThreadLimiter._check_timeout` has the two cases in which it gives up.
 """
@@ -106,11 +106,12 @@ class ThreadUse:
 
 
 def _is_from_own_node(call: IncomingCall) -> bool:
+    """Return whether this node has called itself."""
     return bool(call.session.peer_id) and call.session.peer_id == getattr(own_node.get(), "id", None)
 
 
 class _InThread:
-    """A unary call that runs in a thread while no task waits for it. This implements ``Pending``."""
+    """A unary call that runs in a thread while no task waits for it. ``Pending`` describes these methods."""
 
     __slots__ = ("_job", "_limiter", "_use")
 
@@ -172,6 +173,7 @@ class ThreadLimiter:
         self._drain = drain
         self._stall_seconds = config.deadlock_timeout or _DEADLOCK_AFTER
         self._policy = QueuePolicy(config.max_threads)
+        """Learns how long each method keeps a thread, and so predicts the waits in the queue."""
         self._limits = defaultdict[int, ConcurrencyLimit](ConcurrencyLimit)
         """By method number; only for unary methods."""
         self._waiting: OrderedDict[ThreadUse, None] = OrderedDict()
@@ -214,6 +216,7 @@ class ThreadLimiter:
         """Return how many calls have a thread or wait for one, as a ``Usage`` of one process.
 
         ``MethodSlots`` computes from this number whether callers may send more calls, or have to keep them waiting.
+        The tuple is ``(1, calls, 0, 0, None)``: its other items only matter for a pool of worker processes.
         """
         used = len(self._running) + len(self._waiting) + len(self._returning)
         if self._calling:
@@ -355,7 +358,11 @@ class ThreadLimiter:
     async def while_blocked(self, call: object, *, interleave: bool) -> AsyncIterator[None]:
         """Count a call's thread as blocked during a ``with`` block, or let the call step aside.
 
-        A call that has stepped aside waits at the end of the block until there is room for it again.
+        A blocked handler may hold a lock, so it normally keeps its place. It only steps aside once half of
+        the threads are blocked or calling, or always with ``interleave``, which is the option of ``@loaded``.
+
+        A call that has stepped aside waits at the end of the block until there is room for it again. It then returns
+        ahead of the queue.
 
         Raises:
             ResourceExhausted: too many threads wait already.
@@ -405,6 +412,7 @@ class ThreadLimiter:
             report(-1)
 
     async def _count_simulated_wait(self, use: ThreadUse, change: int, thread: int) -> None:
+        """Like :meth:`_count_wait`, in a simulation. ``thread`` identifies the thread of its event loop."""
         check_thread(thread)
         self._count_wait(use, change)
 
@@ -431,7 +439,10 @@ class ThreadLimiter:
         return len(self._running) + len(self._aside) < self._config.max_threads + _MAX_ASIDE
 
     def _waiting_for(self, depth: int) -> int:
-        """Return how many handlers may be waiting for a call of this depth: the calling ones with a lower depth."""
+        """Return how many handlers may be waiting for a call of this depth: the calling ones with a lower depth.
+
+        If the depth of the call is unknown, any calling handler may be waiting for it.
+        """
         return sum(use.depth < depth or depth >= UNKNOWN_DEPTH for use in self._calling)
 
     def _stuck_since(self) -> float:
@@ -606,9 +617,11 @@ class ThreadLimiter:
                 return
             timeout_at = self._check_timeout(use, since, now, is_own=is_own)
 
-            # Nothing else may happen before its deadline, so the call also wakes for reviews: for the first review that
-            # is allowed, at the end of the grace period in which a new queue refuses nothing, and then whenever half of
-            # its remaining time has passed.
+            # Sleep until the decision. If nothing else happens, nobody would review the queue before this call's
+            # deadline, so the call also wakes for reviews:
+            # 1. as soon as a review is allowed, if none has seen this call;
+            # 2. at the end of the grace period, in which a new queue refuses nothing;
+            # 3. after that, whenever half of its remaining time has passed.
             review_at = now + max((use.deadline - now) / 2, _LEAST_WAIT)
             if use.deadline != math.inf and self._config.refuse_late_calls:
                 grace_ends = since + GRACE * (use.deadline - since)
