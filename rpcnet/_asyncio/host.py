@@ -45,7 +45,11 @@ async def run_in_host(bridge: AsyncioBridge, function: Callable[[], Awaitable[T]
 
 
 class _HostedTask(Generic[T]):
-    """An asyncio task for which the current Trio task waits."""
+    """An asyncio task for which the current Trio task waits.
+
+    The loop calls :meth:`begin`, which creates the asyncio task. When that task ends, :meth:`_on_done` resumes the Trio
+    task with its outcome. If the Trio task is cancelled meanwhile, Trio calls :meth:`abort`.
+    """
 
     def __init__(self, bridge: AsyncioBridge) -> None:
         self._bridge = bridge
@@ -58,11 +62,13 @@ class _HostedTask(Generic[T]):
     def _is_awaited(self) -> bool:
         """Whether the Trio task still waits. A node that stops may resume it by force, and abandon the asyncio task.
 
-        That only happens after a cancellation, and shows in that the ``AsyncioWait`` of :meth:`abort` is gone.
+        That only happens after a cancellation. Resuming a task clears its ``custom_sleep_data``, so the ``AsyncioWait``
+        that :meth:`abort` has stored there is then gone.
         """
         return self._raise_cancel is None or getattr(self._sleeper.custom_sleep_data, "on_done", None) == self._on_done
 
     def begin(self, function: Callable[[], Awaitable[T]], context: Context) -> None:
+        """Create the asyncio task, in a callback of the loop."""
         if self._is_awaited:
             self._task = self._bridge.loop.create_task(_without_exit(function), context=context)
             self._task.add_done_callback(self._on_done)
@@ -79,7 +85,7 @@ class _HostedTask(Generic[T]):
         return trio.lowlevel.Abort.FAILED
 
     def _on_done(self, task: asyncio.Task[Outcome[T]]) -> None:
-        self._task = None  # it keeps its error, whose traceback leads here
+        self._task = None  # avoids a reference cycle: the task keeps its error, whose traceback leads here
         if self._is_awaited:
             trio.lowlevel.reschedule(self._sleeper, _outcome_of(task, self._raise_cancel))
 
@@ -105,9 +111,12 @@ def _outcome_of(done: asyncio.Task[Outcome[T]], cancel: Callable[[], object] | N
 class CallerIterator(Generic[T]):
     """Iterates an asyncio iterable from Trio.
 
-    A single asyncio task iterates and closes it, so that a generator may keep timeouts and task groups open across its
-    yields. Values are not fetched in advance: after handing over a value, the task waits until Trio asks for the next.
-    It only goes on immediately if ``on_yield`` has used the value itself.
+    A single asyncio task iterates and closes the iterable, so that a generator may keep timeouts and task groups open
+    across its yields. Values are not fetched in advance::
+
+        Trio (`__anext__`)                     the asyncio task (`_iterate`)
+        starts the task, or sets `_wanted`     takes one value, puts it into `_answers`, and sets `_answered`
+        returns that value                     waits for `_wanted`
 
     Args:
         loop: the loop of the iterable.
@@ -118,8 +127,11 @@ class CallerIterator(Generic[T]):
         self._loop = loop
         self._values = values
         self.on_yield: Callable[[T], Any] = lambda value: value
-        """Is called with each value in the asyncio task. It returns what Trio gets, or ``TAKEN`` if it has used the
-        value itself; see ``converting_at_source``."""
+        """Is called with each value in the asyncio task, and returns what Trio gets.
+
+        It returns ``TAKEN`` if it has used the value itself, for example by sending it. The task then goes on to the
+        next value immediately; see ``converting_at_source``.
+        """
         self._task: asyncio.Task[None] | None = None
         self._is_closed = False
         self._wanted = asyncio.Event()
@@ -156,7 +168,8 @@ class CallerIterator(Generic[T]):
         self._is_closed = True
         self._ending = None  # its traceback refers to this object
         self._answers.clear()
-        if self._task is not None:  # set before the first __anext__ continues, since the loop keeps callbacks in order
+        # The task exists even if the first `__anext__` was cancelled, because the loop has run `_begin` before that.
+        if self._task is not None:
             self._task.cancel()
             await self._ended.wait()
 

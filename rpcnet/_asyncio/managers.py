@@ -1,7 +1,12 @@
 """Lets asyncio code enter and exit Trio's async context managers, such as a node or a stream.
 
 There are two blocks. The *asyncio block* is the application's ``async with``. The *Trio block* is the real one, which
-a Trio task keeps open meanwhile.
+a Trio task keeps open meanwhile. The *bridge* (``bridge.py``) runs that task, as a ``BridgedTask``::
+
+    the asyncio task                          the Trio task (`_hold_open`)
+    `__aenter__` starts the Trio task         enters the Trio block, and reports that
+    runs the body of the asyncio block        waits
+    `__aexit__` sets `_leave`, and waits      leaves the Trio block, and ends
 
 The rules of this file:
 
@@ -9,9 +14,9 @@ The rules of this file:
   (normally, by an error, by cancellation), the Trio block ends in the same way.
 * If the Trio block ends on its own, because a node or a stream of requests has failed, the asyncio task that entered it
   is cancelled, and the error is raised at the end of its block, as in ``asyncio.TaskGroup``.
-* A stream that an async generator has entered is the exception. After a ``yield``, the task runs the code of the
-  generator's reader, where a cancellation would never reach the end of the block (PEP 789). So the task is not
-  cancelled, and the next read raises the error instead.
+* A stream that an async generator has entered is the exception. After a ``yield``, the asyncio task runs the code that
+  reads the generator, outside the block. A cancellation would hit that code (PEP 789). So the task is not cancelled,
+  and the next read of the stream raises the error instead.
 """
 
 from __future__ import annotations
@@ -102,6 +107,7 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
             raise RuntimeError("a block can be entered once; create a new one to start again")
         self._task = asyncio.current_task()
         self._is_entered = True
+        # Start the Trio task, and wait until it has entered its block.
         bridge = self._bridge = await acquire_bridge() if self._bridge is None else self._bridge.keep()
         try:
             self._guest_task = guest_task = bridge.start(self._hold_open, bridge.deadline())
@@ -113,7 +119,7 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
         shown = self._show(self._value, bridge)
         is_stream = hasattr(type(self._value), "__anext__")
         if is_stream and isinstance(shown, TrioReader):
-            shown._block = self  # noqa: SLF001 - private only for users
+            shown._block = self  # noqa: SLF001 - so that its reads can raise the error of this block
         # Decide what happens if the Trio block ends on its own: the next read raises, or this task is cancelled.
         if is_stream and _is_entered_by_generator():
             self._ended = asyncio.Event()
@@ -174,6 +180,7 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
 
     async def _end(self, guest_task: BridgedTask[None], error: BaseException | None) -> bool:
         """End the Trio block with the asyncio block's error. Return whether that error is suppressed."""
+        # First the cases in which the Trio block has ended on its own. `_ended` only exists for a generator's stream.
         if self._ended is None:
             guest_task.on_done = bool  # does nothing: the end of the Trio block must no longer interrupt this task
         elif self._is_ending:  # a generator's stream has failed; raise the error unless a read has done so
@@ -215,11 +222,14 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
 
 
 def _is_entered_by_generator() -> bool:
-    """Return whether the ``async with`` that has led to this call is in an async generator."""
+    """Return whether the ``async with`` that has led to this call is in an async generator.
+
+    This walks up the stack to the frame that has the ``async with``, and looks at the kind of its function.
+    """
     frame = inspect.currentframe()
     while frame is not None and (frame := frame.f_back) is not None:
-        # Skip the frames that enter the block for their caller, and the frames that those have called. The latter
-        # include the generator of `asynccontextmanager`, which does get the cancellation of its user.
+        # Skip the frames that enter a block for their caller, and the frames that they have called directly. So the
+        # generator of an `asynccontextmanager` does not count: a cancellation of its user does reach that generator.
         serves_manager = frame.f_back is not None and frame.f_back.f_code.co_name in _ENTERING
         if frame.f_code.co_name not in _ENTERING and not serves_manager:
             return bool(frame.f_code.co_flags & inspect.CO_ASYNC_GENERATOR)

@@ -3,6 +3,8 @@
 This is the opposite of ``guest.py``, and is used when a Trio program serves an asyncio service. Only this file imports
 trio-asyncio, and only when a service needs it: it is an optional dependency, and importing it changes asyncio for the
 whole process.
+
+A *bridge* (``bridge.py``) lets the tasks of that loop run functions in Trio.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from rpcnet.errors import ConfigError
 from .bridge import AsyncioBridge, BridgedTask
 
 _FIRST_WITHOUT_TRIO_ASYNCIO = (3, 14)
+"""The first version of Python on which trio-asyncio does not run."""
 
 
 class NestedLoop(AsyncioBridge):
@@ -77,14 +80,14 @@ async def open_nested_loop(user: str) -> AsyncGenerator[AsyncioBridge, None]:
 
 
 def _remedy(error: Exception) -> str:
-    """Return what to do after trio-asyncio could not be imported. Version 0.16 fails on Python 3.14."""
+    """Return the end of the error message, which says what to do after trio-asyncio could not be imported."""
     if is_asyncio_imported_late():
         return (
             ", but it was imported after the event loop had started without asyncio; "
             "import the service at the top of the application's module, not inside its factory"
         )
-    others = "serve it with `rpcnet run` and @rpcnet.service(asyncio=True), or with rpcnet.ext.asyncio.Node"
+    alternatives = "serve it with `rpcnet run` and @rpcnet.service(asyncio=True), or with rpcnet.ext.asyncio.Node"
     if isinstance(error, ModuleNotFoundError) and sys.version_info[:2] < _FIRST_WITHOUT_TRIO_ASYNCIO:
-        return f": pip install trio-asyncio, or {others}"
+        return f": pip install trio-asyncio, or {alternatives}"
     version = f"{sys.version_info[0]}.{sys.version_info[1]}"
-    return f", but trio-asyncio does not run on Python {version} ({error}); {others}, or use Python 3.11 to 3.13"
+    return f", but trio-asyncio does not run on Python {version} ({error}); {alternatives}, or use Python 3.11 to 3.13"

@@ -1,11 +1,13 @@
 """Runs the parts of an asyncio service that differ from a Trio service: its streams of results, and its lifetime.
 
+The *bridge* (``bridge.py``) lets an asyncio task run a function in Trio, and ``run_in_host`` does the opposite.
+
 The rules of this file:
 
 * A handler is one asyncio task, from its first line until its results are closed. So a generator may keep timeouts and
   task groups open across its yields.
-* That task sends the values of a stream itself. It only needs Trio to wait for flow control, for files, and for values
-  that are so large that a thread encodes them.
+* That task sends the values of a stream itself. It only needs Trio to wait for flow control, for files, and for *bulky*
+  values, which are so large that a thread encodes them.
 * One asyncio task enters a service, stays in it and leaves it, so that the service may keep a task group open.
 """
 
@@ -33,7 +35,7 @@ from .host import run_in_host
 
 
 async def send_results(stream: CallStream, values: AsyncIterable[object], encode: Encode) -> None:
-    """Send the results of a handler until the caller accepts no more, and close them. Called from asyncio."""
+    """Send the results of a handler until they end or the caller accepts no more, and close them. Runs in asyncio."""
     bridge = bridge_here()
     if isinstance(values, FileBlocks):
         await bridge.call(send_values, stream, values, encode)
@@ -66,7 +68,8 @@ async def _close(iterator: object) -> None:
     if inspect.isasyncgen(iterator) and iterator.ag_frame is None:
         return  # the generator has already ended
     task = asyncio.current_task()
-    while task is not None and task.uncancel():  # since Python 3.13, a task group would cancel the cleanup again
+    # Take back all cancellations of this task. Since Python 3.13, a task group would repeat them in the cleanup.
+    while task is not None and task.uncancel():
         pass
     with suppress(TimeoutError):
         async with asyncio.timeout(CLOSE_TIMEOUT):
@@ -83,7 +86,7 @@ async def entered_in_asyncio(service: AbstractAsyncContextManager[Any]) -> Async
     async def stay() -> None:
         """Be the asyncio task that enters the service, and leaves it with the error of the Trio block, if any."""
         async with service:
-            note_app_context()
+            note_app_context()  # so that handlers see the context variables that `__aenter__` has set
             entered.set()
             await leave.wait()
             if failure is not None:

@@ -1,8 +1,8 @@
-"""Timeouts of asyncio tasks whose deadline is sent with their calls.
+"""A replacement for ``asyncio.timeout`` whose deadline rpcnet can read, and so can send with the calls in the block.
 
-Most calls end long before their timeout, and a timer of the loop costs a good part of a call. So all timeouts that
-begin within ``_ARM_AFTER`` seconds form a group that shares one timer. When that fires, the timeouts that are still
-open are *armed*: each gets a timer of its own.
+Most calls end long before their timeout, and setting a timer in the loop is a large part of the cost of a call. So all
+timeouts that begin within ``_ARM_AFTER`` seconds form a *group* that shares one timer. When that timer fires, the
+timeouts that are still open are *armed*: each gets a timer of its own. A call that takes 1 ms never needs one.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from types import TracebackType
 from typing import Any
 
 _ARM_AFTER = 0.05
+"""Seconds from the start of a group until its timeouts are armed."""
 
 deadlines: dict[object, float] = {}
 """The deadlines of the asyncio tasks that are inside :func:`timeout`, in the time of their loop."""
@@ -67,11 +68,12 @@ class _Timeout(AsyncContextDecorator):
         if self._is_entered:
             raise RuntimeError("a timeout can be entered once; create a new one")
         self._task = task
-        self._cancelling = task.cancelling()
+        self._cancelling = task.cancelling()  # how many cancellations of the task were pending before this block
         self._is_entered = True
         self._until = until = loop.time() + self._delay
         self._outer = outer = deadlines.get(task)  # the deadline of an enclosing block, which `__aexit__` restores
         deadlines[task] = until if outer is None or until < outer else outer
+        # Join the current group, unless its timer could come too late for this timeout.
         if self._delay <= _ARM_AFTER:
             self.arm(task)
         else:
@@ -117,10 +119,12 @@ class _Unarmed(threading.local):
         """Start a new group, and return it."""
         self.loop = loop
         self.group = {}
-        loop.call_later(_ARM_AFTER, self._arm, self.group, context=Context())  # not that of the first call
+        # The timer gets an empty context, and not the context of the call that happens to begin the group.
+        loop.call_later(_ARM_AFTER, self._arm, self.group, context=Context())
         return self.group
 
     def _arm(self, group: dict[_Timeout, asyncio.Task[Any]]) -> None:
+        """Close a group to new timeouts, and arm its timeouts that are still open."""
         if group is getattr(self, "group", None):
             self.loop = None
         for block, task in group.items():

@@ -6,15 +6,21 @@ then gets a view of the registry, runs ``wait_for`` in a Trio task, and returns 
 
 The rules of this file:
 
-* A view has the attributes of its target. The type of a method's result determines what asyncio gets: a coroutine runs
-  in Trio and is awaited here, a Trio context manager is entered here, an object with such methods is wrapped in a view,
-  and data is returned unchanged. So there is no list of methods, and new features of nodes work in asyncio, too.
+* A view has the attributes of its *target*, the object that it wraps. There is no list of methods, so new features of
+  nodes work in asyncio too. Instead, the type of a method's result determines what asyncio gets:
+
+  - a coroutine runs in Trio, and asyncio awaits it;
+  - a Trio context manager is entered in Trio, through a ``BridgedBlock``;
+  - another object with behaviour is wrapped in a view;
+  - data is returned unchanged.
+
 * Arguments are converted in the other direction: views and their methods become the original objects, and an asyncio
   iterable becomes one that Trio can iterate.
-* Trio only runs in a later iteration of the loop. So arguments that it is going to send are copied first.
-* An ordinary call of a stub is sent and awaited without any Trio task. Reading a stream only needs a Trio task for an
-  error, or for a value that is so large that a thread decodes it.
-* In a Trio task, the methods of a view are the original ones.
+* Trio only runs in a later iteration of the loop, by when the program may have changed an argument. So the arguments
+  of a remote call are copied first.
+* For speed, an ordinary call of a stub is sent and awaited without any Trio task. Reading a stream only needs a Trio
+  task for an error, or for a *bulky* value, which is so large that a thread decodes it.
+* If a Trio task calls a method of a view, the original method is called without any conversion of its result.
 """
 
 from __future__ import annotations
@@ -88,11 +94,12 @@ class View(TrioReader):
         values = self.__target
         bridge = self.__bridge
         if isinstance(values, ReceivedValues):
-            # The fast path: take a value that has arrived. Each `for` takes one value at most.
+            # The fast path: take a value that has arrived. Each `for` below takes one value, or none if there is none.
             if self.__left:
                 for value in values.arrived():
                     self.__left -= 1
                     return value
+            # There is no value, or it is time to let other tasks run.
             bridge.check()
             await _wait_readable(values, bridge.loop)
             self.__left = CHUNK - 1
@@ -205,6 +212,7 @@ def _original(value: Any) -> Any:
 
 
 async def _run(bridge: AsyncioBridge, coroutine: Coroutine[Any, Any, Any]) -> Any:
+    """Run a Trio coroutine for an asyncio task, and return its result."""
     try:
         return await bridge.call(lambda: coroutine)
     finally:

@@ -165,7 +165,7 @@ def current_node() -> ClusterClient:
     if client is None:
         raise RuntimeError("a Server is not part of a cluster: use rpcnet.ext.sync.connect or connect_cluster")
     # All handlers share one blocking client, and with it the methods that it has prepared. A thread that runs no
-    # handler must not get it, so for such a thread `ServingNode` is called, which raises.
+    # handler has no `serving_run`, and must not get that client. For such a thread, `ServingNode` raises RuntimeError.
     blocking: ClusterClient | None = client._blocking  # noqa: SLF001 - private only for users
     if blocking is None or serving_run.get() is None:
         blocking = client._blocking = ClusterClient(ServingNode(client), None, None)  # noqa: SLF001 - as above
@@ -187,19 +187,20 @@ def save_file(
     """
 
     def report(position: int) -> None:
-        if progress is not None:  # this runs in Trio, and lets the calling thread make the call
+        if progress is not None:  # this runs in Trio, and passes the call to the waiting thread through its queue
             job.mailbox.put(partial(progress, position))
 
     def save() -> Any:
         return rpcnet.save_file(path, taken, start=start, sha256=sha256, progress=report)
 
-    # The async `save_file` needs a run of Trio. A connection that opens nothing provides one, and only starts if used.
+    # The async `save_file` runs as a job in a Trio thread, which the bridge reaches. A client that connects to nothing
+    # provides such a thread, and only starts it if `opened` is called.
     with closing(OwnConnection(nullcontext, "no server")) as own:
         # A handler uses the run of its own node, where a transfer can replace an earlier transfer that has stalled.
         bridge = serving_bridge() or own.opened(NEVER)[0]
         bridge.check()
         job = BridgedTask(bridge, "save_file", NEVER, save)
-        with CallerIterator(job, blocks) as taken:
+        with CallerIterator(job, blocks) as taken:  # lets Trio read `blocks`, which this thread iterates for it
             job.run()
         while not job.mailbox.empty():  # deliver the last reports of progress
             job.wait()

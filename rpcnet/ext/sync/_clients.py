@@ -1,15 +1,19 @@
 """Blocking clients and their stubs.
 
 A blocking client wraps an async client, which runs in Trio in another thread. A :class:`Source` provides that async
-client, together with the bridge through which a thread hands it work. Each blocking :class:`Method` finds the
-corresponding async method when it is called.
+client, together with the *bridge* through which a thread hands work to it. For example, in ``stub.embed("tea")``::
+
+    `Method.bind` asks the source for the async client, which connects if necessary, and finds its method `embed`
+    `Method.__call__` encodes the argument, passes the call through the bridge, and sleeps until it has ended
+
+In this file, ``until`` is a deadline.
 
 The rules of this file:
 
 * Making a client or a stub checks its arguments, and neither starts a thread nor uses the network.
 * A stub outlives connections: it makes a new async stub whenever its client has connected again, as after a fork.
 * Stubs that have no option but a timeout share their methods, which the client caches. Stubs with other options are not
-  cached, so a client keeps no key and no metadata.
+  cached, so that a client does not keep every routing key and all metadata that it has ever seen.
 * A pickle or a copy holds the arguments that made the object, and nothing of its connection. A ``Security`` among these
   arguments refuses to be pickled or copied.
 """
@@ -49,8 +53,10 @@ _R = TypeVar("_R")
 _Awaited: TypeAlias = Callable[Concatenate[Any, _P], Coroutine[Any, Any, _R]]
 _Streamed: TypeAlias = Callable[Concatenate[Any, _P], AbstractAsyncContextManager[AsyncIterator[_R]]]
 _ANYBODY = Selector()
+"""The empty selector, which matches every node."""
 _UNARY = Shape.UNARY  # looking up the member of an enum is slow
 _MAX_METHODS = 1024
+"""The most methods that a client caches for ``call``."""
 
 
 class Source(Protocol):
@@ -67,11 +73,12 @@ class OwnConnection:
     """Opens an async client in a thread when it is needed, once in each process.
 
     Args:
-        opener: returns the block of the client.
+        opener: returns the async context manager that opens the async client.
         peer: what it connects to, for errors.
     """
 
     _simulated: SimulatedClients | None = None
+    """The async clients in a simulation, where no thread is started."""
     _skips_pauses = False
     """Whether the client's clock stands still while the program is suspended; see ``_pauses.py``.
 
@@ -181,7 +188,7 @@ def serving_bridge() -> ThreadBridge | None:
     run = serving_run.get()
     if run is None:
         return None
-    return (ThreadBridge if run.has_real_threads else TurnBridge)(run)
+    return (ThreadBridge if run.has_real_threads else TurnBridge)(run)  # `TurnBridge` is for simulations
 
 
 class _Binding:
@@ -231,7 +238,7 @@ class Method:
         bridge, remote, until = self.bind()
         if is_streaming:
             return call_with_requests(bridge, remote, until, args, kwargs)
-        request = prepare_call(remote, args, kwargs)
+        request = prepare_call(remote, args, kwargs)  # the encoded arguments, or an async function that makes the call
         if callable(request):  # the call needs a Trio task, for example because of middleware
             return BridgedTask(bridge, remote.name, until, partial(request, None)).run()
         return UnaryCall(bridge, remote, request, until).run()
@@ -358,7 +365,7 @@ class _Client:
         raise NotImplementedError
 
     def _run(self, name: str, function: Callable[[Any], Any]) -> Any:
-        """Run an async function that takes the async client."""
+        """Run an async function that takes the async client, and wait for its result. ``name`` is for errors."""
         until = deadline_after(self._timeout)
         bridge, client = self._source.opened(until)
         bridge.check()
@@ -375,14 +382,14 @@ class _Client:
         timeout = self._timeout if timeout is None else checked_timeout(timeout)
         methods = self._shared.get((id(definition), timeout)) if is_shared else None
         if methods is None:
-            # The class, because a service object should not live as long as the client.
+            # Keep only the class, because a service object should not live as long as the client.
             cls = service if isinstance(service, type) else type(service)
             methods = _Methods(_Binding(self._source, cls, timeout, options), definition)
             if is_shared:
                 if len(self._shared) >= MAX_SERVICES:
                     self._shared.clear()  # unlike dropping the oldest entry, this is atomic
                 self._shared[id(definition), timeout] = methods
-        return methods.stub_class(methods.__getitem__)
+        return methods.stub_class(methods.__getitem__)  # the stub looks each method up by name, on its first use
 
 
 class Connection(_Client):

@@ -7,6 +7,8 @@ Terms:
 * A *mailbox* is the queue on which the calling thread sleeps. A message is None, or a function for the thread to call.
 * In a simulation, threads and the event loop run one at a time. A thread then has a *turn*. Outside a simulation,
   ``current_turn()`` is None.
+* If the calling thread runs a handler of a node, the call that this handler answers is the *served call*. A job
+  inherits its deadline and its cancellation.
 
 The life of a job::
 
@@ -21,7 +23,8 @@ The rules of this file:
 * The calling thread only adds jobs to a queue. It never changes a connection, so Ctrl-C cannot leave a connection half
   changed.
 * The run is woken once for all jobs that wait.
-* A message in a mailbox only wakes the thread, while the state is in the job. So an interrupted wait loses nothing.
+* The state of a job is in the job itself, and the message None only wakes the thread. So a wait that is interrupted,
+  and thereby loses a message, loses no outcome.
 * The waiting thread watches the deadline itself, so that a call needs no timer. Deadlines use the clock of :func:`now`.
 * In a simulation, the thread waits in virtual time, and a job belongs to its simulated process.
 """
@@ -60,14 +63,18 @@ _POLL_INTERVAL = 0.1
 A signal does not wake the main thread on Windows, if another thread receives it, or if it comes just before the wait.
 """
 _MAX_WAIT = 3600.0
+"""The longest single sleep of a thread, in seconds."""
 _SHORT_WAIT = 0.02
-"""A handler tells its node that it is waiting only after so many seconds, because that wakes the event loop twice."""
+"""Seconds after which a handler tells its node that it is waiting. Telling it wakes the event loop twice, so short
+waits are not reported; see :meth:`Job._wait_longer`."""
 
 Mailbox: TypeAlias = SimpleQueue[Callable[[], object] | None]
 """Wakes a waiting thread, and passes functions for it to call."""
 before_waiting: ContextVar[Callable[[Mailbox | None], None] | None] = ContextVar("rpcnet check", default=None)
-"""Set in a function that ``scatter`` runs. It raises if the function was cancelled, and otherwise remembers the mailbox
-through which a cancellation can wake the thread."""
+"""A function that a thread calls before it waits. It is only set while ``scatter`` runs a function of the application.
+
+It raises if that work was cancelled. Otherwise it remembers the mailbox, so that a cancellation can wake the thread.
+"""
 
 
 def new_mailbox() -> Mailbox:
@@ -81,7 +88,7 @@ def now() -> float:
 
 
 def deadline_after(timeout: float | None) -> float:
-    """Return the deadline of a call that starts now: after its timeout, or that of the served call if it is earlier."""
+    """Return the deadline of a call that starts now: the end of its timeout, or the served call's earlier deadline."""
     if (check := before_waiting.get()) is not None:
         check(None)
     until = NEVER if timeout is None else now() + timeout
@@ -120,7 +127,7 @@ def next_wait(until: float, mailbox: Mailbox | None = None) -> float:
     try:  # noqa: SIM105 - `suppress` would add three function calls to every nested call
         trio.from_thread.check_cancelled()
     except RuntimeError:
-        pass  # the handler has started this thread itself
+        pass  # this is not a thread of Trio: the handler has started it itself
     return min(left, _POLL_INTERVAL)
 
 
@@ -202,7 +209,7 @@ class ThreadBridge:
 
 
 class TurnBridge(ThreadBridge):
-    """The run of a simulation, which a thread reaches through the task that waits for it."""
+    """The bridge in a simulation. A thread reaches the run through its turn, that is, the task that waits for it."""
 
     def wake(self) -> None:
         self.run_soon(self._start_jobs)
@@ -225,6 +232,7 @@ class _ForeignCall:
     """
 
     context: Any
+    """What the application sees of the served call, such as its caller and its metadata."""
     deadline: float = NEVER
 
 
@@ -244,7 +252,8 @@ class Job:
     def __init__(self, bridge: ThreadBridge, name: str, until: float, mailbox: Mailbox | None = None) -> None:
         self.bridge = bridge
         self.name = name
-        # With a `PausingClock`, the deadline is stored without the pauses so far, and `until` adds the current total.
+        # With a `PausingClock`, time for which the whole program is suspended does not count. So the deadline is stored
+        # less the pauses so far, and the property `until` adds the current total of pauses.
         self._until = until if bridge.clock is None else until - bridge.clock.paused()
         self.mailbox: Mailbox = mailbox or new_mailbox()
         self.is_over = False
@@ -254,6 +263,7 @@ class Job:
         self._context = copy_context()
         self._turn = current_turn()
         self._scope: trio.CancelScope | None = None
+        """Cancels the job's task, if it has one."""
 
     @property
     def until(self) -> float:
@@ -284,7 +294,10 @@ class Job:
             message()
 
     def _wait_longer(self) -> None:
-        """Go on waiting. If this thread runs a handler, its node is told meanwhile, to avoid a deadlock of threads."""
+        """Go on waiting. If this thread runs a handler, tell its node meanwhile.
+
+        The awaited call may lead back to that node, which must then give it a thread even if all are in use.
+        """
         with while_calling.get()():
             message = self._next_message()
         if message is not None:
@@ -330,6 +343,8 @@ class Job:
 
     def fail(self, error: BaseException) -> None:
         """End the job with an error, unless it is over."""
+        # Drop the variables of rpcnet's own frames from the traceback. The cause of an `Internal` error is in another
+        # process, so those frames are removed entirely.
         clear_own_frames(error)
         if isinstance(error, Internal):
             drop_own_frames(error)
@@ -377,6 +392,7 @@ class Job:
             self.fail(closed_error())
 
     async def _run(self, function: Callable[[], Awaitable[object]], scope: trio.CancelScope) -> None:
+        """Be the job's task: await the function, and end the job with its outcome."""
         try:
             with scope:
                 self._hide_foreign_deadline()

@@ -1,8 +1,10 @@
 """A clock that stands still while its program does.
 
-After Ctrl-Z, a debugger's stop or a long call that holds the GIL, every timer of a run would expire together. The node
-of ``start_workers`` and its client are in the same program, so each would take the other for dead, and lose the
-responses that wait in their sockets. On this clock, no time has passed for either.
+``start_workers`` runs a node and its client in the same program, each in a ``trio.run`` of its own, called a *run*.
+After Ctrl-Z, a debugger's stop or a long call that holds the GIL, all their timers would expire together. Each would
+take the other for dead, and lose the responses that wait in its socket.
+
+This clock leaves such *pauses* out. If 60 s pass between two readings, it only advances by ``_TICK``.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ class PausingClock(trio.abc.Clock):
 
     def __init__(self) -> None:
         self._reading = perf_counter(), 0.0
-        """The real time of the last reading, and the seconds left out until then.
+        """The real time of the last reading, and the total seconds of pauses until then.
 
         They are one tuple, so that other threads read both atomically.
         """

@@ -1,11 +1,19 @@
 """``scatter`` for blocking programs: calls a method or a function for each of many items, and iterates the results.
 
-The *window* (``_clients/scatter/window.py``) limits the items in progress, and keeps a ``Slot`` with the state of each.
-Its *farm* follows how many calls the workers can take. The call of an item is a ``Job`` (``_jobs.py``), which runs in
-the client's Trio thread or, for a function, in a pool of threads. All jobs share one *mailbox*, the queue on which the
-reading thread sleeps::
+Terms:
 
-    items -> window.add -> a job -> `_ended` and the mailbox -> window.finish -> window.take -> the reader
+* The *window* (``_clients/scatter/window.py``) limits the items in progress, and keeps a ``Slot`` with the state of
+  each item. Its *farm* follows how many calls the workers can take, and counts the items that have been ``taken``.
+* A ``Job`` (``_jobs.py``) is the call of one item. It runs in the client's Trio thread or, for a function, in a pool of
+  threads. A *bridge* hands it over to those threads.
+* The *mailbox* is the queue on which the reading thread sleeps. All jobs share it.
+
+The path of an item::
+
+    `_start_calls` takes the item, adds it to the window, and starts its job
+    the job ends, adds its position to `_ended`, and wakes the reader through the mailbox
+    `_collect_ended` passes the outcome to the window
+    `__next__` takes the result from the window, when it is the next in order
 
 The rules of this file:
 
@@ -46,6 +54,7 @@ from ._scatter_threads import FunctionCall, FunctionThreads
 _T = TypeVar("_T")
 _R = TypeVar("_R")
 _END = object()
+"""Stands for the end of the items."""
 _MAX_THREADS = 1024
 """The largest default window for a function."""
 
@@ -113,7 +122,7 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
 
     def _open(self) -> None:
         """Start the first calls, so that they run while the block does other work."""
-        self._window.farm.on_change = partial(self._mailbox.put, None)
+        self._window.farm.on_change = partial(self._mailbox.put, None)  # wake the reader when the capacity changes
         self._window.count_items()
         self._start_calls()
         # The window stays small until a worker has reported its capacity. Wait for that, and then fill the window.
@@ -127,6 +136,7 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         return 0 < len(self._jobs) < MIN_WINDOW and not self._ended
 
     def _start_calls(self) -> None:
+        """Take items and start their jobs, for as long as the window has room."""
         while self._items is not None and self._window.room > 0:
             item = next(self._items, _END)
             if item is _END:
@@ -149,6 +159,7 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
             self._window.raise_error()
 
     def _submit(self, slot: Slot, job: Job) -> None:
+        """Add an item to the window, and start its job."""
         position = self._window.farm.taken  # the number of earlier items
         self._jobs[position] = slot, job
         job.on_end = partial(self._ended.add, position)
@@ -226,7 +237,7 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         if isinstance(self._called, FunctionThreads):
             self._called.join()
         if not has_raised:
-            self._window.farm.code.block_for_answers()
+            self._window.farm.code.block_for_answers()  # wait until the workers have said which code they run
         self._window.farm.code.warn()
 
     def _close(self) -> None:
@@ -330,9 +341,9 @@ def scatter(
             shape = called.definition.shape.value
             raise ConfigError(f"{name} is {shape}: this requires a method without streams")
         check_no_retry(retry)
-        job: Method | ScatteredFunction = called.narrowed(Selector.parse(where))
+        target: Method | ScatteredFunction = called.narrowed(Selector.parse(where))
     elif is_function(method):
-        job = ScatteredFunction(method, where, retry)
+        target = ScatteredFunction(method, where, retry)
     else:
         raise ConfigError(f"method = {method!r:.100}: must be a function, or a method of a stub of rpcnet.ext.sync")
-    return _Scatter(ScatterResults(job, fixed, items, concurrency, ordered=ordered, return_errors=return_errors))
+    return _Scatter(ScatterResults(target, fixed, items, concurrency, ordered=ordered, return_errors=return_errors))

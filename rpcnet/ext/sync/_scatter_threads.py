@@ -1,14 +1,16 @@
 """The threads in which a blocking ``scatter`` runs a function of the application.
 
-``_scatter.py`` makes one :class:`FunctionCall` for each item. That is a ``Job`` (``_jobs.py``), which tells the reading
-thread of its end through their *mailbox*, a queue. The *farm* follows how many calls the workers can take.
+``scatter(function, items)`` calls the function for many items concurrently, while the *reading thread* iterates over
+the results. ``_scatter.py`` makes one :class:`FunctionCall` for each item. That is a ``Job`` (``_jobs.py``), which
+reports its end through a *mailbox*, the queue on which the reading thread sleeps. The *farm* follows how many calls the
+workers can take.
 
 The rules of this file:
 
 * Each running item has a thread, with the context variables of the thread that reads the results.
 * A thread cannot be interrupted. Cancelling raises :class:`ScatterCancelled` in its current or next call of the
   blocking client, and the ``with`` block of the ``scatter`` waits until the function has ended.
-* In a simulation, these threads take turns with the event loop, as the reading thread does.
+* In a simulation, only one thread runs at a time, when it has its *turn*. These threads then take turns too.
 """
 
 from __future__ import annotations
@@ -37,7 +39,8 @@ class ScatterCancelled(BaseException):
 class FunctionThreads(ThreadBridge):
     """Starts jobs in a pool of threads.
 
-    It takes the place of the bridge to Trio, so that ``scatter`` treats both alike.
+    Other jobs are submitted to a ``ThreadBridge``, which starts them in Trio. This class takes the place of that
+    bridge, so that ``scatter`` treats all jobs alike.
     """
 
     def __init__(self, function: ScatteredFunction, farm: Farm, max_threads: int) -> None:
@@ -55,7 +58,7 @@ class FunctionThreads(ThreadBridge):
         """Wakes :meth:`join` when one of those functions has ended."""
 
     def submit(self, job: Job) -> None:
-        self.function.budget.deposit()  # each item earns a share of a retry
+        self.function.budget.deposit()  # retries are limited to a share of all items, so each item adds to their budget
         if (turn := current_turn()) is None or turn.task.parent_nursery is None:
             self._executor.submit(job.start)
         else:
@@ -63,6 +66,7 @@ class FunctionThreads(ThreadBridge):
             turn.run_soon(partial(turn.task.parent_nursery.start_soon, self._simulate, job))
 
     async def _simulate(self, job: Job) -> None:
+        """Run a job in a simulated thread, and wait for it in Trio."""
         try:
             await run_with_portal(lambda _: job.start())
         finally:
@@ -105,6 +109,7 @@ class FunctionCall(Job):
             self.fail(error)
 
     def _with_retries(self) -> object:
+        """Call the function, and repeat it after a transient error if its policy allows that."""
         current_farm.set(self._farm)  # the function's calls tell the farm which methods they use
         before_waiting.set(self._check)  # the function's calls check for a cancellation
         while_calling.set(nullcontext)  # only the reading thread counts towards a node's `max_threads`

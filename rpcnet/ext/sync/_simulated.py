@@ -1,7 +1,8 @@
 """The parts of the blocking client that differ in a simulation.
 
 A simulation has virtual time and must be reproducible. So a thread never runs at the same time as the event loop: it
-has a *turn*, which ends when it waits. It also starts no client thread. The async client runs in the simulation's loop.
+has a *turn*, which ends when it waits. Outside a simulation, a blocking client starts a thread for its async client.
+Here, the async client runs in the simulation's own loop instead.
 """
 
 from __future__ import annotations
@@ -41,7 +42,10 @@ class TurnMailbox(SimpleQueue[Any]):
 
 
 class SimulatedClients:
-    """The async clients behind one blocking client: one in each simulated process that uses it."""
+    """The async clients behind one blocking client: one in each simulated process that uses it.
+
+    ``opener`` returns the async context manager that opens such a client.
+    """
 
     def __init__(self, opener: Callable[[], AbstractAsyncContextManager[Any]]) -> None:
         self._opener = opener
@@ -51,7 +55,7 @@ class SimulatedClients:
         """Cancelling these closes the clients."""
 
     async def opened(self, until: float) -> Any:
-        """Return the client of the current process; connect if necessary."""
+        """Return the client of the current process. Connect if necessary, up to the deadline ``until``."""
         nursery = background_nursery()
         with trio.move_on_at(until):
             try:

@@ -1,15 +1,19 @@
 """The thread in which a blocking client runs Trio, from its first call until it is closed or the process ends.
 
+The first call starts a :class:`ClientThread`. That thread opens the async client, and keeps it open. Other threads wait
+in ``opened`` until it has connected, and then hand it their calls through a *bridge* (``ThreadBridge``). Most of the
+rest of this file makes that safe in a program that forks, such as a web server.
+
 The rules of this file:
 
 * A thread makes one attempt to connect. If that fails, the thread ends, and the next call starts another thread.
 * A forked child shares the encryption keys and packet numbers of its parent's connections, so it must never send on
-  them. The child replaces their sockets with ``/dev/null``. It keeps their objects forever, because freeing a task
-  would run the code that closes the connections.
+  them. So the child *abandons* the inherited threads: it replaces their sockets with ``/dev/null``. It keeps their
+  objects forever, because freeing a task would run the code that closes the connections.
 * A fork waits until all client threads are between two steps of Trio, so that the child inherits no lock that they
   hold.
-* A signal handler may raise anywhere in a calling thread, so a call holds no lock that other threads need. The only
-  exception is ``Process.lock``, for the start of a thread, which is released even then.
+* A signal handler may raise anywhere in a calling thread. So a call holds no lock that other threads need, and waits on
+  a ``Latch``, an event that is safe then. The only exception is ``Process.lock``, which is released in any case.
 * Some servers fork without telling Python. So the process id decides whether a thread was inherited from a parent.
 """
 
@@ -46,14 +50,18 @@ from ._pauses import PausingClock
 
 log = logging.getLogger("rpcnet.client")
 Opener = Callable[[], AbstractAsyncContextManager[Any]]
-"""Returns the block of an async client."""
+"""Returns the async context manager that opens an async client."""
 _CLOSE_TIMEOUT = 10.0
+"""Seconds that closing a client waits for its thread."""
 _PAUSE_TIMEOUT = 1.0
 """Seconds that a fork waits for a thread, and that the thread waits for the fork."""
 
 
 class _RecordingEnvironment(RealEnvironment):
-    """Remembers the client's sockets, which a forked child must replace, and why connecting is taking long."""
+    """The client's access to the network, which also records two things for :class:`ClientThread`.
+
+    These are its sockets, which a forked child must replace, and the reason why connecting is taking long.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -73,12 +81,12 @@ class _RecordingEnvironment(RealEnvironment):
 
 
 class ClientThread:
-    """A thread that keeps the block of an async client open.
+    """A thread that keeps an async client open.
 
     Args:
-        opener: returns the block.
-        peer: what it connects to, for errors.
-        skips_pauses: whether its time stands still while the program does.
+        opener: returns the context manager of the client.
+        peer: what the client connects to, for errors.
+        skips_pauses: whether the client's clock stands still while the program is suspended; see ``_pauses.py``.
     """
 
     def __init__(self, opener: Opener, peer: str, *, skips_pauses: bool = False) -> None:
@@ -154,7 +162,7 @@ class ClientThread:
         try:
             if self._clock is None:
                 run_with_callbacks(self._stay)
-            else:  # the timers of a host loop would not pause
+            else:  # the loop of `run_with_callbacks` has timers of its own, which would not follow this clock
                 trio.run(self._stay, clock=self._clock)
         except BaseException as error:  # the callers get it
             self._error = error
@@ -170,7 +178,7 @@ class ClientThread:
         """Be the main task of the thread: open the async client, and keep it open until :meth:`stop`."""
         self._task = trio.lowlevel.current_task()
         if current_callback_loop() is None:
-            serve_threads_in_task()
+            serve_threads_in_task()  # without that loop, a task must run the functions that other threads send
         self._bridge = bridge = ThreadBridge(current_serving_run(), self._clock)
         if self._is_over:  # `stop` has come before there was a bridge through which to cancel
             return
@@ -192,12 +200,13 @@ class ClientThread:
         """Make sure that this process, a forked child, never uses the connections."""
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(self))  # leaks the run on purpose, even when Python shuts down
         for port in self._environment.ports:
-            if port.fileno() >= 0:  # replace it, and do not close it: the native engine would use a reused number
+            if port.fileno() >= 0:  # do not close it: its number could be reused, and native code would still use it
                 with open(os.devnull, "rb") as nothing:  # noqa: PTH123 - is not a path on every system
                     os.dup2(nothing.fileno(), port.fileno(), inheritable=False)
 
 
 def _pause(paused: Latch, forked: Latch) -> None:
+    """Block the client's thread, in a callback of its loop, until the fork is over."""
     paused.set()
     forked.wait(_PAUSE_TIMEOUT)
 
@@ -257,18 +266,19 @@ _process = Process()
 def process() -> Process:
     """Return the state of this process. In a forked child, the first call abandons the threads of the parent."""
     global _process  # noqa: PLW0603 - replaced as a whole, so that no lock is inherited
-    known = _process
+    previous = _process
     pid = os.getpid()
-    if known.pid == pid:
-        return known
-    for thread in known.threads:
+    if previous.pid == pid:
+        return previous
+    for thread in previous.threads:
         thread.abandon()
     forget_idle_threads()
-    _process = known.successors.setdefault(pid, Process())
+    _process = previous.successors.setdefault(pid, Process())
     return _process
 
 
 def _before_fork() -> None:
+    """Pause all client threads until :func:`_after_fork`."""
     here = process()
     forked = here.forks[threading.get_ident()] = Latch()
     for thread in here.threads.copy():
@@ -282,6 +292,7 @@ def _after_fork() -> None:
 
 @closing_clients.callback
 def _close_all() -> None:
+    """Close all clients, at the end of the program."""
     threads = process().threads.copy()
     for thread in threads:
         thread.stop()

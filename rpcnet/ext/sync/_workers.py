@@ -1,14 +1,17 @@
 """``start_workers``: starts worker processes that belong to a blocking client, and end with it.
 
+``with start_workers(Jobs) as cluster`` starts three things: the worker processes, a node that passes calls on to them,
+and a client of that node. The node and the client each run in a ``ClientThread`` of this program.
+
 The rules of this file:
 
-* The processes are the ``ProcessPool`` of an ordinary node, which runs in a thread of this program. The client is an
-  ordinary client too, so a call behaves here as it does in a cluster.
-* The node has a secret of its own, which is in no file and no variable. So no other program can join it or call it.
+* The node and the client are ordinary ones, so a call behaves here as it does in a cluster.
+* The node has a secret of its own, which is in no file and no environment variable. So no other program can call it.
 * The clocks of the node and the client stand still while the program does, so that neither takes the other for dead;
   see ``_pauses.py``.
 * The client closes first. That cancels its calls, so the node has nothing to wait for.
-* With ``hosts``, each host has such a node, and this program has only the client; see ``_hosts/``.
+* With ``hosts``, the workers run on other machines. Each of those has such a node, and this program has only the
+  client; see ``_hosts/``.
 """
 
 from __future__ import annotations
@@ -40,8 +43,11 @@ from ._threads import ClientThread, Opener
 _PEER = "local workers"
 _NO_PICKLE = "a client from start_workers() belongs to its program and cannot be pickled"
 _DEFAULTS = RpcConfig(blocked_warning=3600.0, max_message_bytes=HIGHEST_MESSAGE_BYTES)
-"""The usual limits make no sense here. The node would blame a handler whenever the program itself holds the GIL, and it
-needs no protection from large messages, because no other program can send to it."""
+"""The default config, because two of the usual limits make no sense here.
+
+The node would warn that a handler blocks it whenever the program itself holds the GIL. And it needs no protection from
+large messages, because no other program can send to it.
+"""
 
 
 class _OwnWorkers(OwnConnection):
@@ -143,14 +149,14 @@ def start_workers(
     count = workers if workers is not None else (variables.workers or "auto")  # a list in `env` gives the number
     limits: dict[str, Any] = {"max_calls": max_calls, "max_memory_bytes": max_memory_bytes}
     pool = LocalPool(services, workers=count, arguments=arguments, warning_filters=warning_filters, **limits)
-    client: dict[str, Any] = {"timeout": timeout, "config": config, "retry": retry}
-    client["middleware"] = check_middleware(middleware)
+    client_options: dict[str, Any] = {"timeout": timeout, "config": config, "retry": retry}
+    client_options["middleware"] = check_middleware(middleware)
     if hosts is not None:
         plan = {"workers": workers, "variables": variables, "install": install, "include": include, "exclude": exclude}
-        return start_on_hosts(pool, hosts, plan, **client)
+        return start_on_hosts(pool, hosts, plan, **client_options)
     variables.check_workers(pool.workers)
     with pool.launching(variables.of_worker):
-        return start_here(pool, **client)
+        return start_here(pool, **client_options)
 
 
 def start_here(
@@ -168,6 +174,7 @@ def start_here(
     # `thread.opened` returns the bridge and the node. The client connects to the address of that node.
     source = _OwnWorkers(lambda: connect([thread.opened(NEVER)[1].address]), thread)
     client = ClusterClient(source, timeout, config)
+    # Start the node's thread, wait until the node is open, and then wait until the client has connected.
     return _opened(client, thread.start, partial(thread.opened, NEVER), partial(source.opened, NEVER))
 
 
@@ -199,10 +206,12 @@ def _check_start(services: tuple[type, ...]) -> None:
 
 
 def _pool_config(config: RpcConfig | None) -> RpcConfig:
+    """Return the config of the node and the client. The errors of jobs always have their tracebacks."""
     return attrs.evolve(checked_config(config or _DEFAULTS), tracebacks=True)
 
 
 def _new_security() -> Security:
+    """Return a new random secret for one node and its client."""
     return import_security({"material": secrets.token_bytes(32), "cluster": "local", "loopback_only": True})
 
 
