@@ -1,5 +1,9 @@
 """The functions that the native codec calls to write and read short arrays.
 
+rpcnet has two codecs. The *native codec* is written in Rust and is fast, but only handles ordinary values. It
+*declines* the others, which the *Python codec* then converts. A *plan* tells the native codec how to convert the values
+of one annotation; the plan for an array consists of the functions ``write`` and ``read`` below.
+
 In CBOR, an array consists of a *head*, which has the tags for its element type and its shape, and a string of bytes
 with its elements; see ``typed_arrays.py``. The native codec only handles the string, and leaves the head to this file.
 
@@ -8,7 +12,7 @@ The rules of this file:
 * The Python codec checks and converts the first array with each head. For numpy's integers and floats, its answer is
   cached, so that further arrays of that type and shape skip the checks.
 * The head of a one-dimensional array is the same for any length, so all lengths share one entry in the cache.
-* Long arrays are declined, because the Python codec can send them without a copy.
+* ``write`` declines a long array by raising, because the Python codec can send such an array without a copy.
 """
 
 from __future__ import annotations
@@ -33,19 +37,20 @@ _NUMBERS = "iuf"
 _VECTOR_HEAD_BYTES = 2
 """The length of the head of a one-dimensional array of such numbers, which is a single tag."""
 _ANY_LENGTH = (-1,)
+"""The shape under which one-dimensional arrays are cached. Given -1, ``reshape`` works out the length itself."""
 _load = reader(max_depth=5, other_keys=False, arrays=True)
 """Reads one array. The native codec reserves the same five levels for it; see ``ARRAY_DEPTH`` in ``decode.rs``."""
 
 
 def read_packed(head: bytes, data: bytes) -> Any:
-    """Return an array as packed data."""
+    """Decode an array into a ``TypedArray``, the form that the Python codec checks before it creates the real array."""
     return _load(head + cbor2.dumps(data))
 
 
 def array_plan(described: Annotation, conversion: Conversion) -> plans.Array:
-    """Return the plan for an array, given its conversion."""
+    """Return the plan for the annotation of an array, given the Python codec's conversion for that annotation."""
     cls = described.type
-    (wanted,) = described.arguments
+    (wanted,) = described.arguments  # the element type and the shape that the annotation demands
     is_numpy = cls is not array.array
     takes_any_length = wanted.shape in (None, (None,))
     heads: dict[object, bytes] = {}  # for writing: the head for each dtype, shape and order
@@ -64,7 +69,7 @@ def array_plan(described: Annotation, conversion: Conversion) -> plans.Array:
         if head is None:
             head = head_of(conversion.pack(value))
             _remember(heads, key, head)
-        return head, value.tobytes("A")
+        return head, value.tobytes("A")  # "A" keeps the array's own order, by rows or by columns.
 
     def read(head: bytes, data: bytes) -> Any:
         if (layout := layouts.get(head)) is not None:
@@ -80,6 +85,7 @@ def array_plan(described: Annotation, conversion: Conversion) -> plans.Array:
 
 
 def _remember(known: dict[Any, Any], key: object, value: object) -> None:
+    """Add an entry to a cache, which is emptied when it is full."""
     if len(known) >= _MAX_HEADS:
         known.clear()
     known[key] = value

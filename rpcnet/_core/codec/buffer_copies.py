@@ -1,5 +1,8 @@
 """Copies the arrays and buffers of calls that are sent later, because the caller may change them in the meantime.
 
+For example, a script may queue a thousand calls that all pass the same array of 100 MB. Each call must send the array
+as it was when the call was made, but a thousand copies would not fit into memory.
+
 The rules of this file:
 
 * Any number of calls may wait to send the same long array. They share one copy for as long as its content is the same,
@@ -67,6 +70,7 @@ def memory_owner(view: Any) -> Any:
 
 
 def _is_read_only(memory: memoryview) -> bool:
+    """Return whether the object that owns the memory forbids writing. A read-only view of writable memory does not."""
     owner = memory_owner(memory)
     if hasattr(owner, "flags"):  # an ndarray
         return not owner.flags.writeable
@@ -105,4 +109,5 @@ def shared_copy(buffer: Any) -> Any:
         return own_copy(buffer)
     packed = pack_array(buffer)
     flat = sys.modules["numpy"].frombuffer(unchanging(memoryview(packed.data)).toreadonly(), buffer.dtype)
+    # `unchanging` only handles flat bytes, so the array gets its shape back here.
     return flat.reshape(buffer.shape, order="F" if packed.by_column else "C")

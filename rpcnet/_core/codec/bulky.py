@@ -36,7 +36,10 @@ MAX_VALUES = 1 << 25
 """The default limit on the values of a message. It bounds the memory: one byte can become a list of 88 bytes."""
 
 _WITH_JSON = (b"\x42", b"\xd9\x01\x06")
-"""The first bytes of messages that may hold JSON, whose many values look like one string; see ``_json/bodies.py``."""
+"""The first bytes of messages that may hold a JSON document; see ``_json/bodies.py``.
+
+To CBOR, the document is a single string, so its values cannot be counted. Such a long message always counts as bulky.
+"""
 _FEW_VALUES = 2048
 """A long message with no more values than this is not bulky."""
 _STEP = 512
@@ -103,7 +106,9 @@ def is_bulky(body: bytes | bytearray | ReceivedParts | Parts) -> bool:
         return False
     if bytes(body[:3]).startswith(_WITH_JSON):
         return True
+    # A long message may have one of the classes of `typed_arrays.py`, which keep its memory in place to avoid copies.
     if isinstance(body, Parts):
+        # The message is bulky if any value remains after the first few. `heads` yields one tuple for each value.
         return any(itertools.islice(heads(body), _FEW_VALUES, None))
     if isinstance(body, ReceivedParts):
         return not body.is_one_string and is_bulky(body.joined())
@@ -150,6 +155,7 @@ def _patterns() -> tuple[re.Pattern[bytes], ...]:
         """Return a pattern for a first byte with one of these major types, and this number in its five low bits."""
         return b"[%s]" % b"".join(b"\\x%02x" % (major << 5 | argument) for major in majors)
 
+    # The first byte of a CBOR value has its major type in the three high bits. Types 2 and 3 are bytes and text.
     strings = (2, 3)
     others = (0, 1, 4, 5, 6, 7)
     kinds = [

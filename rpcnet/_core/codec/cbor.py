@@ -1,21 +1,29 @@
 """Writes plain data as CBOR (RFC 8949) with a size limit, and reads untrusted CBOR strictly. Both use cbor2.
 
-This is the second half of the Python codec. Its input and output is *packed data*, the plain lists, dicts and scalars
-of ``conversion.py``. :class:`MessageSizer` writes, and :func:`reader` returns the function that reads.
+The Python codec (as opposed to the *native codec*, its faster twin in Rust) serializes a value in two steps. First,
+``conversion.py`` *packs* the value into plain lists, dicts and scalars, which are called *packed data*. Then this file
+writes the packed data as bytes. :class:`MessageSizer` writes, and :func:`reader` returns the function that reads.
 
-The rules of this file:
+The rules for writing:
 
 * Writing a large value stops soon after it exceeds the limit, and so does the packing before it.
-* A *bulky* message has so many values that it is converted in a thread. There, cbor2 reads and writes through Python
-  functions, so that the event loop gets the GIL in between; see ``bulky.py``.
-* A declared length never allocates more memory than the bytes fill, and nesting depth is limited while reading.
-* The only tags accepted are the tags of integers beyond 64 bits, up to ``MAX_INTEGER_BYTES``, and on request the tags
-  of arrays (see ``typed_arrays.py``). Items of indefinite length and maps with duplicate keys are rejected.
+* A long message with arrays may be returned as ``Parts``: a sequence of pieces of memory that stands in for ``bytes``,
+  so that the arrays are not copied. See ``typed_arrays.py``.
+
+The rules for reading, where the bytes may come from a hostile peer:
+
+* A declared length never allocates more memory than the bytes fill. The depth of nesting is limited, and so is the
+  number of values.
+* Only the tags of large integers are accepted, and on request the tags of arrays. Items of indefinite length and maps
+  with duplicate keys are rejected.
 * Map keys other than text and bytes are accepted only on request, because a peer can choose numbers whose hashes
   collide. The keys of a long map are then checked before it is decoded; see ``collisions.py``.
-* A message with more values than the limit is refused before any is decoded; see ``bulky.py``.
 * Bytes after the first item are ignored, unless the reader asks for a :class:`Trailer`. It is the frame around the body
   that defines where a message ends.
+
+A *bulky* message has so many values that it is converted in a thread. There, cbor2 reads and writes through Python
+functions, so that the event loop gets the GIL in between. These functions call ``checkpoint``, which ends the work if
+nobody waits for it any more; see ``bulky.py``.
 """
 
 from __future__ import annotations
@@ -173,7 +181,7 @@ class MessageSizer:
     def __init__(self, max_bytes: int) -> None:
         self.max_bytes: int = max_bytes
         self.tally: Tally = Tally()
-        """The approximate number of values that the current thread has packed for its message so far."""
+        """Its ``count`` is roughly how many values the current thread has packed for its message so far."""
         self.encoded_bytes: Tally = Tally()
         """The size of the :class:`Encoded` parts of that message."""
         self.max_count: int = sys.maxsize
@@ -251,6 +259,7 @@ class MessageSizer:
                 if it has a ``max_count``.
         """
         size = self.size_of(packed)
+        # In the event loop, a lower limit applies, above which the work moves to a thread.
         most = self.max_bytes if self.max_count == sys.maxsize else min(self.max_bytes, BULKY_PART_BYTES)
         if size > most:
             raise Bulky
@@ -274,6 +283,7 @@ def _refuse_tag(*_: object) -> NoReturn:
 
 
 def _positive(payload: object, _: bool) -> int:  # noqa: FBT001 - cbor2's signature
+    """Decode the content of CBOR's tag 2, a positive integer beyond 64 bits."""
     if not isinstance(payload, bytes):
         raise TypeError("an integer must be bytes")
     if len(payload) > MAX_INTEGER_BYTES:
@@ -282,10 +292,12 @@ def _positive(payload: object, _: bool) -> int:  # noqa: FBT001 - cbor2's signat
 
 
 def _negative(payload: object, immutable: bool) -> int:  # noqa: FBT001 - cbor2's signature
+    """Decode the content of CBOR's tag 3, a negative integer beyond 64 bits."""
     return -1 - _positive(payload, immutable)
 
 
 _DECODERS: Mapping[int, Any] = {**dict.fromkeys(_KNOWN_TAGS, _refuse_tag), 2: _positive, 3: _negative}
+"""The function that decodes each tag. These functions replace cbor2's own."""
 _WITH_ARRAYS: Mapping[int, Any] = {**_DECODERS, **ARRAY_DECODERS}
 _TRAILER_OPTIONS: Mapping[str, Any] = {"max_depth": 4, "strict_hashable_types": True, "semantic_decoders": _DECODERS}
 
@@ -335,7 +347,7 @@ def reader(
         trailer: the second item to look for.
     """
     decoders = _WITH_ARRAYS if arrays else _DECODERS
-    short = 2 * MAX_COLLISIONS if other_keys else BULKY_BYTES  # Up to this size, no precautions are needed.
+    short = 2 * MAX_COLLISIONS if other_keys else BULKY_BYTES  # A shorter message is not bulky, and has no long map.
     load = functools.partial(
         cbor2.loads,
         max_depth=max_depth,
@@ -362,14 +374,13 @@ def reader(
         return decode()
 
     def read(body: bytes | bytearray | ReceivedParts | Spliced) -> Any:
-        # A long message may have one of several classes, which avoid copies; see `typed_arrays.py`.
-        if type(body) is ReceivedParts:
+        if type(body) is ReceivedParts:  # A long message that is still in the pieces in which it arrived.
             string = None if buffers else body.only_string()
             if string is not None:
                 return string
             body = body.joined()
-        if type(body) is not bytes and isinstance(body, (LongBody, Spliced)):
-            rest, put_back = body.cut_out(buffers=buffers)  # so that cbor2 does not copy the long strings
+        if type(body) is not bytes and isinstance(body, (LongBody, Spliced)):  # long messages; see typed_arrays.py
+            rest, put_back = body.cut_out(buffers=buffers)  # cbor2 would copy the long strings, so it gets placeholders
             is_whole = len(rest) == len(body)  # A string that was cut out can be put back only once.
             return load_long(rest, may_repeat=is_whole, semantic_decoders={**decoders, **put_back})
         is_simple = len(body) <= short and (trailer is None or body[-len(trailer.end) :] != trailer.end)

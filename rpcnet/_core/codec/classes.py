@@ -1,7 +1,10 @@
 """The conversion of classes: an object is *packed* into a dict of its fields, and *unpacked* from such a dict.
 
-This works for every kind of class, through its ``Model`` (see ``_types/fields.py``), which knows how to read the fields
-of an object and how to create one. ``conversion.py`` provides the conversion of each field.
+For example, ``Point(x=1, y=2)`` is packed into ``{"x": 1, "y": 2}``. This works for every kind of class, through its
+``Model`` (see ``_types/fields.py``), which knows how to read the fields of an object and how to create one.
+
+``conversion.py`` provides the ``Conversion`` of each field. It has the functions ``pack`` and ``unpack``, which raise
+``Mismatch`` for a wrong value, and the set ``exact``: the types whose values are sent as they are, without a call.
 
 The rules of this file:
 
@@ -14,7 +17,6 @@ The rules of this file:
   receiver keeps all unknown fields as extra fields.
 * A field for which rpcnet has no converter is *delegated*: it is sent as the JSON data that pydantic writes for it. See
   ``_types/delegation.py``.
-* A pydantic ``RootModel`` is sent as its root.
 """
 
 from __future__ import annotations
@@ -64,7 +66,7 @@ def class_conversion(
     unpack = _unpacker(cls, members, extra, model, rebuilder)
     if is_row_class(cls):
         pack = _row_packer(cls, fields, pack)
-    if is_root_model(cls):
+    if is_root_model(cls):  # A pydantic RootModel is sent as the value of its only field, `root`.
         return Conversion(frozenset(), lambda value: pack(value)["root"], lambda value, _: unpack({"root": value}, _))
     return Conversion(frozenset(), pack, unpack)
 
@@ -74,7 +76,10 @@ _Members = list[tuple[Field, Conversion]]
 
 
 def _with_remedy(field: Field, conversion: Conversion) -> Conversion:
-    """Add advice to the errors of a field whose declared annotation allows more types than can be sent."""
+    """Add advice to the errors of a field whose declared annotation allows more types than can be sent.
+
+    rpcnet *narrows* the annotation of such a field to the types that it can send.
+    """
 
     def pack(value: Any) -> Any:
         try:
@@ -96,9 +101,9 @@ def _packer(
     """Return the function that packs an object. It runs for every object, so all decisions are prepared here."""
     is_dict = is_typed_dict(cls)
     same = same_classes(cls)  # For the generic pydantic model `Page[int]`, this has `Page`.
-    is_validated = model.is_validated
+    is_validated = model.is_validated  # True for the classes of pydantic and msgspec.
     has_content = is_dict or is_validated  # Whether the fields are read with `model.content`, and not with getattr.
-    not_set = KeyError if has_content else AttributeError
+    not_set = KeyError if has_content else AttributeError  # What reading a field raises if the field has no value.
     arguments = [
         (field.name, field.may_be_absent, conversion.exact, conversion.pack)
         for field, conversion in members
@@ -114,6 +119,7 @@ def _packer(
         elif type(value) is not cls and type(value) not in same and cls not in same_classes(type(value)):
             raise Mismatch.of_class(cls, value)
         content: Any = _guarded(cls, model.content, value) if has_content else None
+        # `content` has the declared fields by name. The extra fields are in a dict of their own, under EXTRA_KEY.
 
         # First come the fields that the constructor takes.
         packed = {}
@@ -123,7 +129,8 @@ def _packer(
                     inner = content[name] if has_content else getattr(value, name)
                     packed[name] = inner if type(inner) in exact else pack_field(inner)
                 except Mismatch as mismatch:
-                    # A pydantic model gets a second chance, unless the error is in a field of an inner object.
+                    # pydantic may be able to convert the value to the field's type; see `_repack`. That is not tried
+                    # if the error is in a field of an inner object, as a dot in its path shows.
                     if coerce is None or "." in mismatch.path or not _repack(name, content, packed, coerce, pack_field):
                         raise mismatch.inside(f".{name}") from None
                 except not_set:
@@ -227,6 +234,7 @@ def _unpacker(
     cls: type, members: _Members, extra: Conversion | None, model: Model, rebuilder: Rebuilder
 ) -> Callable[[Any, Any], Any]:
     """Return the function that unpacks an object."""
+    # For each field: its name, whether it may be missing, the types that need no conversion, and its `unpack`.
     steps = [(field.name, field.is_optional, conversion.exact, conversion.unpack) for field, conversion in members]
     if model.knows_unset:
         steps.append((UNSET_KEY, True, frozenset(), _unset_names))
@@ -247,8 +255,8 @@ def _unpacker(
         except KeyError:
             raise Mismatch("missing", f".{name}") from None
         if extra is not None and len(value) > len(fields):
-            others = {key: inner for key, inner in value.items() if key not in fields and key != UNSET_KEY}
-            fields[EXTRA_KEY] = extra.unpack(others, None)
+            undeclared = {key: inner for key, inner in value.items() if key not in fields and key != UNSET_KEY}
+            fields[EXTRA_KEY] = extra.unpack(undeclared, None)
         try:
             return make(fields)
         except Exception as error:  # noqa: BLE001 - code of the application
@@ -258,6 +266,7 @@ def _unpacker(
 
 
 def _plain_dict(cls: type, value: Any) -> dict[Any, Any]:
+    """Return the value of a typed dict as a plain ``dict``. A subclass must have no attributes of its own."""
     if not isinstance(value, dict):
         raise Mismatch.of(cls.__name__, value)
     return value if type(value) is dict else dict(without_state(dict, value))
@@ -274,6 +283,7 @@ def _guarded(cls: type, function: Callable[..., Any], *arguments: Any) -> Any:
 
 
 def _unset_names(value: Any, _: Any) -> list[str]:
+    """Unpack the value under ``UNSET_KEY``, which must be a list of field names."""
     if type(value) is not list or any(type(name) is not str for name in value):
         raise Mismatch.of("a list of names", value)
     return value

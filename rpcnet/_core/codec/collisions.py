@@ -104,11 +104,14 @@ class _Table:
         left = self.steps_left
         mask = len(slots) - 1
         allowed = max(STEPS_PER_KEY, math.isqrt(len(slots)) // 8)
+        # Each key adds its allowance to a common budget, and each collision takes one step from the budget. `paced`
+        # only lets other threads run during a long loop.
         for key_hash in paced(hashes):
             left += allowed
             at = key_hash & mask
             perturb = key_hash % (1 << 64)  # the hash as an unsigned number; the name is CPython's
             while slots[at] is not None:
+                # A set first looks for a free slot among the neighbours, which does not count as a step.
                 if window > 1 and at + window <= len(slots) and None in slots[at : at + window]:
                     at = slots.index(None, at)
                     break
@@ -127,6 +130,8 @@ class _Table:
 
 def check_maps(data: bytes, max_depth: int) -> None:
     """Check the keys of the long maps in one CBOR item. Invalid data ends the check, and is left to the decoder.
+
+    The keys of a map are hashed while its bytes go by, and :func:`check_keys` gets the hashes when the map ends.
 
     Raises:
         ValueError: the keys of such a map collide too often, or one of them is a container.
@@ -157,7 +162,11 @@ def check_maps(data: bytes, max_depth: int) -> None:
 
 
 def _heads(data: bytes) -> Iterator[tuple[int, int, int | None, int, int]]:
-    """Yield ``(start, end, preceding tag, major type, argument)`` for each scalar, tag and head of a container."""
+    """Yield ``(start, end, preceding tag, major type, argument)`` for each scalar, tag and head of a container.
+
+    In CBOR, each item begins with a *head*. It has the item's *major type* and one number, the *argument*, which is the
+    value of an integer, the length of a string, or the number of entries of a container.
+    """
     at = 0
     size = len(data)
     tag = None

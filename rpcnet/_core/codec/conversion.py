@@ -1,4 +1,4 @@
-"""The core of the Python codec: converts values between their annotated types and the plain data that CBOR can write.
+"""Converts values between their annotated types and the plain data that CBOR can write.
 
 To *pack* a value is to turn it into plain data, and to *unpack* is the reverse. Both check the value against its
 annotation. :class:`Conversions` compiles an annotation once into a ``Conversion``, which has the two functions::
@@ -19,14 +19,17 @@ The rules of this file:
   as ``[tag, value]``, where the *tag* is the name of the member. So ``date | str`` gives ``["date", "2030-01-02"]``.
 * An object of a subclass of a container is sent as that container. ``without_state`` rejects it if it has attributes of
   its own, which would be lost.
-* A value with very many elements is *bulky*: packing it would block the event loop. So packing counts the elements in
+* A conversion stops at the first wrong value, and raises ``Mismatch``. Each enclosing container adds its index or key
+  to the error's path, so nothing has to be converted a second time to find the place.
+
+Large values need care, for which all conversions of a method share one ``sizer``:
+
+* An oversized message should fail early. So a long container is measured at intervals while it is packed.
+* A *bulky* value has so many elements that packing it would block the event loop. So packing counts the elements in
   ``sizer.tally``, and raises ``Bulky`` before the count exceeds ``sizer.max_count``. The value is then packed again in
   a thread, by conversions with ``sizer.is_for_bulky``; see ``bulky.py``.
 * In that thread, each container is copied first, because other tasks may change it meanwhile. Long loops are *paced*:
   they let other threads run, and stop if the call is cancelled.
-* A long container is measured while it is packed, so that an oversized message fails early.
-* A conversion stops at the first ``Mismatch``. Each enclosing container adds its index or key to the error's path, so
-  nothing has to be converted a second time to find the place.
 """
 
 from __future__ import annotations
@@ -100,7 +103,10 @@ class Conversions:
         self._made: dict[Any, Conversion] = {}
 
     def of(self, annotation: Any) -> Conversion:
-        """Return the conversion of an annotation that :func:`check_annotation` has accepted."""
+        """Return the conversion of an annotation that :func:`check_annotation` has accepted.
+
+        Each of its constraints, such as the lower bound in ``Annotated[int, Gt(0)]``, wraps the conversion in a check.
+        """
         return functools.reduce(constrained, constraints_of(annotation), self.without_constraints(describe(annotation)))
 
     def without_constraints(self, described: Annotation) -> Conversion:
@@ -137,10 +143,11 @@ class Conversions:
         return Conversion(frozenset(), pack, unpack)
 
     def _make(self, described: Annotation) -> Conversion:  # noqa: PLR0912 - a table
+        """Create the conversion for the outermost level of an annotation. Its ``form`` says what kind of type it is."""
         match described.form:
             case Form.ANY:
                 return any_conversion(self.max_depth, self.sizer, is_forwarded=described.type is Forwarded)
-            case Form.PLAIN | Form.LEAF | Form.BUFFER:
+            case Form.PLAIN | Form.LEAF | Form.BUFFER:  # for example int, date and bytearray
                 return SCALARS.get(described.type) or text_conversion(described.type)
             case Form.ARRAY:
                 return array_conversion(described)
@@ -152,14 +159,14 @@ class Conversions:
                 extra = extra_of(described)  # The annotation of the fields that the class accepts but does not declare.
                 of_extra = None if extra is None else _dict(dict, SCALARS[str], self.of(extra), self.sizer)
                 return class_conversion(described, self.of, of_extra, self._copier, lists_unset=self.lists_unset)
-            case Form.CUSTOM:
+            case Form.CUSTOM:  # a class from `register_type`
                 return custom_conversion(described.type, self.of(described.arguments[0]), self.sizer)
             case Form.LIST:
                 accepted = list if described.type is list else (list, tuple)
                 return _list(described.type.__name__, accepted, self.of(described.arguments[0]), self.sizer)
             case Form.SET:
                 return _set(described.type, self.hashable(described.arguments[0]), self.sizer)
-            case Form.RUN:
+            case Form.RUN:  # tuple[T, ...]
                 return _variadic_tuple(self.of(described.arguments[0]), self.sizer)
             case Form.TUPLE:
                 return _tuple([self.of(argument) for argument in described.arguments])
@@ -289,7 +296,8 @@ def _check_hashes(keys: list[Any], key: Conversion, check: Callable[[list[int]],
     if len(keys) <= MAX_COLLISIONS or _STRINGS.issuperset(map(type, _elements(keys))):
         return keys
     hashes = list(map(hash, _elements(keys)))
-    # Keys with equal hashes are compared with each other, so objects and tuples have a limit on those too.
+    # Keys with equal hashes are compared with each other, which is slow for objects and tuples. So for such keys, the
+    # number of equal hashes is limited too.
     if not key.exact.issuperset(map(type, _elements(keys))) and _most_alike(hashes) > MAX_COLLISIONS:
         raise Mismatch(f"more than {MAX_COLLISIONS} of its keys or elements have the same hash")
     try:
@@ -495,7 +503,7 @@ def _union(described: Annotation, members: Mapping[Any, Conversion]) -> Conversi
 
 
 def members_by_wire(members: Collection[Any]) -> dict[type, Any]:
-    """For a union without tags, return the member that unpacks each type of packed data."""
+    """For a union without tags, return the member that unpacks each *wire type*, which is a type of packed data."""
     by_wire = {kind: annotation for annotation in members for kind in wire_types(annotation)}
     # An int is accepted as a float, unless some member takes ints.
     if float in members and int not in by_wire:

@@ -9,8 +9,8 @@ The rules of this file:
 * Only the fields that are sent count as the content of an object. Its own ``__eq__``, ``__copy__`` and ``__setattr__``
   are not used, because they may skip fields or change them.
 * Containers that are sent alike, such as a list and a tuple, count as equal if their elements are equal.
-* The content of an object of a registered class is the value that it is sent as. So its ``encode`` and ``decode``
-  functions do run.
+* A *registered* class is sent through the ``encode`` and ``decode`` functions from ``register_type``. The content of
+  its objects is the value that they are sent as, so these two functions do run.
 * The keys of dicts and the elements of sets are hashable, and count as immutable.
 * Values are restored in place, so references between the objects inside them stay valid.
 """
@@ -127,7 +127,7 @@ class _RowLayout(_DictLayout):
     def copy(self, value: Any, copy_field: Callable[[Any], Any], target: Any = None) -> Any:
         target = self.new(value) if target is None else target
         if target is not value:  # For a row that cannot be sent, `new` returns the row itself.
-            state = vars(target)[ROW_STATE]
+            state = vars(target)[ROW_STATE]  # SQLAlchemy's state of the new row, which the next line overwrites
             super().copy(value, lambda inner: inner if is_related_rows(inner) else copy_field(inner), target)
             vars(target)[ROW_STATE] = state  # The copy must not share the original's tie to its session.
             for name in [name for name, inner in vars(target).items() if is_related_rows(inner)]:
@@ -149,11 +149,13 @@ def layout_of(cls: type) -> Layout | None:
     except Unsupported:
         return None
     if hasattr(cls, EXTRA_KEY) and getattr(cls, "model_config", {}).get("extra") == "allow":
-        names += (EXTRA_KEY,)
+        names += (EXTRA_KEY,)  # This attribute of a pydantic model has the fields that its class does not declare.
     members = (member for base in reversed(cls.__mro__) for member in vars(base).items())
     slots = {name: member for name, member in members if isinstance(member, types.MemberDescriptorType)}
     padding = ["__class__"] * (2 - len(names))  # attrgetter only returns a tuple for two or more names.
     get = operator.attrgetter(*names, *padding)
+
+    # The kinds of classes differ in how an empty object is created.
     if hasattr(cls, "__struct_fields__"):  # msgspec cannot create empty objects.
         return Layout(names, slots, copy.copy, get)
     if is_row_class(cls):  # A row that cannot be sent is not copied, so that the codec reports its problem.
@@ -161,6 +163,7 @@ def layout_of(cls: type) -> Layout | None:
     new = empty_object(cls)
 
     def new_with_lists(value: Any) -> Any:
+        """Create an empty object for a model with ``Iterable`` fields, whose iterators are first turned into lists."""
         with contextlib.suppress(Exception):  # The codec reports the error later.
             with_limited_lists(value)  # Otherwise the copy would share the original's iterators, and use them up.
         return new()
@@ -182,7 +185,7 @@ def copied(value: Any, originals: dict[int, Any]) -> Any:
     if (layout := layout_of(type(value))) is not None:  # type: ignore[arg-type]
         clone = layout.copy(value, lambda inner: copied(inner, originals))
     elif (custom := custom_type_of(value)) is not None:
-        if custom.message is not None:
+        if custom.message is not None:  # a protobuf message
             return custom.message.copy(value)
         return custom.decode(copied(custom.encode(value), {}))
     elif isinstance(value, _SEQUENCES):
@@ -270,6 +273,7 @@ COPIER: Copier = types.SimpleNamespace(copied=copied, difference=difference)
 
 
 def _field_difference(layout: Layout, first: Any, second: Any) -> str | None:
+    """Return the :func:`difference` of two objects of one class, with a path such as ``.price``."""
     first_values = layout.values(first)
     second_values = layout.values(second)
     if not all(map(operator.is_, first_values, second_values)):
@@ -333,4 +337,5 @@ def _are_equal_arrays(first_array: Any, second_array: Any) -> bool:
     first = pack_array(first_array)
     second = pack_array(second_array)
     chunks = (slice(start, start + _CHUNK) for start in range(0, len(first.data), _CHUNK))
+    # `==` compares everything but the content. The content is compared in chunks, so that the copies stay small.
     return first == second and all(bytes(first.data[chunk]) == bytes(second.data[chunk]) for chunk in chunks)

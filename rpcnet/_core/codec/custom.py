@@ -1,8 +1,11 @@
 """The conversions of registered classes, data frames and protobuf messages.
 
 Each of these classes has an entry in ``CUSTOM_TYPES`` (see ``_types/custom_types.py``). Its ``encode`` function turns
-an object into a value of a supported type, ``sent_as``, which is then packed like any other value. ``decode`` reverses
-it.
+an object into a value of a supported type, ``sent_as``, and its ``decode`` function does the reverse. For example,
+``Money(5, "EUR")`` may be encoded as the string ``"5 EUR"``.
+
+A ``Conversion`` has two functions: ``pack`` turns a value into plain data for CBOR, and ``unpack`` turns such data
+back. Here, ``pack`` calls ``encode``, and then packs the result like any other value of the type ``sent_as``.
 """
 
 from __future__ import annotations
@@ -29,7 +32,7 @@ def custom_conversion(cls: type, sent_as: Conversion, sizer: MessageSizer) -> Co
     """Return the conversion of a registered class. ``decode`` only gets values that ``sent_as`` has checked."""
     custom = CUSTOM_TYPES[cls]
     name = cls.__name__
-    if custom.message is not None:
+    if custom.message is not None:  # It is a class of protobuf messages.
         return _message_conversion(cls, custom.message.full_name, sent_as)
     accepted = (cls, *custom.stands_for)
     refusal = UnsupportedValue if custom.has_public_errors else Mismatch
@@ -40,6 +43,7 @@ def custom_conversion(cls: type, sent_as: Conversion, sizer: MessageSizer) -> Co
         if not isinstance(value, accepted):
             raise Mismatch.of(name, value)
         # `encode` cannot be interrupted, so an object that is too large must be recognized before it starts.
+        # `Bulky` moves the work from the event loop to a thread, and `TooLarge` rejects the message.
         if custom.count_objects(value) > sizer.max_count:
             raise Bulky
         if custom.least_bytes(value) > sizer.max_bytes:

@@ -1,8 +1,8 @@
 """Connects the native codec, which is written in Rust for speed, to ``value_codecs.py``.
 
-The native codec is part of the engine. ``_core`` does not load the engine: the layers above pass it in, and this file
-describes it with protocols. :class:`NativeCodecs` gives the engine a *plan* for each annotation (see ``planner.py``),
-and gets back a :class:`Codec` for its values.
+The native codec is part of the *engine*, rpcnet's extension module. ``_core`` does not load the engine: the layers
+above pass it in, and this file describes it with protocols. :class:`NativeCodecs` gives the engine a *plan* for each
+annotation, which describes how to convert its values (see ``planner.py``), and gets back a :class:`Codec`.
 
 The rules of this file:
 
@@ -10,8 +10,9 @@ The rules of this file:
   ``NotImplemented``. The Python codec then converts the same value, and reports any error.
 * So the native codec declines whatever is invalid or near a limit, and whatever is unusual: subclasses, classes with
   code of their own, buffers, long arrays, integers beyond 64 bits, and fields that are unknown or in another order.
-* If the type of a message shows that it has unusual values, the two codecs split the work. The native codec then only
-  converts the ordinary parts, which are called *pieces*; see ``split.py``.
+* The annotations of a message may show that it has unusual parts, such as a class with a validator. The two codecs then
+  split the work. The Python codec converts the unusual parts to plain data and back (it *packs* and *unpacks* them),
+  and the native codec converts the ordinary parts inside them, which are called *pieces*; see ``split.py``.
 * A *bulky* value has too many elements for the event loop. The native codec treats such values as the Python codec
   does, and calls ``checkpoint`` at intervals; see ``bulky.py``.
 """
@@ -39,7 +40,7 @@ from .typed_arrays import LONG_MESSAGE, LONG_STRING, LongBody, Parts, ReceivedPa
 from .zones import ZONES
 
 _MAX_DEPTH = 64
-"""The native codec needs some of the thread's stack for each level."""
+"""The native codec's own limit on nesting, because it needs some of the thread's stack for each level."""
 
 
 @attrs.frozen(kw_only=True)
@@ -55,6 +56,7 @@ class Limits:
     bulky_bytes: int = BULKY_PART_BYTES
     """A value that takes more bytes is bulky too, if it has more than ``many_elements``."""
     many_elements: int = MEASURED
+    """The number of elements from which ``bulky_bytes`` applies."""
     long_string_bytes: int = LONG_STRING
     """If a message is one string of bytes above this size, the Python codec sends it without a copy."""
     long_message_bytes: int = LONG_MESSAGE
@@ -66,20 +68,24 @@ class Limits:
     steps_per_key: int = STEPS_PER_KEY
     """How often a key may find its slot in a hash table taken, on average; see ``collisions.py``."""
     unset_key: str = UNSET_KEY
+    """The key under which a pydantic model lists its fields that were never set."""
     zones_end: bytes = ZONES.end
     """The last bytes of a message with time zones."""
     reads_zones: bool = False
     """Whether the method has datetimes. Otherwise the zones of a message are ignored."""
     encoded: type = Encoded
+    """The class that holds the bytes of a piece inside packed data."""
     bulky: type[Exception] = Bulky
+    """The exception to raise for a bulky value."""
     checkpoint: Callable[[], None] = checkpoint
+    """Is called at intervals during long work, and raises if that work should end."""
 
 
 class Codec(Protocol):
     """Converts the values of one plan."""
 
     def encode(self, value: object, may_block: bool, /) -> Any:  # noqa: FBT001 - keywords are slower
-        """Return the bytes of a value, or ``NotImplemented``; raises ``Bulky`` only if it may not block."""
+        """Return the bytes of a value, or ``NotImplemented``. Unless ``may_block``, a bulky value raises ``Bulky``."""
 
     def encode_piece(self, value: object, /) -> Any:
         """Return the bytes of a value and the number of its elements, or ``NotImplemented``.
@@ -98,7 +104,7 @@ class Engine(Protocol):
         """Return the codec for a plan."""
 
     def copier(self, plan: Copying, /) -> Copier:
-        """Return the copier for a plan."""
+        """Return the native copier for a plan, which copies and compares values like ``copies.py``."""
 
 
 class _Declining:
@@ -153,6 +159,7 @@ class NativeCodecs:
         depth = min(max_depth, _MAX_DEPTH)
         self._limits = Limits(max_depth=depth, max_bytes=sizer.max_bytes, bulky_elements=sizer.max_count)
         if engine is not None:
+            # These three are only used for messages on which the two codecs split the work.
             limits = attrs.evolve(self._limits, max_bytes=min(sizer.max_bytes, PIECES_BYTES))
             self._packed = engine(AnyData(), limits)
             self._split_planner = SplitPlanner(self._planner)
@@ -180,17 +187,20 @@ class NativeCodecs:
         limits = attrs.evolve(self._limits, reads_zones=has_zones)
         plan = join(list(map(self._planner.of, annotations)))
         codec = self.engine(plan, limits)
+
+        # In the usual case, the native codec converts whole messages in both directions.
         decodes_everything = not self._planner.cannot_decode(plan)
         if decodes_everything and not self._planner.may_not_encode(plan):
             return Native(codec, codec), conversions
 
-        # Sending needs the Python codec for some parts, so its conversions must leave the pieces to the native one.
+        # Some parts can only be sent by the Python codec. It gets conversions that hand the pieces to the native codec.
         split = self._split.of_each(annotations)
         conversions = [attrs.evolve(whole, pack=shared.pack) for whole, shared in zip(conversions, split, strict=True)]
         if decodes_everything:
             return Native(codec, codec, self._packed), conversions
 
-        # Receiving needs it too.
+        # Some parts can also only be received by the Python codec. So the native codec gets a second plan, with which
+        # it finishes only the pieces, and leaves the rest as plain data.
         reader = self.engine(join(list(map(self._split_planner.of, annotations))), limits)
         return Native(codec, reader, self._packed, split), conversions
 
@@ -203,12 +213,14 @@ def decode_long(codec: Codec, body: bytes | bytearray | ReceivedParts | Parts, m
     """
     if codec is DECLINING or (len(body) > BULKY_BYTES and not is_bulky(body)):
         return NotImplemented
+    # A long body may be in several parts (see `typed_arrays.py`), but the native codec needs `bytes`.
     if isinstance(body, Parts):
         body = bytes(body)
     elif isinstance(body, ReceivedParts):
         if body.is_one_string:
             return NotImplemented
         body = body.joined()
+    # A body that `is_cut` has been decoded in place before, and only the Python codec can read it again.
     if (isinstance(body, LongBody) and body.is_cut) or has_more_values(body, max_values):
         return NotImplemented
     return codec.decode(bytes(body))

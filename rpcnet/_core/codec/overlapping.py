@@ -3,6 +3,8 @@
 Usually the type of a value selects the member. But in ``Circle | Square``, where both are typed dicts, every value is a
 ``dict``. The same goes for several kinds of tuples and lists. The sender then has to look at the content.
 
+To *pack* a value is to check it and to convert it into plain data for CBOR. A wrong value raises ``Mismatch``.
+
 The rules of this file:
 
 * The sender tries the members in order, and sends the value with the tag (the name) of the first member that accepts
@@ -38,6 +40,7 @@ class _Candidate(NamedTuple):
     """A member of the union."""
 
     distance: Callable[[Any], int]
+    """Takes a value, and counts the evident reasons why it does not belong to this member."""
     tag: str
     pack: Pack
     keys: frozenset[str]
@@ -56,6 +59,7 @@ def overlapping_pack(members: Mapping[Any, Conversion], tags: Mapping[Any, str],
     def candidate(member: Any) -> _Candidate:
         return _Candidate(_distance(member), tags[member], members[member].pack, _keys(member))
 
+    # There is a choice for each Python type that several members share.
     choices = {
         kind: _Choice([candidate(member) for member in sorted(alike, key=_is_general)])
         for kind, alike in shared_types(members).items()
@@ -74,13 +78,15 @@ def overlapping_pack(members: Mapping[Any, Conversion], tags: Mapping[Any, str],
 def _is_general(member: Any) -> bool:
     """Return whether a member is tried last, because a more specific member preserves more.
 
-    Sent as a ``Sequence``, a tuple would arrive as a list. Sent as a plain dict, a typed dict would hide no field.
+    A tuple that is sent as a ``Sequence`` would arrive as a list. A typed dict may keep some of its fields out of JSON,
+    but a plain ``dict`` would show them all.
     """
     described = describe(member)
     return described.type is collections.abc.Sequence or described.form is Form.DICT
 
 
 def _keys(member: Any) -> frozenset[str]:
+    """Return the names of the fields of a member; none unless it is a typed dict."""
     described = describe(member)
     return frozenset(fields_of(described) if described.form is Form.CLASS else ())
 
@@ -133,7 +139,7 @@ class _Choice:
         if key not in outcomes:
             outcomes[key] = value, self._attempt(value)  # The value is kept alive, so that its id is not reused.
         _, outcome = outcomes[key]
-        if type(outcome) is tuple:
+        if type(outcome) is tuple:  # A tuple describes a failure, and a list is a packed value.
             raise Mismatch(*outcome)
         return outcome
 
@@ -145,7 +151,7 @@ class _Choice:
         best: list[Any] = []
         best_keys = None
         for distance, (_, tag, pack, keys) in zip(distances, self._candidates, strict=True):
-            # After a success, a further member is only tried if it might avoid rounding.
+            # After a success, a further member is only tried if it has the same keys and might avoid rounding.
             if distance == least and (not best or (keys == best_keys and _large_floats(best))):
                 try:
                     packed = [tag, pack(value)]

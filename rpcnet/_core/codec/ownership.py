@@ -7,6 +7,9 @@ An object is *owned* if every reference to it comes from the result, or from ano
 references to every object. So this file walks through the result, counts the references that it finds, and compares
 that number with ``sys.getrefcount``.
 
+For example, in the result ``{"image": array}``, the walk finds one reference to the array, from the dict. If CPython
+counts one too, the array is owned. If the handler has also stored the array in ``self.cache``, CPython counts two.
+
 The rules of this file:
 
 * The result is passed inside a list, and the functions here avoid local variables that refer to its objects, because
@@ -54,12 +57,13 @@ def ownership(value: list[object]) -> Callable[[object], bool]:
 
 def _owned_by(owners: list[object]) -> set[int]:
     """Return the ids of the objects that can only be reached through ``owners``. The list is used up."""
-    met: dict[int, object] = {}
-    counts = Counter[int]()
+    met: dict[int, object] = {}  # the objects that the walk has reached, by id
+    counts = Counter[int]()  # how many references to each of them the walk has found
     owned = set[int]()
     while COUNTS_ARE_EXACT and owners and len(met) < _MOST:
         for key in _note_inner(owners.pop(), met):
             counts[key] += 1
+            # Once the walk has found all references to an object, the object is owned, and the walk enters it.
             is_complete = sys.getrefcount(met[key]) - _REFERENCES == counts[key]
             if is_complete and not weakref.getweakrefcount(met[key]):
                 owned.add(key)
@@ -90,7 +94,7 @@ def _is_owned(buffer: object, owned: set[int]) -> bool:
         if isinstance(buffer, (bytearray, array.array)):
             return True
         inner = _inner(buffer)
-        if not inner:
+        if not inner:  # This is the end of the chain of views. Only an ndarray with memory of its own is safe.
             flags = getattr(buffer, "flags", None)  # of an ndarray
             return flags is not None and bool(flags.owndata)
         buffer = inner[0]

@@ -67,6 +67,7 @@ from .scalars import array_conversion
 _TEXT_LIBRARIES = ("pathlib", "ipaddress", "fractions", "zoneinfo", "pydantic")
 """The libraries whose classes are sent as text. A subclass from the application could run its code."""
 _WIRE_TYPES = (*PLAIN_TYPES, list, dict, TypedArray)
+"""The types of CBOR items that the native codec tells apart. They are called *wire types*."""
 _EMPTY = (list, dict, set, frozenset, tuple, bytearray)
 """The default factories that have no side effects."""
 _SLOTS = (types.MemberDescriptorType, type(collections.namedtuple("Pair", "first").first))  # type: ignore[attr-defined]  # noqa: PYI024
@@ -89,7 +90,7 @@ class Planner:
         """Takes a plan, and returns whether the native codec may decline to send some part, such as a long array."""
 
     def of(self, annotation: Any) -> Plan:
-        """Return the plan for an annotation that :func:`check_annotation` has accepted."""
+        """Return the plan for an annotation that :func:`check_annotation` has accepted, with its constraints."""
         return functools.reduce(_checked, constraints_of(annotation), self.without_constraints(describe(annotation)))
 
     def without_constraints(self, described: Annotation) -> Plan:
@@ -110,6 +111,7 @@ class Planner:
         return functools.reduce(_checked, constraints_of(annotation), scalar)
 
     def _make(self, described: Annotation) -> Plan:
+        """Create the plan for an annotation. Its ``form`` says what kind of type it is; a *leaf* is, say, a date."""
         kind = described.type
         arguments = described.arguments
         match described.form:
@@ -141,7 +143,7 @@ class Planner:
         match described.form:
             case Form.LIST if kind in (list, collections.abc.Sequence):
                 return plans.List(self.of(arguments[0]), takes_list=True, takes_tuple=kind is not list)
-            case Form.RUN:
+            case Form.RUN:  # tuple[T, ...]
                 return plans.List(self.of(arguments[0]), takes_list=False, takes_tuple=True)
             case Form.SET:
                 return plans.Set(self._hashable(arguments[0]), is_frozen=kind is frozenset)
@@ -166,6 +168,7 @@ class Planner:
         return plans.Leaf(runtime_types(kind), wire_types(kind)[0], conversion.pack, lambda sent: unpack(sent, None))
 
     def _class(self, described: Annotation) -> Plan:
+        """Return the plan for a class that is sent as its fields."""
         cls = described.type
         fields = fields_of(described)
         model = model_of(cls, fields)
@@ -186,7 +189,10 @@ class Planner:
         return plans.Class(_classes_of(described), planned, storage)
 
     def _storage(self, cls: Any, model: Model) -> plans.Attributes | plans.Items | plans.Model | None:
-        """Return how the native codec reads and creates the objects of a class; None if it can do neither."""
+        """Return how the native codec reads and creates the objects of a class; None if it can do neither.
+
+        ``model`` describes the class in the same way for all libraries: its fields, and how to build an object.
+        """
         if is_typed_dict(cls):
             return plans.Items()
         has_code = _has_code(cls, model)
@@ -232,12 +238,13 @@ def union_plan(described: Annotation, of: Callable[[Any, str | None], Plan]) -> 
 
 
 def in_sent_order(fields: Mapping[str, Field]) -> list[Field]:
-    """Return fields in the order in which ``classes.py`` sends them: first the arguments of the constructor."""
+    """Return fields in the order in which they are sent: those that the constructor takes, and then the others."""
     return sorted(fields.values(), key=lambda field: field.argument is None)
 
 
 def copying_plan(annotations: Iterable[Any]) -> plans.Copying:
     """Return the plan for the *native copier*, the engine's fast version of ``copies.py``, for some annotations."""
+    # `parts` yields every level of an annotation. The dicts serve as sets that keep their order.
     inside = dict.fromkeys(part for annotation in annotations for part in parts(annotation))
     classes = dict.fromkeys(cls for part in inside if part.form is Form.CLASS for cls in _classes_of(part))
     enums = dict.fromkeys(part.type for part in inside if part.form is Form.ENUM and _is_plain_enum(part.type))
@@ -262,12 +269,13 @@ def _layout(cls: Any) -> plans.Layout | None:
     layout = layout_of(cls)
     if layout is None or caches_hash(cls) or has_iterators(cls) or _has_properties(cls, layout.names):
         return None
-    # pydantic's own `__getattr__` is harmless.
+    # Any `__getattr__` rules the class out, except for pydantic's own, which is harmless.
     getattr_module = getattr(getattr(cls, "__getattr__", None), "__module__", "pydantic.main")
     slots_are_visible = all(inspect.getattr_static(cls, name) is slot for name, slot in layout.slots.items())
     if getattr_module != "pydantic.main" or not slots_are_visible or _is_python(cls, "__getattribute__"):
         return None
     has_dict = cls.__dictoffset__ != 0
+    # An attribute of the class that has a field's name must be no more than an immutable default.
     is_in_dict = has_dict and all(type(inspect.getattr_static(cls, name, None)) in IMMUTABLE for name in layout.names)
     return plans.Layout(cls, list(layout.names), list(layout.slots), has_dict, is_in_dict, layout.new)
 

@@ -4,16 +4,21 @@ The native codec is written in Rust, and knows nothing about annotations. ``plan
 a tree of the classes here, and ``engine/src/codec/plan.rs`` reads that tree. It finds the classes and their attributes
 by name, so renaming one requires a change of the engine.
 
+For example, ``list[int]`` becomes ``List(Plain(int), takes_list=True, takes_tuple=False)``.
+
 The rules of this file:
 
 * A plan only covers the usual values of its annotation. The native codec *declines* all other values, and the Python
   codec then converts them; see ``native.py``.
 * A message may be declined halfway and converted again. So no function in a plan runs code of the application, or has a
   lasting effect. If such a function raises, the codec declines.
-* An attribute called ``blank`` is a class whose objects the codec creates without calling the constructor, with
-  ``object.__new__`` and ``object.__setattr__``. The codec ignores the attribute if the class has another ``__new__``.
-* An attribute called ``wire`` is a type of CBOR item, named by its Python type: None's type, ``bool``, ``int``,
-  ``float``, ``str``, ``bytes``, ``list``, ``dict`` or ``TypedArray``.
+
+Two names of attributes occur in several classes:
+
+* ``blank`` is a class whose objects the codec creates without calling the constructor, with ``object.__new__`` and
+  ``object.__setattr__``. The codec ignores the attribute if the class has another ``__new__``.
+* ``wire`` is a type of CBOR item, named by its Python type: None's type, ``bool``, ``int``, ``float``, ``str``,
+  ``bytes``, ``list``, ``dict`` or ``TypedArray``.
 """
 
 from __future__ import annotations
@@ -79,7 +84,9 @@ class Leaf(Plan):
     """The classes of the values that the codec sends. If there are none, the codec only reads such values."""
     wire: type
     write: Function
+    """Converts a value to a scalar of the type ``wire``."""
     read: Function
+    """Converts such a scalar to a value."""
 
 
 @attrs.frozen
@@ -88,8 +95,9 @@ class Datetime(Plan):
 
     leaf: Leaf
     key_of: Function
-    """Returns the key of a ``tzinfo``, or None."""
+    """Returns the name of a ``tzinfo``, such as ``Europe/Paris``; None if it has none."""
     read_zoned: Callable[[str, tuple[str, int]], dt.datetime]
+    """Creates a datetime from its text, and from the name of its zone with its ``fold``."""
     utc: dt.tzinfo = dt.UTC
 
 
@@ -99,6 +107,7 @@ class Uuid(Plan):
 
     blank: type = uuid.UUID
     safety: uuid.SafeUUID = uuid.SafeUUID.unknown
+    """The value of ``is_safe`` for each UUID that arrives."""
 
 
 @attrs.frozen
@@ -109,6 +118,7 @@ class Array(Plan):
     write: Callable[[Any], tuple[bytes, bytes]]
     """Returns the CBOR that precedes the array's elements (the head), and the bytes of the elements."""
     read: Callable[[bytes, bytes], Any]
+    """Creates an array from its head and the bytes of its elements."""
 
 
 @attrs.frozen
@@ -117,7 +127,7 @@ class Checked(Plan):
 
     inner: Plan
     check: Function | None
-    """Returns the value to use; None if that would run code of the application."""
+    """Returns the value to use. It is None if the check would run code of the application; the codec then declines."""
 
 
 @attrs.frozen
@@ -126,7 +136,9 @@ class List(Plan):
 
     element: Plan
     takes_list: bool
+    """Whether the sender may pass a list."""
     takes_tuple: bool
+    """Whether the sender may pass a tuple."""
 
 
 @attrs.frozen
@@ -189,8 +201,9 @@ class Field:
     plan: Plan
     default: Any
     is_optional: bool
+    """Whether a message without this field is valid."""
     may_be_absent: bool
-    """Whether the field is left out if it has its default or, in a typed dict, if its key is missing."""
+    """Whether the sender leaves the field out if it has its default or, in a typed dict, if its key is missing."""
     if_missing: Literal["decline", "use default", "leave out"]
     """What the receiver does if the field was not sent. With "leave out", the class itself provides the value."""
 
@@ -234,6 +247,7 @@ class Model:
     validate: Function
     """Creates an object from a dict of fields. The sender does so too, and declines unless it gets the same fields."""
     is_default: Function
+    """Takes a value and a field's default, and returns whether the value is that default."""
     lists_unset: bool
     """Whether the names of the fields that were never set are sent too."""
     direct: Direct | None
@@ -245,6 +259,7 @@ class Class(Plan):
     """An object that is sent as a map of its fields."""
 
     classes: tuple[type, ...]
+    """The classes whose objects may be sent."""
     fields: list[Field]
     """The fields, in the order in which they are sent."""
     storage: Attributes | Items | Model
@@ -268,6 +283,7 @@ class Search:
             if type(part) is list:
                 waiting += part
             elif isinstance(part, _PARTS) and id(part) not in seen and id(part) not in self._without:
+                # The plans may form cycles, so each part is only visited once.
                 if self._is_wanted(part):
                     return True
                 seen[id(part)] = part
@@ -277,6 +293,7 @@ class Search:
 
 
 _PARTS = (Plan, Member, Field, Attributes)
+"""The classes through which a ``Search`` goes."""
 
 
 def stops_encoding(part: object) -> bool:
@@ -310,7 +327,10 @@ class Layout:
 
 @attrs.frozen
 class Copying:
-    """The plan for the native copier; see ``engine/src/codec/copies.rs``. Here, functions may run any code."""
+    """The plan for the *native copier*, which copies and compares values; see ``engine/src/codec/copies.rs``.
+
+    Unlike in the other plans, these functions may run any code.
+    """
 
     immutable: list[type]
     """The classes whose objects need no copy."""

@@ -6,8 +6,8 @@ meantime. So it gets a private copy. ``quick_copies.py`` makes the same copies f
 
 The rules of this file:
 
-* A copy has the same classes as its original, and shares no mutable part that is sent. Objects are copied through
-  their layout (see ``copies.py``), without running the code of their classes.
+* A copy has the same classes as its original, and shares no mutable part that is sent. Objects are copied slot by slot,
+  through the *layout* of their class (see ``copies.py``), so that no code of the class runs.
 * A value that is not known to be data stays as it is: middleware may convert it, or else the codec reports it. An
   object with a ``__del__`` stays too, because its finalizer would run twice.
 * A *bulky* value has so many elements that copying all of them would block the event loop. There, only its outer parts
@@ -37,6 +37,7 @@ _CONTAINERS = frozenset({list, dict, set, *COLLECTIONS})
 _FEW_ELEMENTS = 1000
 """``OuterCopy`` does not copy the elements of a longer container."""
 _OUTER_DEPTH = 12
+"""How many levels of a value ``OuterCopy`` copies."""
 _MOST_TEXT_BYTES = 128 << 20
 """A data frame with more text is not copied by encoding it, because it probably exceeds the limit of a message."""
 _OUTER_BUDGET = 10_000_000
@@ -68,6 +69,7 @@ class OuterCopy:
 
     def __init__(self) -> None:
         self._left = _OUTER_BUDGET
+        """What remains of the budget."""
 
     def of(self, value: Any, depth: int = _OUTER_DEPTH) -> Any:
         """Return the copy of a value."""
@@ -81,9 +83,11 @@ class OuterCopy:
         if is_tuple and len(value) <= _FEW_ELEMENTS:
             return tuple.__new__(kind, [self.of(inner, depth - 1) for inner in value])
         if kind not in _CONTAINERS:
+            # A class from `register_type` and the like may have its own function for a quick copy.
             if (custom := custom_type_of(value)) is not None and custom.copy is not None:
                 return _copy_or_keep(custom.copy, value)
             return _copy_or_keep(shared_copy, value) if _is_buffer(value) else value
+        # The value is a mutable container. It gets a shallow copy, and if it is short, its elements are copied too.
         self._left -= len(value)
         clone = value.copy()
         is_mapping = isinstance(clone, dict)
@@ -143,17 +147,17 @@ class _DeepCopy:
         return _copy_or_keep(self._copy_buffer, value) if _is_buffer(value) else value
 
     def _registered(self, value: Any, custom: CustomType) -> Any:
-        """Copy an object of a registered class, by encoding and decoding it if possible.
+        """Copy an object of a class from ``register_type`` or the like, by encoding and decoding it if possible.
 
         ``deepcopy`` is only the fallback, because for a small view of a tensor it would copy the whole storage.
         """
-        if custom.message is not None:
+        if custom.message is not None:  # a protobuf message
             return _copy_or_keep(custom.message.copy, value)
         if custom.count_objects(value) > self._elements_left:
             raise Bulky
         if custom.least_bytes(value) > _MOST_TEXT_BYTES:
             return _copy_or_keep(copy.deepcopy, value)
-        outer = self._copy_buffer
+        usual_copy_buffer = self._copy_buffer
         self._copy_buffer = own_copy  # `decode` may write to the buffers, so they must not be shared.
         try:
             sent = custom.encode(value)
@@ -166,10 +170,11 @@ class _DeepCopy:
         except Exception:  # noqa: BLE001, S110 - a program that only sends the class needs no working `decode`
             pass
         finally:
-            self._copy_buffer = outer
+            self._copy_buffer = usual_copy_buffer
         return _copy_or_keep(copy.deepcopy, value)
 
     def _container(self, value: Any) -> Any:
+        """Copy a container and its elements. The keys of a dict and the elements of a set count as immutable."""
         self._elements_left -= len(value)
         if self._elements_left < 0:
             raise Bulky
@@ -206,6 +211,7 @@ class _LongBuffer(Exception):
 
 
 def _short_copy(buffer: Any) -> Any:
+    """Copy a short buffer, and raise ``_LongBuffer`` for a long one."""
     if (len(buffer) if isinstance(buffer, bytearray) else getattr(buffer, "nbytes", 0)) > LONG_BUFFER:
         raise _LongBuffer
     return own_copy(buffer)

@@ -1,5 +1,8 @@
 """The fast path of ``private_copies.py``: copies ordinary arguments and results with the native copier.
 
+A value that is serialized later, such as after middleware has run, is copied first, so that the application cannot
+change it in the meantime. The *native copier* is the part of the Rust engine that makes such copies.
+
 The native copier calls back into Python for a class that it does not know, and at intervals during a large value. Here,
 both callbacks raise, except for small sets. The copy is then *declined*, and the caller uses ``private_copies.py``.
 """
@@ -25,6 +28,7 @@ class _Declined(Exception):
 
 
 def _decline() -> NoReturn:
+    """Replace the callback that the native copier calls during a large value, and end the copy there."""
     raise _Declined
 
 
@@ -48,6 +52,7 @@ class QuickCopier:
 
     @functools.cached_property
     def _copier(self) -> Copier | None:
+        """The native copier, which is created on first use; None without an engine."""
         if self._engine is None:
             return None
         plan = copying_plan(self._annotations)
@@ -57,7 +62,7 @@ class QuickCopier:
 
     def copy(self, value: Any) -> Any:
         """Return the same copy as ``private_copies.py`` would, or ``NotImplemented``."""
-        originals: dict[int, Any] = {}
+        originals: dict[int, Any] = {}  # The copier adds the original of each copied part, by the id of the copy.
         try:
             clone = NotImplemented if self._copier is None else self._copier.copied(value, originals)
         except Exception:  # noqa: BLE001 - the Python copier decides what becomes of it

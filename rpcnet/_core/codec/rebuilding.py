@@ -10,18 +10,16 @@ from a peer. But that code has already run once, at the sender, and it may chang
 The two are told apart by running the code once more, on its own result. A *conversion* changes the field again, and a
 *correction* does not.
 
-The rules of this file:
+A class without code is simply called, and an object whose code raises is rejected. What happens if the code changes a
+field depends on the library:
 
-* A class without code is simply called. If the code of a class raises, the object is rejected.
-* For attrs classes and dataclasses, the *receiver* handles changes. It copies the fields, runs the code, and compares
-  the result with the copy at every depth. It keeps corrections, and undoes conversions. If a converted field is an
-  argument of the constructor, the other changes may follow from it, so they are undone too.
-* For pydantic models and msgspec structs, the receiver always keeps what the validators return. They may escape text or
-  hash a password, which must happen for raw input, as from a call by name.
-* So for these classes, the *sender* handles changes. It creates the object from a copy of its fields, as the receiver
-  will, and rejects the call if that changes a field. The class's code never sees the caller's own objects.
-* The sender makes an exception for a change that is certainly a correction. The extra run alone does not prove that:
-  decoding Base64 a second time may give empty bytes, which a third time leaves unchanged. See ``_is_correction``.
+* For attrs classes and dataclasses, the *receiver* handles the change, in ``Rebuilder.make``. It copies the fields,
+  runs the code, and compares the result with the copy. It keeps corrections, and undoes conversions.
+* For pydantic models and msgspec structs, the receiver must keep whatever the validators return. They may escape text
+  or hash a password, which must happen for raw input, as from a caller that has no such class.
+* So for these classes, the *sender* handles the change, in ``Rebuilder.check_round_trip``. It creates the object from a
+  copy of its fields, as the receiver will. If that changes a field, the call is rejected, unless the change is
+  certainly a correction.
 """
 
 from __future__ import annotations
@@ -46,7 +44,13 @@ DELEGATED_REMEDY = "give the field a serializer and a validator that keep all it
 class Rebuilder:
     """Creates the objects of one class at the receiver, and checks at the sender that this will work.
 
-    In this class, *changes* are a dict from the name of each changed field to the path of its first difference.
+    In this class, *changes* are a dict from the name of each changed field to the path of its first difference, such as
+    ``{"lines": "[0].price"}``. The *content* of an object is the dict of its fields.
+
+    Args:
+        cls: the class.
+        model: reads the content of the class's objects, and builds an object from such a dict.
+        copier: copies and compares values at every depth.
     """
 
     def __init__(self, cls: type, model: Model, copier: Copier = COPIER) -> None:
@@ -64,22 +68,24 @@ class Rebuilder:
     def check_round_trip(
         self, value: Any, content: dict[str, Any], packed: Mapping[str, Any], dumped: dict[str, Any] | None = None
     ) -> None:
-        """Check at the sender that an object will arrive as it is; raises like ``make``.
+        """Check at the sender that an object will arrive as it is. This raises the same exceptions as ``make``.
 
         Args:
             value: the object.
             content: the fields of the object.
             packed: the fields as plain data. Only their names are used here, to know which fields are sent.
-            dumped: the JSON data of the delegated fields, which are the fields that pydantic converts.
+            dumped: the JSON data of the *delegated* fields. rpcnet has no converter for their types, so it sends the
+                JSON data that pydantic writes for them.
         """
-        # Do what the receiver will do.
+        # Do what the receiver will do. The class's code only gets copies, so it cannot change the caller's objects.
         model = self._model
         sent = content if len(content) == len(packed) else {name: content[name] for name in packed}
         inputs = sent | dumped if dumped and model.has_code else sent
         rebuilt = self.make(self._copied(inputs, {}) if model.has_code else inputs)
         arrived = self._content(rebuilt)
 
-        # Delegated fields have a comparison of their own, so the general one below must find them equal.
+        # Delegated fields have a comparison of their own. They then get the same value on both sides, so that the
+        # general comparison below ignores them.
         if dumped:
             for name in dumped:
                 self._check_delegated(name, sent[name], self._read(rebuilt, name))
@@ -132,7 +138,11 @@ class Rebuilder:
                 )
 
     def _is_correction(self, name: str, sent: dict[str, Any], arrived: dict[str, Any]) -> bool:
-        """Return whether the change of a field is certainly not the repetition of a conversion."""
+        """Return whether the change of a field is certainly not the repetition of a conversion.
+
+        It is not enough that one more run leaves the field alone. For example, decoding Base64 a second time may give
+        empty bytes, which a third time leaves unchanged.
+        """
         if name not in sent or name in sent.get(UNSET_KEY, ()):
             return True  # The field had its default, which no validator has seen.
         new = arrived.get(name, MISSING)
@@ -150,6 +160,7 @@ class Rebuilder:
     def _rebuild(self, fields: dict[str, Any]) -> Any:
         """Create an object, and undo the conversions that its code has repeated."""
         originals: dict[int, Any] = {}
+        # Save the fields as they arrived, because the code may modify them in place.
         sent = fields if IMMUTABLE.issuperset(map(type, fields.values())) else self._copied(fields, originals)
         instance = self._build(fields)
         now = self._content(instance)
@@ -157,8 +168,11 @@ class Rebuilder:
         to_undo = self._repeated(changes, now) if changes else changes
         if not to_undo:
             return instance
+
         if self._has_arguments(to_undo):
-            to_undo = changes  # The other changes may follow from the converted argument.
+            # The code has converted an argument of the constructor. The other changes may follow from the converted
+            # value, so they are undone too.
+            to_undo = changes
         for name in to_undo:
             object.__setattr__(instance, name, restored(sent[name], originals))
         # If a field is a property, its setter may have converted the value yet again.

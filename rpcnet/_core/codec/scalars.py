@@ -10,15 +10,19 @@ The rules of this file:
   numpy are sent as the equal builtins.
 * Nothing is lost. An instance of a builtin's subclass is sent as that builtin, for example an IntEnum as an int. It is
   rejected if it has attributes of its own.
-* Dates, times, durations, Decimals, and the classes in ``text_types.py`` are sent as text, UUIDs as 16 bytes, and
-  enums as their values. For the zone of a datetime, see ``zones.py``.
-* A buffer is accepted as bytes. Arrays are sent as typed arrays; see ``_types/arrays.py``.
-* If a method's annotations have buffers, long strings of bytes arrive here as a ``memoryview`` of the message. They are
-  only copied where the annotation demands ``bytes``.
-* Values may be secret, so an error message names the type that arrived, but not the value. The exception is a value
-  that should have been one of a list of names, such as the members of an enum.
-* A ``pack`` function takes the value. An ``unpack`` function takes the packed value and a second argument, which every
-  conversion ignores, and for which callers pass None.
+* An error message names the type that arrived, but not the value, which may be secret. The exception is a value that
+  should have been one of a list of names, such as the members of an enum.
+
+What is sent:
+
+* Dates, times, durations, Decimals, and the classes in ``text_types.py`` are sent as text, UUIDs as 16 bytes, and enums
+  as their values. The text of a datetime with a named time zone is a ``ZonedText``, a ``str`` that also has the zone.
+* Buffers (``bytearray`` and ``memoryview``) are sent as bytes. If a method's annotations have buffers, long strings of
+  bytes arrive here as a ``memoryview`` of the message, and are only copied where the annotation demands ``bytes``.
+* Arrays are sent as a ``TypedArray``, which has their element type, shape and memory; see ``_types/arrays.py``.
+
+A ``pack`` function takes the value. An ``unpack`` function takes the packed value and a second argument, which every
+conversion ignores, and for which callers pass None.
 """
 
 from __future__ import annotations
@@ -257,7 +261,7 @@ def _buffer(kind: type, make: Callable[[bytes | memoryview], Any]) -> Conversion
 def array_conversion(described: Annotation) -> Conversion:
     """Return the conversion of an array, which checks the element type and the shape from its annotation."""
     cls = described.type
-    (wanted,) = described.arguments
+    (wanted,) = described.arguments  # the element type and the shape that the annotation demands
     name = cls.__name__
 
     def pack(value: Any) -> Any:
@@ -398,6 +402,7 @@ _AS_BUILTIN: dict[type, Callable[[Any], Any]] = {
     list: list,
     tuple: tuple,
 }
+"""For each builtin, the function that turns an instance of a subclass into the builtin itself."""
 _BUILTINS = tuple(_AS_BUILTIN)
 
 _LONG = 5000
@@ -435,7 +440,8 @@ def any_conversion(max_depth: int, sizer: MessageSizer, *, is_forwarded: bool) -
         if not is_sent and kind is dict and UNSET_KEY in value:
             drop_unset_key(value)
 
-        # Elements rarely change. If one does, the sender copies the container, and the receiver modifies its own.
+        # Check the elements. Most are returned as they are. If one has to be replaced, the sender first copies the
+        # container, which belongs to the application. The receiver's container is new, and is modified in place.
         result = value
         for step, inner in value.items() if kind is dict else enumerate(value):
             if type(inner) not in PLAIN_TYPES:
@@ -531,7 +537,7 @@ def _with_plain_keys(value: dict[Any, Any]) -> dict[Any, Any]:
 
 
 def is_closed_flag(cls: type[enum.Enum]) -> bool:
-    """Return whether a class is a flag that rejects bits without a member.
+    """Return whether a class is an ``enum.Flag`` that rejects bits without a member.
 
     That is the default, but the first releases of Python 3.11 drop such bits by default.
     """
@@ -545,17 +551,17 @@ def has_unknown_bits(value: int, mask: int) -> bool:
     """
     all_bits = (1 << mask.bit_length()) - 1
     is_in_range = ~all_bits <= value <= all_bits
-    gaps = all_bits ^ mask
+    gaps = all_bits ^ mask  # For the mask 0b101, this is 0b010.
     return not is_in_range or bool(value & gaps)
 
 
 def enum_conversion(cls: type[enum.Enum]) -> Conversion:
     """Return the conversion of an enum, whose members are sent as their values."""
     values = [member.value for member in cls.__members__.values()]
-    wire = frozenset(map(type, values))
-    mask = functools.reduce(operator.or_, values) if is_closed_flag(cls) else None
+    wire = frozenset(map(type, values))  # the types that may arrive
+    mask = functools.reduce(operator.or_, values) if is_closed_flag(cls) else None  # the bits that a flag may have
     if issubclass(cls, enum.Flag):
-        bound_combinations(cls)
+        bound_combinations(cls)  # A flag caches each combination of members, so a peer could fill the memory.
 
     def unknown(value: object) -> Mismatch:
         return Mismatch(f"{value!r:.60} is not a value of {cls.__name__}")

@@ -1,28 +1,35 @@
 """Lets the Python codec and the native codec share the work on one message.
 
-The native codec is much faster, but must not run code of the application (see ``planner.py``). Without this file, one
-validator would send a whole message to the Python codec. Take this class::
+The native codec is written in Rust and is much faster. But it must not run code of the application, so it *declines*
+values that have such code; see ``planner.py``. Without this file, one validator would leave a whole message to the
+Python codec. Take this class::
 
     @attrs.define
     class Order:
         customer: str = attrs.field(validator=is_known)
         lines: list[Line]  # thousands of plain objects
 
-Here, the Python codec converts the ``Order``, and hands ``lines`` to the native codec. Such a part, which has no code
-of the application and nothing else that the native codec declines, is called a *piece*. *Packed data* is the plain data
-between the Python codec's conversions and CBOR.
+Here, the Python codec converts the ``Order``, and hands ``lines`` to the native codec. Such a part, which the native
+codec can convert alone, is called a *piece*.
+
+The Python codec *packs* a value into plain lists, dicts and scalars (*packed data*), and *unpacks* such data. The
+native codec follows a *plan*, which describes an annotation. In packed data, a wrapper takes the place of each piece::
+
+    sending      {"customer": "Ada", "lines": Encoded(b"...")}
+    receiving    {"customer": "Ada", "lines": Decoded([Line(...), ...])}
 
 The rules of this file:
 
 * The Python codec leads. It converts everything outside the pieces, and runs all code of the application, in its usual
   order and with its usual errors.
-* When sending, the native codec turns each piece into an ``Encoded``, which the packed data holds in its place. If the
-  native codec declines, the Python codec packs that piece and goes on. Nothing starts again, so no code runs twice.
-* When receiving, the native codec reads the whole message first, into packed data in which each piece is a ``Decoded``
-  already. If it declines, no code has run yet, and the Python codec reads the message itself.
+* When sending, the native codec may still decline a piece. The Python codec then packs that piece and goes on. Nothing
+  starts again, so no code runs twice.
+* When receiving, the native codec reads the whole message first, and finishes the pieces. If it declines, no code has
+  run yet, and the Python codec reads the message itself.
 * Only a ``Decoded`` skips the checks of the Python codec. A peer cannot forge one, because CBOR has no such type.
-* A key is never a piece, and neither is a member of a union without tags. The Python codec must see them as they are
-  sent, to compare the keys and to choose the member.
+* The key of a dict is never a piece, because the Python codec must compare the keys as they are sent. A member of a
+  union is not a piece either, unless it is sent with a *tag* (its name): the Python codec chooses the member by the
+  type of the packed value.
 """
 
 from __future__ import annotations
@@ -50,7 +57,10 @@ from .plans import Plan
 from .scalars import Conversion, Pack, Unpack
 
 PIECES_BYTES = BULKY_PART_BYTES
-"""A message gets no more pieces once they take this many bytes. They are copies, and the message may be too large."""
+"""A message gets no more pieces once they take this many bytes.
+
+Each piece is a copy in memory, which is wasted if the message turns out to be too large.
+"""
 _DECLINED_BYTES = PIECES_BYTES // 16
 """How much a declined piece counts towards ``PIECES_BYTES``, so that a message has at most 16 useless attempts."""
 _SCALARS = (Form.PLAIN, Form.LEAF, Form.ENUM, Form.LITERAL, Form.BUFFER)
@@ -100,6 +110,7 @@ class SplitConversions(Conversions):
         return attrs.evolve(super().hashable(annotation), pack=self._whole.hashable(annotation).pack)
 
     def _make(self, described: Annotation) -> Conversion:
+        """Create the usual conversion. If the values can be pieces, let its functions write and accept wrappers."""
         conversion = super()._make(described)
         plan = self._planner.without_constraints(described)
         # A piece must have no arrays, because their elements do not count towards the size at which cbor.py stops.
@@ -136,6 +147,7 @@ class SplitConversions(Conversions):
 
 
 def _or_decoded(unpack: Unpack) -> Unpack:
+    """Return a function that unwraps a ``Decoded``, and calls ``unpack`` for any other value."""
     return lambda value, _: value.value if type(value) is Decoded else unpack(value, None)
 
 
@@ -163,6 +175,7 @@ class SplitPlanner:
         described = describe(annotation)
         if may_be_piece and _is_decoded(plan := self._planner.without_constraints(described), self._planner):
             return plans.Checked(plan, Decoded)  # The "check" wraps the finished value.
+        # These classes are sent as another type, so they have the plan of that type.
         if described.form is Form.CUSTOM or (described.form is Form.CLASS and is_root_model(described.type)):
             return self.of(_root(described), may_be_piece=may_be_piece)
         if described not in self._made:
@@ -179,7 +192,7 @@ class SplitPlanner:
         match described.form:
             case Form.ARRAY:
                 return attrs.evolve(cast(plans.Array, self._planner.without_constraints(described)), read=read_packed)
-            case Form.LIST | Form.RUN:
+            case Form.LIST | Form.RUN:  # RUN is tuple[T, ...].
                 return _list(self.of(arguments[0]))
             case Form.SET:
                 return _list(plans.AnyScalar() if describe(arguments[0]).form is Form.ANY else self.of(arguments[0]))
@@ -210,6 +223,7 @@ class SplitPlanner:
         """Return a plan that reads an object as a dict. Every field is optional, because the Python codec checks."""
         fields = fields_of(described)
         planned = [_field(field.name, self.of(field.annotation)) for field in in_sent_order(fields)]
+        # Under UNSET_KEY, a pydantic model may list the names of its fields that were never set.
         return plans.Class((), [*planned, _field(UNSET_KEY, _list(plans.Plain(str)))], plans.Items())
 
 

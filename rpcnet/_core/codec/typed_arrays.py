@@ -9,7 +9,10 @@ they were ``bytes``:
 * :class:`LongBody` is a received message in one piece of writable memory. Its long strings of bytes are *cut out*: each
   is replaced by a short placeholder, only the rest is decoded, and the arrays then use the memory where it is.
 
-The *head* of a CBOR item is its first byte, with its type, and up to eight further bytes with its length or value.
+The *head* of a CBOR item is its first byte, with its type, and up to eight further bytes with its length or value. A
+*tag* is a number in front of an item that says how to interpret it. For example, a 2 x 3 array of float32 is sent as::
+
+    tag 40 [[2, 3], tag 85 <24 bytes>]        40 means "row by row", and 85 means "little-endian float32"
 
 The rules of this file:
 
@@ -87,7 +90,7 @@ def tags_of(element: str) -> list[int]:
 class Parts:
     """A long encoded message in several pieces of memory, which are only joined if that is necessary.
 
-    Sessions treat it as ``bytes``. It has only those methods of ``bytes`` that they need.
+    The code that sends messages treats it as ``bytes``. It has only those methods of ``bytes`` that this code needs.
 
     Args:
         parts: the pieces.
@@ -114,6 +117,7 @@ class Parts:
     def views(self, start: int, end: int) -> list[memoryview]:
         """Return views of the pieces that make up a range of the message, without a copy."""
         starts = self._starts
+        # These are the pieces that overlap the range. The first and the last of them may have to be trimmed.
         indexes = range(bisect_right(starts, start) - 1, min(bisect_left(starts, end), len(self._parts)))
         return [memoryview(self._parts[at])[max(start - starts[at], 0) : end - starts[at]] for at in indexes]
 
@@ -137,6 +141,8 @@ class Parts:
 
     def without_shared(self, value: list[object]) -> Parts:
         """Return the message with copies of the pieces that something other than its value could change.
+
+        A piece is not copied if it can only be reached through the value, as with a fresh array that a handler returns.
 
         Args:
             value: a list with the value that was encoded, to which nothing else refers; see ``ownership.py``. It is
@@ -179,6 +185,7 @@ class LongBuffer:
 def long_bytes(value: bytes) -> Parts:
     """Encode a long string of bytes, without copying it."""
     size = len(value)
+    # These are the heads of a string of bytes whose length takes four or eight bytes.
     head = b"\x5a" + size.to_bytes(4) if size < 1 << 32 else b"\x5b" + size.to_bytes(8)
     return Parts((head, value))
 
@@ -207,6 +214,7 @@ def head_of(value: TypedArray) -> bytes:
 
 
 def _write_tags(encoder: cbor2.CBOREncoder, value: TypedArray) -> None:
+    """Write the tags that precede the bytes of an array: for its shape, its type's name, and its type of number."""
     if len(value.shape) != 1:
         encoder.encode_length(_TAG, _BY_COLUMN if value.by_column else _BY_ROW)
         encoder.encode_length(_LIST, 2)
@@ -235,8 +243,10 @@ def _read_named(pair: object, _: bool) -> TypedArray:  # noqa: FBT001 - cbor2's 
     match pair:
         case [str() as name, TypedArray(shape=(count,)) as numbers]:
             base_name = name.partition("[")[0]
+            # An array of strings arrives as the numbers of its characters.
             if _NUMBERS.get(TEXT_ELEMENTS.get(base_name, "")) == numbers.element:
                 return attrs.evolve(numbers, element=name, shape=(count_texts(name, numbers),))
+            # The other types are bools, complex numbers, dates and durations.
             code = ELEMENTS.get(base_name, "")
             width = 2 if name.startswith("complex") else 1  # numbers for each element
             is_known = name in ELEMENTS or _UNIT.fullmatch(name) is not None
@@ -278,6 +288,7 @@ ALIGNMENT = 8
 _WINDOW_BYTES = 512
 """How many bytes of a message are fetched at a time while its heads are read."""
 _LONGEST_HEAD = 9
+"""The most bytes that a head can have."""
 _ONE_ELEMENT = 0x81
 """The head of a list with one element, such as the arguments of a method with one parameter."""
 _LONG_HEADS = {0x5A: 5, 0x5B: 9}
@@ -309,7 +320,7 @@ class LongBody(bytearray):
         return self if self._cut is None else self._cut[0]
 
     def for_reading(self) -> LongBody:
-        """See :func:`for_reading`."""
+        """Return a message that can be decoded without changing this one; see :func:`for_reading`."""
         return self if self.is_cut else LongBody(self)
 
     def cut_out(self, *, buffers: bool = False) -> tuple[bytes, Mapping[int, Callable[[Any, bool], object]]]:
@@ -325,7 +336,8 @@ class LongBody(bytearray):
         if self._cut is None:
             self._cut = _cut_out(self, buffers=buffers)
         rest, places = self._cut
-        memory = memoryview(self) if is_first else self  # Slicing the bytearray itself makes a copy.
+        # The first decoding gets views of this memory. Later ones get copies, because slicing a bytearray copies.
+        memory = memoryview(self) if is_first else self
         strings = [memoryview(memory[string]) if isinstance(string, slice) else string for string in places]
         return rest, putting_back(strings)
 
@@ -366,11 +378,11 @@ class ReceivedParts:
         return self._joined
 
     def for_reading(self) -> ReceivedParts | LongBody:
-        """See :func:`for_reading`."""
+        """Return a message that can be decoded without changing this one; see :func:`for_reading`."""
         return ReceivedParts(self._parts) if self._joined is None else self._joined.for_reading()
 
     def for_sending(self) -> Parts:
-        """See :func:`for_sending`."""
+        """Return the message as :class:`Parts`, so that it can be passed on without a copy."""
         return Parts(self._parts if self._joined is None else [self._joined])
 
     @property
@@ -389,6 +401,7 @@ class ReceivedParts:
         start = _string_start(first, self._size)
         if not start:
             return None
+        # If the string has arrived as a part of its own, `bytes` returns that part, usually without a copy.
         is_alone = start == len(first) and len(others) == 1
         string = bytes(others[0]) if is_alone else b"".join((memoryview(first)[start:], *others))
         return [string] if first[0] == _ONE_ELEMENT else string
@@ -434,6 +447,7 @@ def _string_start(first: bytes | memoryview, size: int) -> int:
     """
     head_start = 1 if first[0] == _ONE_ELEMENT else 0
     start = head_start + _LONG_HEADS.get(first[head_start], 0) if head_start < len(first) else 0
+    # The head must be that of a long string, and lie within `first`. Its length must cover the rest of the message.
     has_long_head = head_start < start <= len(first)
     fills_message = has_long_head and int.from_bytes(first[head_start + 1 : start]) == size - start
     return start if fills_message else 0

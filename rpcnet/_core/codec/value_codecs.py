@@ -15,9 +15,6 @@ The rules of this file:
 
 * The native codec gets each message first, except for declared errors. If it declines, the Python codec takes over.
   Even then, the native codec may convert the ordinary parts of the message, its *pieces*; see ``split.py``.
-* A body is one CBOR item. If it has datetimes with time zones, a second item lists the zones; see ``zones.py``.
-* A long body may be an object of another class than ``bytes``, which avoids copies; see ``typed_arrays.py``.
-* The length of a body is checked before it is decoded. ``cbor.py`` checks the other limits while it reads.
 * A *bulky* value has so many elements that encoding it would block the event loop; see ``bulky.py``. Encoding stops
   early at such a value, and starts again with a second codec, which is made for threads. With ``may_block=False``, it
   raises ``Bulky`` instead, and the caller tries again in a thread.
@@ -25,6 +22,9 @@ The rules of this file:
   exception is reported as invalid data.
 * Running out of memory says nothing about the data, so it is reported as ``ResourceExhausted``. Only the codec of
   declared errors makes no such difference.
+
+A *body* is the bytes of one message. It is one CBOR item, which a list of time zones may follow; see ``zones.py``. A
+long body may be a ``Parts`` or a similar stand-in for ``bytes``, which avoids copies; see ``typed_arrays.py``.
 """
 
 from __future__ import annotations
@@ -119,6 +119,7 @@ class ValueCodec(ABC):
         zoned_before = latest_zoned()
         packed = value
         try:
+            # Values of the `exact` types are packed data already.
             packed = value if type(value) in self._conversion.exact else self._conversion.pack(value)
             # The native codec may still be able to write the packed data. It returns the bytes and a count.
             written = self._native.packed.encode_piece(packed)
@@ -139,7 +140,7 @@ class ValueCodec(ABC):
         return body if size < SHARED_BYTES else self._with_shared_parts(body, packed)
 
     def _with_shared_parts(self, body: bytes, packed: Any) -> bytes:
-        """Let a long body share memory with other bodies. Only :class:`ArgumentsCodec` does that."""
+        """Let a long body share memory with equal parts of other bodies. Only :class:`ArgumentsCodec` does that."""
         return body
 
     def decode(self, body: bytes) -> Any:
@@ -152,7 +153,7 @@ class ValueCodec(ABC):
         if value is not NotImplemented and not native.finishing:
             return value  # The native codec has done all the work.
         try:
-            if value is not NotImplemented:
+            if value is not NotImplemented:  # The native codec has read the body, but has only finished the pieces.
                 return self._finish(value)
             # The native codec has declined, so the Python codec reads and unpacks.
             value = self._method.read(body)

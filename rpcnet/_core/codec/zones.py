@@ -9,14 +9,15 @@ known. The trailer says which text strings of the message are datetimes with a z
 
 The rules of this file:
 
-* The trailer is ``[zones, steps, "$rpcnet.zones"]``. A zone is ``[key, fold]``. ``steps`` has two numbers for each
-  datetime with a zone: how many text strings lie between the previous such datetime and this one, and the index of its
-  zone.
+* The trailer is ``[zones, steps, "$rpcnet.zones"]``. A zone is ``[key, fold]``: its name, and the datetime's ``fold``,
+  which tells the two occurrences of an hour apart when clocks go back.
+* ``steps`` has two numbers for each datetime with a zone: how many text strings lie between the previous such datetime
+  and this one, and the index of its zone.
 * All text strings count, including the keys of maps, except those inside a CBOR tag. So the reader needs no annotation
   to count them, and finds the right strings even if its contract has other fields.
 * A second item of another form is ignored, like any other bytes there.
-* Between the conversions and CBOR (in *packed data*), such a datetime is a :class:`ZonedText`. A receiver whose
-  annotation is ``str`` gets a plain ``str``.
+* Between a value and its CBOR, the codec uses *packed data*: plain lists, dicts and scalars. There, such a datetime is
+  a :class:`ZonedText`. A receiver whose annotation is ``str`` gets a plain ``str``.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ _LONG = 5000
 """Loops over more values than this let other threads run; see ``paced`` in ``bulky.py``."""
 _NO_TEXT = frozenset({type(None), bool, int, float, bytes})
 _NO_STEP = (-1, ("", 0))
-"""Follows the last step. Its count is below zero already, so counting down never finds another string."""
+"""The step that follows the last real one. Its count is below zero already, so counting down never ends at a string."""
 
 
 class ZonedText(str):
@@ -72,6 +73,7 @@ def datetime_text(value: dt.datetime) -> str:
 
 
 def _each(values: Collection[Any]) -> Iterable[Any]:
+    """Return some values for a loop, which lets other threads run if they are many."""
     return values if len(values) <= _LONG else paced(values)
 
 
@@ -97,7 +99,7 @@ def with_zones(body: bytes, packed: Any) -> bytes:
                 skipped = add(value, skipped) if type(value) is ZonedText else skipped + 1
             elif isinstance(value, (list, dict, tuple)):
                 skipped = search(value, skipped)
-            elif type(value) is Encoded:
+            elif type(value) is Encoded:  # This part is CBOR already. It has no zones, but its strings count.
                 skipped = search([cbor2.loads(value.data)], skipped)
         return skipped
 
@@ -114,12 +116,14 @@ class _Marker:
         """How many strings are still to be skipped, and the zone of the string after them."""
 
     def _zoned(self, value: str) -> ZonedText:
+        """Give a string the zone of the current step, and move on to the next step."""
         text = ZonedText(value)
         text.zone = self._zone
         self._left, self._zone = next(self._steps, _NO_STEP)
         return text
 
     def mark(self, container: Any) -> None:
+        """Count down through the strings of a container at every depth. A step ends when the count reaches -1."""
         new_keys = {}
         pairs = container.items() if type(container) is dict else enumerate(container)
         for key, value in pairs if len(container) <= _LONG else paced(pairs):
@@ -160,3 +164,4 @@ def _marked(value: Any, trailer: Any) -> Any:
 
 
 ZONES = Trailer(cbor2.dumps(_NAME), _marked)
+"""Tells the reader in ``cbor.py`` how to recognize the trailer, and how to apply it."""
