@@ -64,6 +64,7 @@ def alias_value(annotation: Any, *, include_extras: bool = False) -> Any:
     names = {named.__name__: named for named in (alias, *parameters)}
     module = getattr(sys.modules.get(alias.__module__), "__dict__", {})
     try:
+        # `get_type_hints` only evaluates the annotations of an object, so the value is presented as one.
         holder = types.SimpleNamespace(__annotations__={"value": alias.__value__})
         value = evaluate_hints(holder, module, names, include_extras=include_extras)["value"]
         types_of = dict(zip(parameters, arguments, strict=False))

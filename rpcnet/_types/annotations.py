@@ -12,21 +12,18 @@ The file has three sections: unions, the fields of classes, and the walk through
 recursively, which is why they share a file. ``levels.py`` defines :class:`Annotation`, and describes the annotations
 that need no recursion. A *part* of an annotation is the annotation itself, or any type inside it.
 
-The rules of this file:
+A type that is too vague for serializing is rejected when the service is declared, by :func:`check_annotation`. The
+error names the place. The main rules are:
 
-* An annotation that is too vague for serializing is rejected when the service is declared. The error names the place.
-* :func:`describe` looks at one level. :func:`check_annotation` and :func:`parts` go through all levels, including
-  classes and aliases that contain themselves.
-* The Python type of a value selects the member of a union. Only dicts, lists and tuples may belong to several members,
-  which are then told apart by their content. ``list[A] | list[B]`` is treated as ``list[A | B]``, with the constraint
-  that all items are A, or all are B.
 * A container or generic class without type arguments, such as ``dict``, contains ``Any``. ``object`` means ``Any``.
-  As a key or in a set, ``Any`` means one of the ``PLAIN_TYPES``.
+  As a key or in a set, ``Any`` only allows None, bool, int, float, str and bytes.
+* The Python type of a value must select the member of a union. Only dicts, lists and tuples may belong to several
+  members, which are then told apart by their content.
 * A stream is not a value: it can only be a whole parameter or the whole result, and its items are values. In a field,
   an ``Iterable`` means a ``Sequence``.
-* A class may have fields that rpcnet cannot convert, or that it must send as older versions did. Such a field is sent
-  with another annotation than its class declares. The section on the fields of classes begins with the details.
-* Results are cached until ``register_type`` is called, because a registration changes what annotations mean.
+* A field may be sent with another annotation than its class declares. The section on the fields of classes says why.
+
+Results are cached until ``register_type`` is called, because a registration changes what annotations mean.
 """
 
 from __future__ import annotations
@@ -120,13 +117,14 @@ def union_members(union: Any) -> list[Any]:
     """
     members = _with_one_list(list(_flattened(union, ())))
     literals = [member for member in members if typing.get_origin(strip(member)) is typing.Literal]
-    others = [member for member in members if member not in literals]
+    non_literals = [member for member in members if member not in literals]
+    # These are the types of the Literals' values. The members stay as they are if no other member has such a type.
     kinds = [kind for literal in literals for kind in runtime_types(literal)]
     literals_overlap = len(set(kinds)) < len(kinds)
-    if not literals_overlap and not any(kind in others for kind in kinds):
+    if not literals_overlap and not any(kind in non_literals for kind in kinds):
         return members
-    values = [value for literal in literals for value in describe(literal).arguments if type(value) not in others]
-    return [typing.Literal[tuple(values)], *others] if values else others
+    values = [value for literal in literals for value in describe(literal).arguments if type(value) not in non_literals]
+    return [typing.Literal[tuple(values)], *non_literals] if values else non_literals
 
 
 def _with_one_list(members: list[Any]) -> list[Any]:
@@ -172,7 +170,8 @@ def _all_fit(annotation: Any, values: list[Any]) -> bool:
         else:
             classes += (float, int) if part.type is float else runtime_types(member)
 
-    # Most values are accepted by their class alone. A bool does not count as an int.
+    # Most values are accepted by their class alone, so only the other classes stay in `kinds`. A bool does not count
+    # as an int.
     kinds = set(map(type, values))
     kinds -= {kind for kind in kinds if (kind in classes if kind is bool else issubclass(kind, tuple(classes)))}
     remaining = [value for value in values if type(value) in kinds] if kinds else []
@@ -201,6 +200,7 @@ def _flattened(union: Any, above: tuple[Any, ...]) -> Iterator[Any]:
 
 
 def _describe_union(annotation: Any) -> Annotation:
+    """Describe a union, or raise ``Unsupported`` if the sender or the receiver could not tell its members apart."""
     flat = list(dict.fromkeys(map(strip, union_members(annotation))))
     if Any in flat:
         return Annotation(Form.ANY, Any)
@@ -225,7 +225,7 @@ def shared_types(members: Iterable[Any]) -> dict[type, list[Any]]:
 def union_tags(members: Sequence[Any]) -> dict[Any, str]:
     """Return the tag of each member of a union: the name that is sent with a value to say which member it is.
 
-    The result is empty if CBOR's own types distinguish all members. None never needs a tag.
+    The result is empty if CBOR's own types distinguish all members, as in ``int | str``. None never needs a tag.
     """
     kinds = [kind for member in members for kind in wire_types(member)]
     if len(kinds) == len(set(kinds)):
@@ -258,6 +258,7 @@ def wire_types(annotation: Any) -> tuple[type, ...]:
             return tuple({type(sent_literal(value)): None for value in described.arguments})
         case Form.CLASS | Form.CUSTOM if described.form is Form.CUSTOM or is_root_model(described.type):
             root = strip(root_of(described))
+            # The class is sent as another value. If that is `Any` or a union, every type on the wire is assumed.
             is_open = root is Any or typing.get_origin(root) in (typing.Union, types.UnionType)
             return (*PLAIN_TYPES, list, dict, TypedArray) if is_open else wire_types(root)
         case Form.CLASS | Form.DICT:
@@ -312,11 +313,16 @@ def runtime_types(annotation: Any) -> tuple[type, ...]:
 #
 # 2. Nodes of different rpcnet versions call each other. If a released version narrows or delegates a field, this
 #    version must do the same, even if it has since learned to convert the field. That is the *released encoding*.
-#    It concerns the *recent* types, which 0.4.0 could not send. These are arrays of text, and the *library types*:
-#    data frames and the like, the scalars of numpy and pandas, and protobuf messages.
+#    For example, version 0.4.0 sends a field `bool | np.bool_` as `bool`, so this version does too.
+#    * The *library types* are classes of other libraries that rpcnet converts: data frames and the like, the scalars
+#      of numpy and pandas, and protobuf messages.
+#    * The *recent* types are those that 0.4.0 could not send: the library types, and arrays of text.
 #
-# In the functions below, `rest` is what `without_opaque` leaves of an annotation after it has removed some types from
-# the unions. If it has removed nothing, `rest` is the same object. If nothing is left, `rest` is `OPAQUE`.
+# A *plain class* is a class with fields that is not one of pydantic's, such as a dataclass.
+#
+# The functions below call `without_opaque(annotation, predicate)`, which removes the types that the predicate selects
+# from all unions. They call its result `rest`. If nothing was removed, `rest` is the same object as the annotation. If
+# nothing is left, `rest` is `OPAQUE`.
 
 _FIELDS: weakref.WeakKeyDictionary[type, dict[str, Field]] = weakref.WeakKeyDictionary()
 """The cache of :func:`class_fields`."""
@@ -337,6 +343,7 @@ def fields_of(described: Annotation) -> Mapping[str, Field]:
         fields = {
             name: attrs.evolve(field, annotation=_filled(field.annotation, described)) for name, field in fields.items()
         }
+    # Plain classes and typed dicts can only narrow their fields. pydantic's classes can also delegate them.
     if not is_typed_dict(described.type) and not _is_pydantic(described):
         return {name: _with_known_members(_partial_if_recent(field)) for name, field in fields.items()}
     token = _adapting.set((*_adapting.get(), described))
@@ -345,8 +352,8 @@ def fields_of(described: Annotation) -> Mapping[str, Field]:
             fields = {name: _key_without_opaque(field) for name, field in fields.items()}
             return {name: _with_known_members(field) for name, field in fields.items()}
         fields = {name: _pydantic_field(described, field) for name, field in fields.items()}
-        # A field that may hold other types than it declares is better left to pydantic. That would change the released
-        # encoding of a class without delegated fields, so only a class that has one anyway gets further ones.
+        # A field that may hold other types than it declares is better left to pydantic. But delegating it would change
+        # the released encoding, unless the class has a delegated field anyway.
         if any(field.delegate for field in fields.values()):
             doubtful = (field for field in fields.values() if _may_hold_other_types(described, field))
             fields |= {field.name: delegated(described.type, field) for field in doubtful}
@@ -356,7 +363,7 @@ def fields_of(described: Annotation) -> Mapping[str, Field]:
 
 
 _adapting: ContextVar[tuple[Annotation, ...]] = ContextVar("rpcnet classes that are being read", default=())
-"""The typed dicts and pydantic classes for which :func:`fields_of` is running. It ends a recursion in ``root_of``."""
+"""The typed dicts and pydantic classes for which :func:`fields_of` is running, so that ``root_of`` does not recurse."""
 
 
 def _filled(annotation: Any, owner: Annotation) -> Any:
@@ -638,6 +645,7 @@ def extra_of(described: Annotation) -> Any:
             return with_constraints(written, described.class_name, converts=False, default=attrs.NOTHING) or written
         if _has_converter(written):
             return written
+    # rpcnet cannot convert the extra fields. pydantic may, unless a peer could make that take endless time.
     is_delegated = model.is_validated and not has_costly_extra(described.type)
     return Any if is_delegated else type(None)  # With NoneType, objects without extra fields can still be sent.
 

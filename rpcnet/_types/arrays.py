@@ -42,7 +42,10 @@ ELEMENTS = {
     "datetime64": "i8",
     "timedelta64": "i8",
 }
-"""For each type of element: the numbers that are sent for it, as numpy's code of kind and size in bytes."""
+"""For each type of element: the numbers that are sent for it, as numpy's code of kind and size in bytes.
+
+For example, ``f4`` is a float of four bytes. A ``complex64`` is sent as two of these, and a ``bool`` as one byte.
+"""
 TEXT_ELEMENTS = {"str": "u4", "bytes": "u1", "object": "u1", "string": "u1"}
 """For each type of text element: the numbers that are sent for it.
 
@@ -53,8 +56,9 @@ ALL_ELEMENTS = ELEMENTS | TEXT_ELEMENTS
 _NAMES = {f"{order}{code}": name for name, code in ELEMENTS.items() if name[0] in "uif" for order in "<>|"}
 """The names of the integer and float types by ``dtype.str``, such as ``float32`` for ``<f4``."""
 _END = b"\xff"
-"""This byte never occurs in UTF-8."""
+"""Ends each string in an array of strings of varying length. This byte never occurs in UTF-8."""
 _WITH_WIDTH = re.compile(r"(?:str|bytes)\[([1-9][0-9]{0,6})\]")
+"""Matches the name of a type of text element with a fixed width, such as ``str[5]``."""
 
 _IS_LITTLE = sys.byteorder == "little"
 
@@ -88,7 +92,10 @@ class TypedArray:
 
 @attrs.frozen
 class EncodedArray(TypedArray):
-    """What the middleware of a node without numpy gets for an array that goes to a worker process."""
+    """Stands in for an ndarray on a node without numpy, which only passes the array on to a worker process.
+
+    The middleware of that node gets this object among the arguments.
+    """
 
     data: bytes = attrs.field(repr=False, kw_only=True)
     """The elements. They count in comparisons, because arguments may be the key of a cache."""
@@ -169,6 +176,7 @@ def _shape_of(annotation: Any) -> tuple[int | None, ...] | None:
 
 
 def _size_of(annotation: Any) -> int | None:
+    """Return the size of one dimension, such as 3 for ``Literal[3]``; None if any size is allowed."""
     if typing.get_origin(annotation) is not typing.Literal:
         return None
     values = typing.get_args(annotation)
@@ -223,8 +231,8 @@ def is_array(value: object) -> bool:
 def nested_lists(value: Any) -> Any:
     """Return ``value.tolist()`` for JSON.
 
-    An array without elements can claim any number of rows, and each becomes an empty list. So these lists are charged
-    to the size limit of the JSON before they are created.
+    An array without elements can claim any number of rows, as with the shape ``(10**9, 0)``, and each row becomes an
+    empty list. So these lists are charged to the size limit of the JSON before they are created.
     """
     if not getattr(value, "size", 1):
         spend_on_json(values=sum(itertools.accumulate(value.shape, operator.mul)))
@@ -270,6 +278,7 @@ def pack_array(value: Any) -> TypedArray:
         )
     element = _element_name(value.dtype)
     by_column = value.flags.f_contiguous and not value.flags.c_contiguous
+    # The transpose of an array in Fortran's order is contiguous, so flattening it makes no copy.
     flat = (value.T if by_column else numpy.ascontiguousarray(value)).reshape(-1)
     is_little = value.dtype.str[0] != ">"
     data = _joined_text(flat.tolist()) if element in ("object", "string") else flat.view(numpy.uint8).data
@@ -294,6 +303,7 @@ def _element_name(dtype: Any) -> str:
 
 
 def _joined_text(texts: list[Any]) -> bytes:
+    """Return strings as UTF-8, each followed by ``_END``."""
     if not {str}.issuperset(map(type, texts)):
         raise ValueError(f"an array of object cannot be sent unless all are str{_ADVICE}")
     return _END.join([*map(str.encode, texts), b""])
@@ -364,6 +374,7 @@ def make_or_keep_array(typed: TypedArray) -> Any:
 
 
 def _make_plain(typed: TypedArray) -> array.array[Any]:
+    """Create an ``array.array``, in the byte order of this machine."""
     result: array.array[Any] = array.array(_TYPECODES[typed.element])
     result.frombytes(typed.data)
     if typed.is_little is not _IS_LITTLE:

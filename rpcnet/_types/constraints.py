@@ -51,7 +51,7 @@ _CHECKS = _PARSERS | {
     *("BaseMetadata", "GroupedMetadata", "AllowInfNan", "UuidVersion", "PathType", "UrlConstraints"),
     *("AfterValidator", "WrapValidator"),
 }
-"""The classes of metadata that pydantic checks; the first two are the bases of those in ``annotated_types``."""
+"""The names of the classes of metadata that pydantic checks. The first two are the bases in ``annotated_types``."""
 _CHECKED_AS: dict[Any, type] = {
     **dict.fromkeys((list, collections.abc.Sequence, collections.abc.MutableSequence), list),
     **dict.fromkeys((dict, collections.abc.Mapping, collections.abc.MutableMapping), dict),
@@ -78,8 +78,9 @@ class Constraint:
 class _Skip(enum.Enum):
     """Which constraints a rewrite leaves out.
 
-    An alias that contains itself cannot have constraints. If a rewrite fails for that reason, it is repeated without
-    some constraints, in the hope that the alias then has none.
+    An alias that contains itself, such as ``type Tree = PositiveInt | list[Tree]``, cannot have constraints, because
+    rewriting it would never end. If a rewrite fails for that reason, it is repeated without some constraints, in the
+    hope that the alias then has none.
     """
 
     NONE = enum.auto()
@@ -162,6 +163,7 @@ def with_constraints(
 
 
 def _members(annotation: Any) -> Sequence[Any]:
+    """Return the members of a union, or the annotation alone."""
     return typing.get_args(annotation) if typing.get_origin(annotation) is typing.Union else (annotation,)
 
 
@@ -196,7 +198,7 @@ def _checks(metadata: Iterable[Any], skip: _Skip) -> Iterator[Any]:
         names = _class_names(item, "pydantic", "annotated_types")
         if is_field_info(item):
             yield from _checks(item.metadata, skip)
-        elif "_PydanticGeneralMetadata" in names and "union_mode" in vars(item):
+        elif "_PydanticGeneralMetadata" in names and "union_mode" in vars(item):  # from `Field(union_mode=...)`
             # The mode itself has no effect here, because the sender chooses the member.
             if skip is _Skip.WITH_MODE:
                 yield item  # pydantic cannot apply a mode to a member, so the member ends up without constraints.
@@ -256,11 +258,12 @@ class _Rewriter:
 
     def _alias(self, alias: Any, checks: tuple[Any, ...], aliases: tuple[Any, ...]) -> Any | None:
         """Rewrite the value of an alias. The arguments are those of :meth:`rewrite`."""
-        if alias in aliases or len(aliases) > MAX_NESTING:
+        if alias in aliases or len(aliases) > MAX_NESTING:  # The alias is inside itself.
             self._recursive.append(alias)
             return None
         value = alias_value(alias, include_extras=True)
-        # First leave out the checks around the alias, because only those inside it are a problem if it is recursive.
+        # If the alias contains itself, only the constraints inside it are a problem, and not the checks around it. So
+        # the first rewrite leaves out `checks`.
         rewritten = self.rewrite(value, (), (*aliases, alias))
         if rewritten is not None and alias in self._recursive:
             raise Unsupported("an alias that contains itself cannot have constraints; use a model")
@@ -283,8 +286,9 @@ class _Rewriter:
         for member in _members(_union(map(_or_plain, rewritten, members))):
             by_type.setdefault(_plain(member), []).append(member)
         for plain, alike in by_type.items():
-            # Joining keeps only the outermost constraints, which fails for `list[PositiveInt] | list[NegativeInt]`.
-            # So warn if the members still differ without their outermost constraints, unless one accepts everything.
+            # Joining keeps only the outermost constraints of the members. So the constraints of
+            # `list[PositiveInt] | list[NegativeInt]` are lost, which deserves a warning. Nothing is lost if one of the
+            # members has no constraints at all, because that member accepts every value anyway.
             inside = {member.__origin__ if constraints_of(member) else member for member in alike}
             if len(alike) > 1 and plain not in alike and inside != {plain}:
                 problem = "its union has members that only differ in the constraints inside them"
@@ -323,7 +327,10 @@ def _or_plain(rewritten: Any | None, annotation: Any) -> Any:
 
 
 def _either(plain: Any, members: list[Any]) -> Any:
-    """Join the members of a union that only differ in their constraints, as in ``PositiveInt | NegativeInt``."""
+    """Join the members of a union that only differ in their constraints, as in ``PositiveInt | NegativeInt``.
+
+    The result is the type ``plain``, with one constraint that accepts a value if any of the members does.
+    """
     if len(members) == 1:
         return members[0]
     constraints = [constraint for member in members for constraint in constraints_of(member)]
@@ -343,6 +350,7 @@ def _either(plain: Any, members: list[Any]) -> Any:
 
 
 def _msgspec_check(kind: Any, meta: Any) -> Callable[[Any], Any]:
+    """Return a function that lets msgspec check a value against a ``msgspec.Meta``."""
     msgspec: Any = importlib.import_module("msgspec")
     annotation = Annotated[kind, meta]
     msgspec.inspect.type_info(annotation)  # raises if it cannot be applied
@@ -350,6 +358,7 @@ def _msgspec_check(kind: Any, meta: Any) -> Callable[[Any], Any]:
 
 
 def _pydantic_check(kind: Any, checks: Sequence[Any]) -> Callable[[Any], Any]:
+    """Return a function that lets pydantic check a value against some metadata."""
     pydantic: Any = importlib.import_module("pydantic")
     return pydantic.TypeAdapter(Annotated[kind, None, *checks]).validate_python  # type: ignore[no-any-return]
 

@@ -22,7 +22,8 @@ A ``definition-ref`` stands for the part whose ``ref`` has the same value. That 
 
 Three more words are used here. A function is *foreign* if it is not pydantic's own, and so belongs to the application.
 A part is *customised* if a serializer or a setting of the application changes its JSON. A part *hides* something if its
-JSON leaves out or masks data, as with a ``SecretStr``. rpcnet's gateway must not show such data in its responses.
+JSON leaves out or masks data, as with a ``SecretStr``. rpcnet's *gateway*, which answers HTTP requests with JSON, must
+not show such data in its responses.
 """
 
 from __future__ import annotations
@@ -202,6 +203,7 @@ class CoreSchema:
 
     def shows_input_of(self, name: str) -> bool:
         """Return whether code of the application can see the input for a field of the class, or some of that input."""
+        # Unwrap the class's schema down to its fields. If a validator on the way gets the whole input, stop there.
         part = self.root
         while not gets_input(part) and (inner := wrapped_schema(part, self.named)) is not None:
             part = inner
@@ -237,6 +239,7 @@ class CoreSchema:
         kind = schema.get("type")
         if not isinstance(kind, str):  # It is a dict of fields or of choices, by name.
             return self.is_customised(list(schema.values()), config, seen)
+        # A model's own serializer belongs to that model, about which the caller asks separately.
         if self._has_serializer(schema) and (kind != "model" or not _is_own_serializer(schema)):
             return True
         if kind in _TEMPORAL and any(config.get(name, "iso8601") != "iso8601" for name in _TEMPORAL[kind]):
@@ -269,6 +272,8 @@ class CoreSchema:
     def hidden_aliases(self) -> frozenset[str] | None:
         """Return all keys under which JSON may have a field that has an alias and may hide something.
 
+        For ``token: SecretStr = Field(alias="Token")``, these are ``Token`` and ``token``.
+
         The result is None if the class as a whole has a serializer, so that nothing is known about its fields.
         """
         described = self.fields()
@@ -284,6 +289,7 @@ class CoreSchema:
         return frozenset(keys)
 
     def _has_serializer(self, schema: Mapping[str, Any]) -> bool:
+        """Return whether a part has a serializer that is not one of pydantic's own functions."""
         serializer = schema.get("serialization")
         return serializer is not None and ("function" not in serializer or is_foreign_hook(serializer["function"]))
 

@@ -1,5 +1,7 @@
 """The table of *custom types*: classes whose objects are converted to a supported type before they are sent, and back.
 
+For example, an application may register ``complex`` to be sent as ``tuple[float, float]``.
+
 ``CUSTOM_TYPES`` gets its entries in two ways:
 
 * The application calls ``register_type``; see ``registration.py``.
@@ -67,7 +69,7 @@ class CustomType:
     """Whether its values must not appear in schemas and error messages."""
     json: JsonForm | None = None
     copy: Callable[[Any], Any] | None = None
-    """Quickly copies an object that a thread encodes later."""
+    """Quickly copies an object, so that a thread can encode it later while the application modifies the original."""
     count_objects: Callable[[Any], int] = lambda _: 0
     """Returns how many objects ``encode`` would visit, so that the event loop does not begin a long conversion."""
     least_bytes: Callable[[Any], int] = lambda _: 0
@@ -76,7 +78,7 @@ class CustomType:
     An object can be much smaller than its encoding: many rows may share one text, which is written out for each row.
     """
     stands_for: tuple[type, ...] = ()
-    """For an immutable scalar: the other classes that ``encode`` accepts."""
+    """For a scalar such as ``np.float64``: the other classes that ``encode`` accepts, such as ``float``."""
     has_public_errors: bool = False
     """Whether a caller may read why ``encode`` rejects a result. The application's own messages stay in its log."""
     library_name: str = ""
@@ -100,7 +102,7 @@ def library_type(name: str) -> CustomType:
         module = importlib.import_module(f"rpcnet._dataframes.{_LIBRARIES[library][short]}")
         conversion: CustomType = module.TYPES[short]
     except (ImportError, AttributeError) as error:
-        extra = library.partition(".")[0].removeprefix("py")
+        extra = library.partition(".")[0].removeprefix("py")  # The extra for pyarrow is called "arrow".
         raise Unsupported(f"it needs the packages of rpcnet's extra '{extra}' ({error})") from None
     return attrs.evolve(conversion, library_name=name, has_public_errors=True)
 
@@ -115,6 +117,7 @@ def _library_name(cls: type) -> str:
 
 
 def _is_generated_message(cls: type) -> bool:
+    """Return whether ``protoc`` has generated a class."""
     module = sys.modules.get("google.protobuf.message")  # Without it, no such class exists.
     return issubclass(cls, getattr(module, "Message", ())) and getattr(cls, "DESCRIPTOR", None) is not None
 
@@ -180,6 +183,7 @@ def sent_as(annotation: Any) -> Any | None:
 
 
 def _message(cls: type) -> CustomType:
+    """Return the conversion of a class of protobuf messages, which are sent as bytes."""
     from .protobuf_messages import MessageType  # noqa: PLC0415 - it imports protobuf
 
     message = MessageType(cls)
@@ -195,6 +199,7 @@ def _message(cls: type) -> CustomType:
 
 
 def _secret(cls: type) -> CustomType:
+    """Return the conversion of pydantic's ``Secret`` or of a subclass, which is sent as the value that it conceals."""
     bases = getattr(cls, "__orig_bases__", ())  # as in `class Salary(Secret[PositiveFloat])`
     content = next((argument for base in bases for argument in typing.get_args(base)), Any)
     content = Any if isinstance(content, typing.TypeVar) else content

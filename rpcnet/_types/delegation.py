@@ -3,6 +3,9 @@
 Applications often use classes that they cannot change, such as the models of an SDK. One exotic field should not make
 the whole class unusable. ``fields_of`` in ``annotations.py`` uses this file to send such a field in another way.
 
+Two of pydantic's terms occur here. Its *core schema* is a tree of dicts (*parts*) that says how it validates a type;
+see ``core_schemas.py``. A *serializer* is a function with which the application tells pydantic how to write a value.
+
 The rules of this file:
 
 * A type is *opaque* if its objects are not data, such as a function, a class or an open file. The classes of an SDK
@@ -106,7 +109,7 @@ def without_opaque(annotation: Any, is_opaque: Callable[[Any], bool], aliases: t
 
 
 def _hook_modules(metadata: collections.abc.Iterable[Any]) -> list[str]:
-    """Return the module of each ``__get_pydantic_core_schema__`` that the metadata of an annotation has."""
+    """Return the module of each hook in an annotation's metadata. A hook is a method that changes the core schema."""
     hooks = (getattr(item, "__get_pydantic_core_schema__", None) for item in metadata)
     return [getattr(hook, "__module__", None) or "" for hook in hooks if hook is not None]
 
@@ -115,6 +118,7 @@ def has_serializer(metadata: collections.abc.Sequence[Any]) -> bool:
     """Return whether the metadata of an annotation may tell pydantic how to write its values."""
     if any(type(item).__name__ == "GetPydanticSchema" for item in metadata):
         return True
+    # A hook counts if it is one of pydantic's serializers, such as `PlainSerializer`, or if it is not pydantic's own.
     return any(
         module == "pydantic.functional_serializers" or not module.startswith("pydantic.")
         for module in _hook_modules(metadata)
@@ -158,12 +162,16 @@ def _has_inner_serializer(annotation: Any, aliases: tuple[Any, ...] = ()) -> boo
 
 
 def _has_field_serializer(cls: Any, name: str) -> bool:
+    """Return whether a ``@field_serializer`` of a pydantic class applies to a field."""
     serializers = cls.__pydantic_decorators__.field_serializers.values()
     return any({name, "*"} & set(serializer.info.fields) for serializer in serializers)
 
 
 def delegated(cls: Any, field: Field) -> Field:
-    """Return a field of a pydantic class with a ``Delegate``; unchanged if pydantic cannot or must not convert it."""
+    """Return a field of a pydantic class as a delegated field; unchanged if pydantic cannot or must not convert it.
+
+    The new field has the annotation ``Any``, and a ``Delegate`` with the functions that write and read its JSON data.
+    """
     pydantic = importlib.import_module("pydantic")
     to_json = importlib.import_module("pydantic_core").to_json
     name = field.name
@@ -250,7 +258,10 @@ def is_partly_typed(annotation: Any) -> bool:
 
 
 def with_delegates(model: Model, fields: Mapping[str, Field]) -> Model:
-    """Return a copy of a ``Model`` (see ``fields.py``) whose ``build`` takes JSON data for the delegated fields."""
+    """Return a copy of a ``Model`` whose ``build`` takes JSON data for the delegated fields.
+
+    A ``Model`` is rpcnet's description of a class, and its ``build`` creates an object from a dict of its fields.
+    """
     build = functools.partial(_build, model.build, fields)
     return attrs.evolve(model, fields=fields, build=build, has_code=True, can_restore=False)
 

@@ -2,7 +2,7 @@
 
 The fields of a class are first read without their metadata. pydantic and msgspec check the constraints of their own
 classes. For all other classes, ``fields_of`` in ``annotations.py`` uses this file to put the constraints back into the
-annotations, in the form that ``constraints.py`` describes.
+annotations, in the form that ``constraints.py`` describes. The receiver then checks the constraints of each field.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from .fields import Field, Unsupported, type_hints
 from .pydantic_kinds import has_validator
 
 _WRITTEN: weakref.WeakKeyDictionary[type, dict[str, Any]] = weakref.WeakKeyDictionary()
+"""The cache of :func:`written_hints`."""
 
 
 def written_hints(cls: type) -> Mapping[str, Any]:
@@ -29,7 +30,9 @@ def written_hints(cls: type) -> Mapping[str, Any]:
     if cls not in _WRITTEN:
         try:
             _WRITTEN[cls] = {} if has_validator(cls) else type_hints(cls, include_extras=True)
-        except Unsupported:  # The class got the name of another module after its fields were read.
+        except Unsupported:
+            # The class's `__module__` has been changed since its fields were read, so the names in its annotations can
+            # no longer be resolved.
             _WRITTEN[cls] = {}
     return _WRITTEN[cls]
 
@@ -53,13 +56,19 @@ def constrained_fields(cls: type, fields: Mapping[str, Field]) -> Mapping[str, F
 
 
 def _constraint_changes(hint: Any, where: str, default: Any) -> dict[str, Any]:
-    """Return the attributes of a ``Field`` that change because of the constraints in its annotation, by name."""
+    """Return the attributes of a ``Field`` that change because of the constraints in its annotation, by name.
+
+    The result is empty if the annotation has no constraints. ``where`` names the field in log messages.
+    """
     rewrite = functools.partial(with_constraints, hint, where, converts=False, default=default)
     changes: dict[str, Any]
     try:
-        changes = {"annotation": rewrite(beside_any=True)}
+        changes = {"annotation": rewrite(beside_any=True)}  # The first attempt keeps all constraints.
     except Unsupported:
-        # An alias that contains itself has constraints in a union with `Any`, so they must be left out. If a pydantic
-        # class contains this class, released versions let pydantic convert it. `is_partial` keeps that so.
+        # An alias that contains itself must not have constraints. This one has some in a union with `Any`, which
+        # accepts every value anyway, so the second attempt leaves them out.
+        #
+        # If a pydantic class contains such a class, released versions of rpcnet let pydantic convert it. `is_partial`
+        # makes this version do the same, so that their nodes can still call each other.
         changes = {"annotation": rewrite(), "is_partial": True}
     return {name: value for name, value in changes.items() if value}

@@ -61,7 +61,10 @@ class Unsupported(Exception):
 
 @attrs.frozen(eq=False)
 class Delegate:
-    """How pydantic converts a field for which rpcnet has no converter; see ``delegation.py``."""
+    """How pydantic converts a field for which rpcnet has no converter. The field is then sent as pydantic's JSON data.
+
+    See ``delegation.py``.
+    """
 
     dump: Callable[..., Any]
     """Takes the object and ``exclude_unset``, and returns the JSON data of the field."""
@@ -129,7 +132,10 @@ class Model:
     has_code: bool = False
     """Whether ``build`` runs code of the application, which may change the fields or the objects inside them."""
     can_restore: bool = False
-    """Whether the receiver may undo a change that this code makes on every run; see ``codec/rebuilding.py``."""
+    """Whether the receiver may undo a change that this code repeats on every run, such as ``self.price *= 100``.
+
+    See ``codec/rebuilding.py``.
+    """
     is_validated: bool = False
     """Whether pydantic or msgspec validates the objects, at the sender too."""
     knows_unset: bool = False
@@ -188,6 +194,7 @@ def _parts(value: Any) -> Sequence[Any] | None:
 
 
 _READ: weakref.WeakKeyDictionary[type, Mapping[str, Field]] = weakref.WeakKeyDictionary()
+"""The cache of :func:`read_fields`."""
 
 
 def read_fields(cls: type) -> Mapping[str, Field]:
@@ -233,6 +240,7 @@ def evaluate_hints(holder: Any, *arguments: Any, **options: Any) -> dict[str, An
 
 
 _SUBSCRIPTING = threading.RLock()
+"""Held while :func:`evaluate_hints` has made ``pd.Series`` subscriptable."""
 
 
 def type_hints(cls: type, *, include_extras: bool = False) -> dict[str, Any]:
@@ -314,6 +322,7 @@ def _converter(field: Any) -> Callable[[Any, Any], Any] | None:
 
 
 def _validator(field: Any) -> Callable[[Any, Any], object]:
+    """Return ``Field.validate`` for an attribute of an attrs class."""
     return lambda instance, value: field.validator(instance, field, value)
 
 
@@ -339,11 +348,14 @@ def own_code(cls: Any, fields: Iterable[Field]) -> OwnCode | None:
     if inspect.isabstract(cls):
         raise Unsupported("it is abstract; name the classes that implement it, as in Circle | Square")
     hook = _post_init_hook(cls)
-    # An error's `__init__` is never run as a handwritten one. If the class has its own, its fields are set directly.
+
+    # A handwritten `__init__` is the class's own code. The exception is an `ApplicationError`: if it has an `__init__`
+    # of its own, that is skipped, and its fields are set directly.
     is_error = issubclass(cls, ApplicationError)
     if not is_error and (not _is_generated(cls.__init__) or hasattr(cls, "__attrs_pre_init__")):
         return OwnCode(_written_constructor(cls, fields), is_in_constructor=False)
 
+    # The constructor is generated. It may still run converters, validators, setters and a hook.
     stores_unchanged = all(field.convert is None and field.argument is not None for field in fields)
     if is_error and cls.__init__ is not ApplicationError.__init__:
         stores_unchanged = False
@@ -385,6 +397,7 @@ def plain_model(cls: type, fields: Mapping[str, Field]) -> Model:
 
 def _build_by_calling(cls: type, fields: Mapping[str, Field]) -> Callable[[dict[str, Any]], Any]:
     """Return a ``Model.build`` that passes the fields to the constructor."""
+    # A parameter may have another name than its field, such as `size` for the attrs field `_size`.
     renamed = {name: field.argument for name, field in fields.items() if field.argument != name}
     if not renamed:
         return lambda values: cls(**values)

@@ -1,7 +1,7 @@
 """Limits the memory that ``enum.Flag`` classes use for the numbers that peers send.
 
-Python keeps an object for every number that a flag class was ever called with, in the class's ``_value2member_map_``.
-A peer that sends ever new combinations of bits could therefore fill the memory of a node.
+Python keeps an object for every number that a flag class was ever called with. They are in the class's *table*, the
+dict ``_value2member_map_``. A peer that sends ever new combinations of bits could therefore fill the memory of a node.
 
 The rules of this file:
 
@@ -52,7 +52,8 @@ def _missing(cls: Any, value: Any) -> Any:
         flag = _in_use.get((cls, value)) if isinstance(value, int) else None
         if flag is None:
             flag = create(value)
-        # Creating the object has added entries to the table. Take the newest entries out again.
+        # Creating the object has added entries to the table. Take the newest entries out again, and keep only weak
+        # references to them. The objects of an `IntFlag` are ints, and need none.
         while len(table) > max_size:
             _, dropped = table.popitem()
             if not isinstance(dropped, int):

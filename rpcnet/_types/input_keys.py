@@ -9,8 +9,9 @@ file produces that data::
 
     {"size": 3, "x": 1}    becomes    {"Size": 3, "at": [1]}
 
-:class:`InputKeys` walks through the data and pydantic's core schema (see ``core_schemas.py``) side by side. For each
-dict, it finds the *shape*: the part of the schema that reads this dict, with its fields and their aliases.
+pydantic describes a class with a *core schema*, a tree of dicts that are called *parts* (see ``core_schemas.py``).
+:class:`InputKeys` walks through the data and that tree side by side. For each dict in the data, it finds the *shape*:
+the part that reads this dict, with its fields and their aliases. The shape then renames the keys of that one dict.
 
 The rules of this file:
 
@@ -78,6 +79,7 @@ class InputKeys:
         self.takes_names = any(part.get("config", {}).get("validate_by_name") for part in schema_parts(schema.root))
         """Whether any class in the schema is configured to accept the names of its fields."""
         self.has_custom_init = any(part.get("custom_init") for part in schema_parts(schema.root))
+        """Whether any class in the schema has an ``__init__`` of its own."""
         self.has_wrap = any(part["type"] == "function-wrap" for part in schema_parts(schema.root))
         """Whether the schema has a validator with ``mode="wrap"``."""
         self._shapes: dict[int, list[_Shape]] = {}
@@ -124,6 +126,9 @@ class InputKeys:
     def with_both(self, data: Any, watch: Callable[[str, list[str]], str], *, adds_aliases: bool) -> Any:
         """Return a copy of the data in which each field is present under both its name and its alias.
 
+        ``spellings.py`` validates such data to find out which of the two keys a validator looks up. For that, it
+        replaces the original keys by *watched* keys, which record their lookups.
+
         Args:
             data: the input, with names if ``adds_aliases``, and otherwise with aliases.
             watch: takes a key that the data has already and the names of its fields, and returns the key to use.
@@ -153,6 +158,7 @@ class InputKeys:
                 shapes = _best(shapes, value)
                 if not shapes:
                     return value
+                # Rename inside the values first, and then the keys of this dict.
                 visited = {
                     key: visit(inner, _at(shapes, key, is_by_name=is_by_name))
                     for key, inner in value.items()
@@ -257,14 +263,16 @@ class _Shape:
         elif owner.get("custom_init"):
             parameters = signature_of(owner["cls"].__init__).parameters
             if not config.get("validate_by_name"):
-                # `__init__` starts a validation of its own, which rpcnet's options do not reach.
+                # `__init__` starts a validation of its own, to which rpcnet cannot pass `by_name=True`.
                 self._accepted = set()
+            # A name that `__init__` takes as a parameter must not be renamed.
             self._targets = {name: path for name, path in self._targets.items() if name not in parameters}
 
     def fit(self, data: Mapping[Any, Any]) -> tuple[bool, int, int]:
         """Return a score for how well a dict fits this shape; a greater score is better.
 
-        The score says whether the dict may be valid, how many of its keys are known, and how many need no renaming.
+        The three parts of the score say whether the dict may be valid, how many of its keys belong to fields, and how
+        many of its keys need no renaming.
         """
         if not self.fields:
             # Among the members of a union, pydantic prefers a dict that takes any value.
@@ -276,8 +284,8 @@ class _Shape:
     def watched(self, data: dict[Any, Any], *, watch: Callable[..., str], names: bool) -> dict[Any, Any]:
         """Return a dict in which some keys are replaced by what ``watch`` returns; see ``InputKeys.with_both``.
 
-        With ``names``, these keys are the names of the fields that have an alias. Otherwise they are the aliases. A key
-        that is both a name and an alias is never replaced.
+        With ``names``, the replaced keys are the names of the fields that have an alias. Otherwise they are the
+        aliases. A key that is both a name and an alias is never replaced.
         """
         fields_by_key: dict[str, list[str]] = {}
         for name, keys in self._keys.items():
@@ -307,7 +315,7 @@ class _Shape:
                 moved[key] = data.pop(key)
         for key, value in moved.items():
             first, *rest = self._targets[key]
-            if rest or first in data:
+            if rest or first in data:  # The value goes into a container, or its key is taken.
                 data[first] = _with_value(data.get(first, _gap()), rest, value)
             else:
                 data[first] = value
@@ -324,7 +332,10 @@ def copied_data(data: Any) -> Any:
 
 
 def _around(field: Schema, path: Sequence[Any]) -> Schema:
-    """Return a schema for the containers through which an ``AliasPath`` leads to a field."""
+    """Return a schema for the containers through which an ``AliasPath`` leads to a field.
+
+    For the path ``[0]``, that is a list whose items have the field's schema. The type "path" is not one of pydantic's.
+    """
     for step in reversed(path):
         if type(step) is int:
             field = {"type": "path", "items_schema": field}
@@ -368,14 +379,15 @@ def _allows(field: Schema, keys: set[Any], data: Mapping[Any, Any]) -> bool:
 
 
 def _gap() -> Any:
-    """Return the filler for a place without a value. pydantic takes the default of a field that has this value."""
+    """Return a *gap*: the filler for a place without a value. Given a gap, pydantic uses the default of a field."""
     return importlib.import_module("pydantic_core").PydanticUndefined
 
 
 def _with_value(place: Any, path: Sequence[Any], value: Any) -> Any:
     """Return a copy of a container with a value at the end of a path of keys and indices.
 
-    If ``place`` is a gap, the containers on the path are created. Lists are padded with gaps.
+    If ``place`` is a gap, the containers on the path are created. Lists are padded with gaps. For example, the path
+    ``[1]`` and the value 5 turn a gap into ``[gap, 5]``.
     """
     gap = _gap()
     if not path:

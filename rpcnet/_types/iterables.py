@@ -49,7 +49,8 @@ def has_raw_iterator(value: Any, *, has_serializer: bool = True) -> bool:
     represent it in some way that does not iterate.
     """
     waiting = [value]
-    seen: dict[int, object] = {}  # There may be cycles, which a serializer does not follow.
+    # The containers and objects that have been searched, by id. Cycles are legal, as a serializer may not follow them.
+    seen: dict[int, object] = {}
     while waiting:
         part = waiting.pop()
         cls = type(part)
@@ -70,10 +71,12 @@ def has_raw_iterator(value: Any, *, has_serializer: bool = True) -> bool:
 
 
 def _is_data(cls: type) -> bool:
+    """Return whether pydantic writes the objects of a class as data, and never iterates over them with ``next``."""
     return issubclass(cls, _DATA) or has_validator(cls) or dataclasses.is_dataclass(cls)
 
 
 def _has_serializer(cls: type) -> bool:
+    """Return whether pydantic may not write all data of a class, for example because it has a serializer."""
     schema = getattr(cls, "__pydantic_core_schema__", {})
     return CoreSchema(schema).may_hide(schema)
 
@@ -187,5 +190,5 @@ class _Lister:
                 inner = getattr(value, field.name, None) if field.init else None
                 if (listed := self.listed(inner, name or field.name, is_item=is_item)) is not inner:
                     object.__setattr__(value, field.name, listed)
-        elif is_item:
+        elif is_item:  # Any other object is not searched for iterators, but its memory counts.
             self.bytes_left -= sum(map(_bytes_of, _inside(value)))

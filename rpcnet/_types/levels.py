@@ -79,7 +79,9 @@ def _inner_members(annotations: Iterable[Any]) -> Iterator[Any]:
 
 
 PLAIN_TYPES: tuple[type, ...] = (type(None), bool, int, float, str, bytes)
+"""The types that are sent as they are."""
 LEAF_TYPES: tuple[type, ...] = (dt.datetime, dt.date, dt.time, dt.timedelta, decimal.Decimal, uuid.UUID)
+"""The types that are sent as one string."""
 
 _CONTAINERS: dict[Any, tuple[Form, type, int]] = {
     list: (Form.LIST, list, 1),
@@ -169,7 +171,7 @@ def describe_single_type(annotation: Any) -> Annotation:
     cls = origin or annotation
     if isinstance(cls, type) and cls in _CONTAINERS:
         return _describe_container(cls, typing.get_args(annotation))
-    if (sent := sent_as(annotation)) is not None:
+    if (sent := sent_as(annotation)) is not None:  # a class from `register_type`, a data frame, or the like
         return Annotation(Form.CUSTOM, cls, (sent,))
     if (array := read_array_type(annotation)) is not None:
         array_class, array_type = array
@@ -191,6 +193,7 @@ def describe_single_type(annotation: Any) -> Annotation:
 
 
 def _describe_class(cls: type) -> Annotation:
+    """Describe a class that has no type arguments."""
     if cls in PLAIN_TYPES:
         return Annotation(Form.PLAIN, cls)
     if cls in LEAF_TYPES or text_type(cls) is not None:
@@ -202,7 +205,8 @@ def _describe_class(cls: type) -> Annotation:
     if has_fields(cls):
         parameters = getattr(cls, "__parameters__", ())
         if parameters:
-            # A generic class without type arguments. pydantic checks the constraints of its own classes.
+            # It is a generic class, so each parameter gets its default. Their constraints are only prepared for
+            # classes that pydantic does not check itself.
             default_argument = unspecified if has_validator(cls) else _unspecified
             return _describe_generic(cls, tuple(map(default_argument, parameters)))
         return Annotation(Form.CLASS, cls)
@@ -313,7 +317,7 @@ def long_tag(annotation: Any) -> str:
         return str(annotation.DESCRIPTOR.full_name)
     cls = origin or annotation
     name = "..." if cls is Ellipsis else getattr(cls, "__name__", "NoneType")
-    if origin is None and isinstance(cls, type) and has_fields(cls):
+    if origin is None and isinstance(cls, type) and has_fields(cls):  # The module tells it apart, as in `shop.Item`.
         return f"{cls.__module__.rpartition('.')[2]}.{name}"
     inner = ", ".join(part.__name__ if isinstance(part, type) else long_tag(part) for part in arguments)
     if len(inner) > _MAX_TAG:

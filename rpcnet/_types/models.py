@@ -45,6 +45,7 @@ _PYDANTIC_TYPES: Mapping[str, Any] = {
 CYCLE = "nests too deep, or has a reference cycle; send a name or an id instead of an object that refers back"
 """The end of the error message for a ``RecursionError``."""
 _PYDANTIC_URLS = ("_BaseUrl", "_BaseMultiHostUrl")
+"""The names of the base classes of pydantic's URLs."""
 
 
 def without_pydantic(annotation: Any) -> Any:
@@ -89,6 +90,7 @@ def _reader(cls: type) -> Callable[[Any], Model] | None:
 
 
 _READ: weakref.WeakKeyDictionary[type, Model] = weakref.WeakKeyDictionary()
+"""The cache of :func:`read_model`."""
 
 
 def read_model(cls: type) -> Model | None:
@@ -109,7 +111,8 @@ def read_model(cls: type) -> Model | None:
 
 def model_of(cls: type, fields: Mapping[str, Field]) -> Model:
     """Return the ``Model`` of a class of any kind, given the fields that are sent."""
-    if as_json := [name for name, field in fields.items() if field.delegate]:  # Only pydantic's classes have these.
+    # A delegated field is sent as the JSON data that pydantic writes for it. Only pydantic's classes have such fields.
+    if as_json := [name for name, field in fields.items() if field.delegate]:
         if is_pydantic_dataclass(cls):
             return with_delegates(read_pydantic_dataclass(cls, plain_model(cls, fields), as_json), fields)
         return with_delegates(read_pydantic_model(cls, as_json), fields)
@@ -142,17 +145,18 @@ def _typed_dict(cls: Any) -> Model:
                 raise ValueError(f"it has no key {key!r:.40}, which would be lost")
         return value
 
-    # An "open" typed dict also accepts keys that it does not declare. Between these two functions, those keys are in a
-    # dict under `EXTRA_KEY`. None of them may be the alias of a declared key; see `reject_repeated`.
+    # An "open" typed dict also accepts keys that it does not declare. The codec expects these keys in a dict of their
+    # own, under `EXTRA_KEY`: `open_content` puts them there, and `open_build` takes them out. None of them may be the
+    # alias of a declared key; see `reject_repeated`.
     def open_content(value: dict[str, Any]) -> dict[str, Any]:
-        others = {key: inner for key, inner in value.items() if key not in fields}
-        reject_repeated(aliases, others)
-        return value | {EXTRA_KEY: others} if others else value
+        undeclared = {key: inner for key, inner in value.items() if key not in fields}
+        reject_repeated(aliases, undeclared)
+        return value | {EXTRA_KEY: undeclared} if undeclared else value
 
     def open_build(values: dict[str, Any]) -> dict[str, Any]:
-        others = values.pop(EXTRA_KEY, {})
-        reject_repeated(aliases, others)
-        values.update(others)
+        undeclared = values.pop(EXTRA_KEY, {})
+        reject_repeated(aliases, undeclared)
+        values.update(undeclared)
         return values
 
     if (extra := _extra_items(cls)) is not None:
@@ -209,6 +213,7 @@ def _is_required(cls: Any, name: str, hint: Any) -> bool:
 
 
 def _struct_fields(msgspec: Any, cls: Any, hints: Mapping[str, Any]) -> dict[str, Field]:
+    """Return the fields of a msgspec struct."""
     fields = {}
     for info in msgspec.structs.fields(cls):
         default: Any = attrs.NOTHING if info.default is msgspec.NODEFAULT else info.default
@@ -224,14 +229,16 @@ def _struct_fields(msgspec: Any, cls: Any, hints: Mapping[str, Any]) -> dict[str
 
 
 def _struct(cls: Any) -> Model:
+    """Return the ``Model`` of a msgspec struct."""
     msgspec: Any = importlib.import_module("msgspec")
     hints = type_hints(cls)
     fields = _struct_fields(msgspec, cls, hints)
-    encoded_names = dict(zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True))
+    encoded_names = dict(zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True))  # msgspec's aliases
     enum_adapters = field_adapters(hints, _enum_number)
     defaults = [(name, field.default) for name, field in fields.items() if field.is_optional]
 
-    # Before 0.20, msgspec aborts the process if it converts an object and __post_init__ then assigns a container.
+    # Before 0.20, msgspec aborts the process if it converts an object and __post_init__ then assigns a container. So
+    # it gets a dict in that case.
     is_old = [int(part) for part in msgspec.__version__.split(".")[:2]] < [0, 20]
     needs_dict = is_old and hasattr(cls, "__post_init__") and not cls.__struct_config__.array_like
 

@@ -1,5 +1,7 @@
 """Reads the descriptor of a protobuf message, to find its required fields and to describe its JSON for OpenAPI.
 
+A *descriptor* is protobuf's description of a class of messages: its name, its fields and their types.
+
 The rules of this file:
 
 * The JSON Schema of a message describes protobuf's canonical JSON mapping, as the module ``json_format`` writes it.
@@ -37,9 +39,9 @@ _WELL_KNOWN: dict[str, Schema] = {
     "google.protobuf.Timestamp": {"type": "string", "format": "date-time"},
     "google.protobuf.Value": {},
 }
-"""The schemas of the messages whose JSON is not an object with their fields. The wrappers are such messages too."""
+"""The schemas of the messages whose JSON is not an object with their fields, apart from those in ``_WRAPPERS``."""
 _WRAPPERS = "google/protobuf/wrappers.proto"
-"""The file of the messages whose JSON is the JSON of their only field."""
+"""The file of the messages whose JSON is the JSON of their only field, such as ``StringValue``."""
 
 
 def has_own_json(descriptor: Any) -> bool:
@@ -122,8 +124,9 @@ class _Describer:
             }
 
     def _field(self, field: Any) -> Schema:
+        """Return the schema of a field, which may be a map, a list or a single value."""
         inner = field.message_type
-        if inner is not None and inner.GetOptions().map_entry:
+        if inner is not None and inner.GetOptions().map_entry:  # A map is described as a list of such entries.
             return {"type": "object", "additionalProperties": self._value(inner.fields_by_name["value"]) or True}
         schema = self._value(field)
         if is_repeated(field):

@@ -87,6 +87,7 @@ class MessageType:
 
 
 def _with_required_fields(message: Any) -> Any:
+    """Return a message, or raise ``ValueError`` if it lacks a required field."""
     if not message.IsInitialized():
         missing = ", ".join(message.FindInitializationErrors())
         raise ValueError(f"it is missing required fields: {missing[:_MAX_PROBLEM]}")

@@ -1,8 +1,21 @@
 """Takes the objects of pydantic's models and dataclasses apart, and creates them again through pydantic's validator.
 
-The result for each class is a ``Model`` (see ``fields.py``): the sender calls its ``content``, and the receiver its
-``build``. The difficulty is that a validator expects raw input, whereas rpcnet sends the values that an object has
-stored after validation. The rules below make the receiver's object equal to the sender's anyway.
+The result for each class is a ``Model`` (see ``fields.py``). The sender calls its ``content``, which returns a dict of
+the object's fields by name. The receiver passes that dict to ``build``, which validates it::
+
+    User(name="Ada")  --content-->  {"name": "Ada"}  --build-->  User(name="Ada")
+
+The difficulty is that a validator expects raw input, whereas rpcnet sends the values that an object has stored after
+validation. These rules make the receiver's object equal to the sender's anyway:
+
+* Some types take other input than they store (``Base64Bytes``, ``Json``), so the receiver encodes their values again
+  before it validates them.
+* A validator that sees the raw input may look for names or for aliases; see ``spellings.py``.
+* pydantic does not validate defaults, so they may be invalid. A field that has its default is therefore not given to
+  the validator.
+* A model remembers which fields were *set*. A field that was never set is also unset at the receiver; see ``_Models``.
+* pydantic stores an ``Iterable`` as an iterator that can be read once. Both sides replace it by a list, in place; see
+  ``iterables.py``.
 
 Some words of this file:
 
@@ -10,24 +23,9 @@ Some words of this file:
 * A *delegated* field has a type that only pydantic can convert, so it arrives as JSON data; see ``delegation.py``. The
   parameter ``as_json`` has the names of these fields.
 * A field *hides* data if pydantic's JSON leaves it out or masks it, as with ``exclude=True`` or a ``SecretStr``.
-  rpcnet's gateway must not show such data in its responses.
+  rpcnet's HTTP gateway must not show such data in its responses.
 * ``infos`` are the ``FieldInfo`` objects of a class, by the names of its fields.
-
-The rules of this file:
-
-* Fields are sent by name, with the values that the object has. Some types take other input than they store
-  (``Base64Bytes``, ``Json``), so the receiver encodes their values again before it validates them.
-* A validator that sees the raw input may look for names or for aliases; see ``spellings.py``.
-* pydantic does not validate defaults, so they may be invalid. A field that has its default is therefore not given to
-  the validator.
-* A model remembers which fields were *set*, as ``exclude_unset`` shows. A field that was never set should be unset at
-  the receiver too, so it is usually not sent. But if a factory created its value, or the value was modified in place,
-  the receiver cannot know it. The field is then sent, and its name is listed under ``UNSET_KEY``.
-* To validators, a listed field looks set, because it is in their input. So the receiver only marks the field as unset
-  if they also accept the model without it. Otherwise a peer could pass a check that demands the field, and the handler
-  would still see it as unset.
-* pydantic stores an ``Iterable`` as an iterator that can be read once. Both sides replace it by a list, in place; see
-  ``iterables.py``.
+* A *part* is one dict in pydantic's *core schema*, the tree that describes how it validates a class.
 """
 
 from __future__ import annotations
@@ -152,7 +150,7 @@ def read_pydantic_dataclass(cls: Any, plain: Model, as_json: Sequence[str] = ())
     fields = plain.fields
     encoders = encoders_of(cls, as_json)
     enum_members = _adapters(infos, _member) if cls.__pydantic_config__.get("use_enum_values") else {}
-    is_lazy = has_iterators(cls)
+    is_lazy = has_iterators(cls)  # whether objects may contain iterators
     by_alias = bool(as_json) and _accepts_aliases(infos)  # The JSON data of a delegated field may have aliases.
     has_code = bool(encoders) or is_lazy or runs_code(cls)
 
@@ -184,7 +182,8 @@ def read_pydantic_dataclass(cls: Any, plain: Model, as_json: Sequence[str] = ())
 
     model = Model(fields, build, content, has_code=has_code, can_restore=True, is_validated=True)
     if cls.__pydantic_config__.get("extra") == "allow":
-        # Extra attributes would be lost. With `has_code`, the native codec leaves the class to Python, which checks.
+        # Extra attributes are not sent, so the sender must check that an object has none. Only the Python codec does
+        # that, and `has_code` keeps the faster native codec away from the class.
         return attrs.evolve(model, has_code=True, private=_extra_attributes)
     return model
 
@@ -210,7 +209,12 @@ def _version() -> tuple[int, ...]:
 
 
 class _Models:
-    """Provides ``Model.content`` and ``Model.build`` for one subclass of ``BaseModel``."""
+    """Provides ``Model.content`` and ``Model.build`` for one subclass of ``BaseModel``.
+
+    A model remembers which fields were set, as ``exclude_unset`` shows. A field that was never set should be unset at
+    the receiver too, so it is usually not sent. But if a factory created its value, or the value was modified in place,
+    the receiver cannot know the value. The field is then sent, and its name is listed under ``UNSET_KEY``.
+    """
 
     def __init__(self, cls: Any, as_json: Sequence[str]) -> None:
         infos = cls.model_fields
@@ -238,6 +242,7 @@ class _Models:
             for alias in getattr(info.validation_alias, "choices", [info.validation_alias])
             if isinstance(alias, str) and cls.model_config.get("validate_by_alias", True)
         }
+        """The name of the field for each alias that is a plain key."""
         self.has_code = bool(self._encoders) or self._is_lazy or runs_code(cls)
         decorators = cls.__pydantic_decorators__
         hooks = (cls.__pydantic_post_init__, cls.__pydantic_custom_init__)
@@ -301,7 +306,9 @@ class _Models:
             if instance is None or not all(is_default(value, vars(instance)[name]) for name, value in unset.items()):
                 raise
         else:
-            # If the class's code has seen unset fields in its input, check that it does not depend on them.
+            # To validators, the listed fields have looked set, because they were in the input. They are only marked
+            # as unset if the validators also accept the model without them. Otherwise a peer could pass a check that
+            # demands a field, and the handler would still see that field as unset.
             if self._sees_unset and not inputs.keys().isdisjoint(unset) and self._without(unset, inputs) is None:
                 return instance  # The validators demand these fields, so they stay marked as set.
         instance.__pydantic_fields_set__.difference_update(unset)
@@ -328,8 +335,8 @@ class _Models:
         extra = inputs.pop(EXTRA_KEY)
         inputs.update(extra)
 
-        # Under the alias of a missing field, an extra field would stand in for that field, neither validated nor
-        # hidden. The alias of a field that is present is allowed, because SDKs do repeat their fields in this way.
+        # An extra field must not have the alias of a missing field. It would stand in for that field, without being
+        # validated or hidden. The alias of a field that is present is allowed, because SDKs repeat fields in this way.
         aliases_of_missing = (alias for alias, name in self._names_by_alias.items() if name not in values)
         if taken := self._read_aliases.union(aliases_of_missing).intersection(extra):
             raise ValueError(f"its extra field {min(taken)!r} is the alias of a field; use the name of that field")
@@ -377,6 +384,7 @@ def _named_validator(cls: Any, validate: Callable[..., Any], *, by_alias: bool) 
             result = outcome(run, copied_data(inputs), by_name=True)
             if all(difference.first is ABSENT for difference in differences(inputs, result)):
                 return result
+        # Validate with names and with aliases, and take the result in which the validators have seen each field.
         return Spellings(keys, run, inputs, is_by_name=True).validated(prefers_names=takes_names)
 
     return with_keys
@@ -553,7 +561,7 @@ def _member(annotation: Any) -> _Adapter | None:
 def _encoder(annotation: Any) -> _Adapter | None:
     """Return a function that turns a stored value into input again, if the annotation decodes its input."""
     pydantic = importlib.import_module("pydantic")
-    for mark in (annotation, *getattr(annotation, "__metadata__", ())):
+    for mark in (annotation, *getattr(annotation, "__metadata__", ())):  # `Json` may be the type or its metadata.
         if mark is pydantic.Json or isinstance(mark, pydantic.Json):
             return functools.partial(importlib.import_module("pydantic_core").to_json, by_alias=False, round_trip=True)
         if isinstance(mark, pydantic.EncodedStr):

@@ -64,7 +64,7 @@ def register_type(cls: type[T], *, sent_as: Any, encode: Callable[[T], Any], dec
             f"{where}: the class is registered already, with another sent_as or the functions of another module; "
             "in a notebook, restart the kernel"
         )
-    if cls not in _origins and not is_library_type(cls) and is_basic(cls):
+    if cls not in _origins and not is_library_type(cls) and is_basic(cls):  # rpcnet can send it by itself.
         raise ConfigError(f"{where}: the class can be sent without a conversion")
     check_annotation(sent_as, f"{where}: sent_as")
     checked = with_constraints(sent_as, where, converts=False, default=attrs.NOTHING)

@@ -44,13 +44,17 @@ def is_related_rows(value: object) -> bool:
 
 
 def row_problem(row: Any, fields: Collection[str]) -> tuple[str, str] | None:
-    """Return the name of the first attribute that would not arrive intact, and the reason; None if all would."""
+    """Return the name of the first attribute that would not arrive intact, and the reason; None if all would.
+
+    ``fields`` has the names of the attributes that are sent.
+    """
     stored = vars(row)
     mapped = row._sa_class_manager  # noqa: SLF001 - it has no public name
-    is_model = is_pydantic_model(type(row))  # pydantic reads the __dict__, which loads nothing
+    is_model = is_pydantic_model(type(row))  # pydantic reads the __dict__, so it never loads a missing attribute.
     for name in mapped:
         if name in fields and name not in stored and (is_model or not _can_load(row, name)):
             return name, _NOT_LOADED
+        # Look for loaded data that is not sent: a collection of related rows, or a value that is not a field.
         value = stored.get(name)
         if is_related_rows(value):
             if len(stored[name]):
@@ -61,6 +65,7 @@ def row_problem(row: Any, fields: Collection[str]) -> tuple[str, str] | None:
 
 
 def _can_load(row: Any, name: str) -> bool:
+    """Read an attribute, which may query the database, and return whether that has worked."""
     try:
         getattr(row, name)
     except Exception:  # noqa: BLE001 - its session is closed, or the query fails

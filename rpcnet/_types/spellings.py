@@ -32,8 +32,11 @@ The rules of this file:
 
 * An error in either run refuses the data, because it may come from a check. The exception is a run that has failed only
   because the validators did not find the keys that they know.
-* For each place at which the two results differ, ``_Judge`` decides which run is right. One run must be right about
-  all of them. Otherwise either result might have skipped a check, and the data is refused.
+* A *difference* is a place at which the two results differ. For each, ``_Judge`` decides which run is right. One run
+  must be right about all of them. Otherwise either result might have skipped a check, and the data is refused.
+
+A field is *respelled* if it was sent and has an alias, so that its key differs between the runs. An *extra* field is
+one that a model accepts without declaring it. ``ABSENT`` stands for a value that a result lacks.
 """
 
 from __future__ import annotations
@@ -97,6 +100,7 @@ class _WatchedKey(str):  # noqa: SLOT000 - a subclass of str cannot have slots
         return not self == other
 
 
+# Route the methods of `str` that test or convert a text through `_test` and `_convert`.
 for _name in ("__eq__", "__contains__", "startswith", "endswith"):
     setattr(_WatchedKey, _name, functools.partialmethod(_WatchedKey._test, getattr(str, _name)))  # noqa: SLF001
 for _name in ("__str__", "lower", "upper", "casefold", "strip", "replace"):
@@ -128,6 +132,7 @@ class _Probe:
         self.outcome = outcome(validate, both, by_alias=by_alias, by_name=not by_alias, **options)
 
     def watched(self, text: str, fields: list[str]) -> str:
+        """Return a key with this text that reports to this probe. ``fields`` are the fields that it stands for."""
         key = _WatchedKey(text)
         key.probe = self
         key.fields = fields
@@ -249,6 +254,8 @@ class Spellings:
         # A key is spoiled if validators convert it, and do not look up the result.
         spoiled_names = watches_names.rewritten - watches_names.asked
         spoiled_aliases = watches_aliases.rewritten - watches_aliases.asked
+        # The probe that watches the names lets pydantic read the aliases, and the other way round. So each `_Run` gets
+        # the outcome of one probe, and the lookups of the other.
         aliases = _Run(
             aliased_outcome, watches_names.outcome, watches_aliases.asked | spoiled_names, watches_aliases.repeated
         )
@@ -277,8 +284,9 @@ class Spellings:
 
     def _check_failure_of_names(self, aliases: _Run, names: _Run) -> None:
         """Refuse the data, unless the run with names has failed only because the validators need aliases."""
-        # Validators may refuse every key but the aliases, which is no check of a particular name. They do if a made-up
-        # key among the aliases causes the same error as the names did in the probe.
+        # Validators may refuse every key that is not a known alias. The run with names then fails, although no check
+        # of a particular name is involved. To recognize that, add a made-up key to the aliases, and see whether it
+        # causes the same error as the names did in the probe.
         data = self._keys.with_keys(self._aliased, lambda shape, it: it | {"made_up": 0} if shape.fields else it)
         errors = error_types(outcome(self._validate, copied_data(data))) - _KEY_ERRORS
         refuses_unknown_keys = bool(errors & error_types(aliases.probed))
@@ -327,12 +335,14 @@ class Spellings:
         def add_key(shape: Any, fields: dict[Any, Any]) -> dict[Any, Any]:
             return fields | {_MADE_UP: 0} if field in shape.fields else fields
 
-        # With "forbid", pydantic reports the key if it arrives. pydantic 2.11 lacks the option, so the answer is no.
+        # With "forbid", pydantic reports the key if it gets that far. pydantic 2.11 lacks this option, so the call
+        # fails there with another error, and the answer is no.
         data = self._keys.with_keys(self._aliased, add_key)
         result = outcome(self._validate, copied_data(data), by_name=True, extra="forbid")
         return any(error["loc"][-1:] == (_MADE_UP,) for error in error_details(result))
 
     def _judge(self, aliases: _Run, names: _Run) -> _Judge:
+        """Return the judge for the differences between two runs."""
         sent = self._keys.by_names(self._named)
         respelled = self._names_in(self._named)
         keeps_unknown = functools.cache(self._keeps_unknown_keys)
@@ -361,6 +371,7 @@ class Spellings:
             if difference.is_extra and (_failed(aliases.outcome) or _failed(names.outcome)):
                 continue  # One of the results is from a probe, which does not have the right extra fields.
             keeps_name_run = prefers_names and not differing_paths(difference.second, difference.sent)
+            # `needed` is the run that is right about this difference; None if that is not evident.
             needed = names if keeps_name_run else judge.needed_for(difference)
             if needed is not None:
                 candidates = [run for run in candidates if run is needed]
@@ -473,6 +484,7 @@ def _missed_paths(run: _Run, sent: Any) -> set[tuple[Any, ...]]:
     """
     paths = set()
     for difference in differences(run.result, run.probed, sent):
+        # Either the probe lacks the value, or the run has changed a value that the probe has left alone.
         if difference.second is ABSENT or difference.changes()[0]:
             paths.add(difference.path)
     return paths

@@ -38,9 +38,11 @@ class TextType:
 
 
 _ANY_ADDRESS = {"IPvAnyAddress": "Address", "IPvAnyInterface": "Interface", "IPvAnyNetwork": "Network"}
+"""pydantic's types for either version of IP, each with the end of the names of its classes in ``ipaddress``."""
 _SECRETS = {"SecretStr": str, "SecretBytes": bytes}
+"""pydantic's secret types, each with the type that is sent."""
 _MAX_FRACTION_LENGTH = 2 * 4300 + 2
-"""The length of a sign, a slash, and two integers within Python's default limit, which a program may have lifted."""
+"""The length of a sign, a slash, and two integers of 4,300 digits. That is Python's default limit."""
 _MAX_MASK_LENGTH = len("255.255.255.255")
 
 
@@ -83,6 +85,7 @@ def _read_address(cls: type, text: str) -> Any:
 
 
 def _read_name_email(cls: Any, text: str) -> Any:
+    """Parse pydantic's ``NameEmail`` from a text such as ``Ada <ada@example.org>``."""
     name, separator, email = text.removesuffix(">").rpartition(" <")
     if not separator or not text.endswith(">") or "\r" in name or "\n" in name:
         raise ValueError("expected a name and an address, on one line")

@@ -22,7 +22,7 @@ _parse = dt.datetime.fromisoformat
 _combine = dt.datetime.combine
 
 Zone = tuple[str, int]
-"""The key of a datetime's zone, and its fold."""
+"""The key of a datetime's zone, and its ``fold``, which is 1 for the second occurrence of an hour that repeats."""
 
 _loaded: dict[str, zoneinfo.ZoneInfo] = {}
 """Keeps zones alive, so that each file is read once: ``ZoneInfo`` only keeps eight that nothing refers to."""

@@ -10,9 +10,10 @@ pydantic validates a value against every member of a union, and continues with a
 Data that is nested 40 levels deep fits into a few hundred bytes, and has its innermost dict validated 2**40 times. The
 validator cannot be interrupted, so :func:`with_work_limit` counts its work in advance.
 
-A *step* is the validation of one value with one schema, which is a part of pydantic's core schema (see
-``core_schemas.py``). A long text takes further steps. The *distinct* steps count each such pair of value and schema
-only once, however often pydantic repeats it. So their number grows only with the size of the data.
+A *step* is the validation of one value with one *schema*. A schema is a dict in the tree with which pydantic describes
+a class (see ``core_schemas.py``). A long text takes further steps. The *distinct* steps count each pair of value and
+schema only once, however often pydantic repeats it. So their number grows only with the size of the data, and the ratio
+of all steps to distinct steps says how often the average step is repeated.
 
 The rules of this file:
 
@@ -62,6 +63,7 @@ _SEQUENCES = (list, tuple, set, frozenset, collections.deque)
 _CONTAINERS = (dict, *_SEQUENCES)
 _CLASSES = ("model", "dataclass")
 TOO_DEEP = "it nests too deep for a recursive union of which pydantic tries each member; use Field(discriminator=...)"
+"""The error message for data that is refused."""
 
 
 def with_work_limit(validate: Callable[..., Any], parts: Sequence[Schema]) -> Callable[..., Any]:
@@ -77,10 +79,12 @@ def with_work_limit(validate: Callable[..., Any], parts: Sequence[Schema]) -> Ca
     parses_text = any(part["type"] == "json" for part in parts)
 
     def limited(data: Any, **options: Any) -> Any:
-        value = (data.kwargs or {}) if "self_instance" in options else data  # A dataclass gets an ArgsKwargs.
-        # The estimate does not look into JSON text.
+        # The validator of a dataclass gets an `ArgsKwargs`, which has the fields as its keyword arguments.
+        value = (data.kwargs or {}) if "self_instance" in options else data
+        # Count exactly if the estimate exceeds the limit, or if there may be JSON text, into which it does not look.
         if parses_text or not _spend(*estimate(value)):
             counter = _StepCounter(branches.named)
+            # The first part is the schema of the whole value.
             if not _spend(counter.steps(parts[0], _Place(value)), counter.distinct):
                 raise ValueError(TOO_DEEP)
         return validate(data, **options)
@@ -157,6 +161,7 @@ class _Branches:
                 # Each reader of the key validates the whole inner value again.
                 steps += inner_steps * readers_by_key.get(key, other_readers)
                 distinct += inner_distinct
+        # Each reader also repeats the steps of this level. The estimate counts those repeats as distinct steps.
         return steps + own_steps * most_readers, distinct + own_steps * most_readers
 
     def _items_of(self, value: Any) -> Iterable[tuple[Any, Any]]:
@@ -193,6 +198,7 @@ class _Branches:
         if part["type"] != "union":
             return False
         counts = (self._readers(part, kind, {ref}) for kind in (dict, list))
+        # The readers of one key are those that name the key, plus those that read every key.
         return any(readers.pop(_EVERY_KEY, 0) + max(readers.values(), default=0) > 1 for readers in counts)
 
     def _readers(

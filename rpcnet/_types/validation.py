@@ -1,8 +1,11 @@
 """Finds out how much pydantic or msgspec really does when it validates an object of a class.
 
-The native codec checks the types of fields while it reads them. If validation would do no more than that, the codec can
-skip it. If validation runs code of the application, the native codec must leave the class to Python. The planner
-(``codec/planner.py``) asks :func:`validation_of` which case applies.
+The *native codec*, rpcnet's fast serializer in Rust, checks the types of fields while it reads them. If validation
+would do no more than that, the codec can skip it. If validation runs code of the application, the native codec must
+leave the class to Python. ``codec/planner.py`` asks :func:`validation_of` which case applies.
+
+The answer comes from the library's own description of the class. For pydantic, that is the *core schema*, a tree of
+dicts that are called *parts*. For msgspec, it is the result of ``msgspec.inspect.type_info``.
 
 The rules of this file:
 
@@ -53,6 +56,7 @@ _PURE_CHECKS = frozenset(
         *("StringConstraints", "AllowInfNan", "UuidVersion", "UrlConstraints", "_PydanticGeneralMetadata"),
     }
 )
+"""The names of the classes of constraints that run no code of the application."""
 
 
 def is_pure(metadata: Iterable[Any]) -> bool:
@@ -67,6 +71,7 @@ def is_pure(metadata: Iterable[Any]) -> bool:
 # --- pydantic
 
 _ALIASES = ("validation_alias", "serialization_alias", "serialization_exclude", "serialization_exclude_if")
+"""The keys for the aliases of a field and for its exclusion from JSON. They do not affect its value."""
 _PLAIN_KEYS: Mapping[str, tuple[str, ...]] = {
     **dict.fromkeys(("any", "none", "bool", "int", "float", "str", "bytes", "date", "uuid"), ()),
     **dict.fromkeys(("datetime", "time", "timedelta"), ("microseconds_precision",)),
@@ -90,6 +95,7 @@ _PLAIN_KEYS: Mapping[str, tuple[str, ...]] = {
 }
 """The plain types of pydantic's core schemas, each with the keys that it may have and still be plain."""
 _COMMON_KEYS = ("type", "ref", "metadata", "serialization")
+"""The keys that any plain part may have."""
 _PLAIN_SETTINGS = (
     *("title", "from_attributes", "validate_by_alias", "validate_by_name", "serialize_by_alias", "loc_by_alias"),
     *("hide_input_in_errors", "validation_error_cause", "cache_strings", "ser_json_timedelta", "ser_json_bytes"),
@@ -98,6 +104,7 @@ _PLAIN_SETTINGS = (
 
 
 def _is_plain_schema(part: Mapping[str, Any]) -> bool:
+    """Return whether one part of a core schema accepts values of its type unchanged."""
     keys = _PLAIN_KEYS.get(part["type"])
     if keys is None or any(key not in keys and key not in _COMMON_KEYS for key in part):
         return False
@@ -124,6 +131,8 @@ def _has_own_schema(annotation: Any, seen: list[Any]) -> bool:
     is_foreign = hook is not None and not (getattr(hook, "__module__", None) or "").startswith("pydantic.")
     if is_foreign or type(annotation).__name__ == "GetPydanticSchema":
         return True
+    # Search everything that the annotation consists of: its arguments, the type behind a NewType, an alias or a type
+    # variable, and the fields of a class.
     inner = [typing.get_origin(annotation), *typing.get_args(annotation)]
     inner += [getattr(annotation, name, None) for name in ("__supertype__", "__value__", "__bound__")]
     if is_field_info(annotation):
@@ -162,6 +171,7 @@ _DESCRIPTIVE = (
 
 
 def _is_plain_struct(cls: type) -> bool:
+    """Return whether a msgspec struct only has plain types without constraints, at any depth."""
     msgspec: Any = importlib.import_module("msgspec")
     try:
         waiting = [msgspec.inspect.type_info(cls)]
@@ -178,5 +188,5 @@ def _is_plain_struct(cls: type) -> bool:
                 if name in _INNER:
                     waiting += value if isinstance(value, tuple) else [value]
                 elif name not in _DESCRIPTIVE and value is not None:
-                    return False
+                    return False  # The attribute is a constraint, such as `ge`.
     return True

@@ -7,6 +7,9 @@ and its *outcome* is an object or an exception.
 It is not enough to see which run raises an error, because a check may also remove or overwrite a value. The run in
 which the check missed that value must not provide the result. So :func:`differences` compares the two results with each
 other, and with the data that was sent. :func:`isolated` keeps one run from changing the input of the next.
+
+For example, ``{"role": "admin"}`` was sent. One run gives ``User(role="guest")``, and the other ``User(role="admin")``.
+The difference has the path ``("role",)``, and shows that only the first run has changed the value, as a check would.
 """
 
 from __future__ import annotations
@@ -36,6 +39,7 @@ ABSENT = object()
 _UNKNOWN = object()
 """Stands for the sent value at a place that cannot be found in the sent data, because that has another shape."""
 _adapter = functools.lru_cache(maxsize=256)(lambda kind: importlib.import_module("pydantic").TypeAdapter(kind))
+"""Returns pydantic's ``TypeAdapter`` for a type."""
 
 
 class Difference(NamedTuple):
@@ -80,7 +84,7 @@ def isolated(validate: Callable[..., Any], data: Any) -> Callable[..., Any]:
 
     Validators may modify the objects in their input, and a later run must not see those changes.
     """
-    originals = dict[int, Any]()
+    originals = dict[int, Any]()  # the saved copy of each object; see `_cloned`
     runs = itertools.count()
     _cloned(data, originals)  # This saves a copy of each object, before any validator has touched it.
 
@@ -137,7 +141,10 @@ def error_types(result: Any) -> set[str]:
 
 
 def checked_result(usual: Any, other: Any, sent: Any) -> Any:
-    """Return the result ``other`` if validators have changed the sent data only there; otherwise ``usual``."""
+    """Choose between the results of two runs, and prefer the run in which validators have checked the data.
+
+    That is ``other`` if validators have changed the ``sent`` data only in that run. Otherwise it is ``usual``.
+    """
     changes = [difference.changes() for difference in differences(usual, other, sent)]
     usual_has_changed = any(in_usual for in_usual, _ in changes)
     other_has_changed = any(in_other for _, in_other in changes)
@@ -152,8 +159,9 @@ def differing_paths(first: Any, second: Any) -> set[tuple[Any, ...]]:
 def _has_changed(value: Any, other: Any, sent: Any) -> bool:
     """Return whether a validator has changed the ``sent`` value in one run, whose result has ``value``.
 
-    Comparing the two is not enough, because parsing changes a value too. So the change only counts if the value was
-    removed, or if the other run shows that it can arrive intact. ``other`` is the different value from that run.
+    It is not enough that ``value`` differs from ``sent``, because parsing changes a value too, as from text to a date.
+    So the change only counts if the value was removed, or if the other run shows that it can arrive intact. ``other``
+    is the value that the other run has at the same place.
     """
     if type(value) is type(other) is type(sent) is str and _folded(value) != _folded(sent) == _folded(other):
         return True  # The other run has at most normalized the text.
@@ -186,7 +194,7 @@ def differences(
         second = second.root
     first_parts = _parts(first)
     second_parts = _parts(second)
-    if first_parts is None or second_parts is None:
+    if first_parts is None or second_parts is None:  # One of them is a single value, so they are compared as a whole.
         if not _are_equal(first, second) and not _is_read_as(first, second) and not _is_read_as(second, first):
             yield Difference(path, first, second, sent)
         return
@@ -197,6 +205,7 @@ def differences(
         return
     seen.add(pair)
 
+    # Both are containers or objects, so compare them key by key.
     keys = {**first_parts, **second_parts}.keys()
     sent_parts = _with_keys_like(keys, sent) if type(sent) is dict else _parts(sent)
     # If the sent data has keys that no result has, a validator may have renamed them. It is then unknown whether a key
