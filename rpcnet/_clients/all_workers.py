@@ -30,12 +30,15 @@ log = logging.getLogger("rpcnet.client")
 
 
 def warn_of_processes(endpoint: Endpoint, target: Target, nodes: Sequence[NodeInfo]) -> bool:
-    """Warn if one of the nodes that were called runs the method in worker processes, and return whether one does."""
+    """Warn if a node that was called runs the method in several worker processes, and return whether one does.
+
+    The call has reached only one of these processes, which the application may not expect.
+    """
     for node in nodes:
         session = endpoint.session(node.address, node.name)
         entry = None if session is None else session.methods.get(target.name)
-        # Only a method in worker processes takes keys. Each of these processes has at least one slot,
-        # so a node with a single slot is known to have a single process.
+        # The node does not announce its processes. But only a method in worker processes accepts routing keys. And
+        # each process has at least one slot (the capacity for one call), so a single slot means a single process.
         if entry is not None and entry.takes_key and (entry.slots is None or entry.slots.slots > 1):
             log.warning(
                 "call_all_workers makes one call per node, so %s has reached only one worker process of %s; "

@@ -1,4 +1,8 @@
-"""Calls by name, ``"service.method"``, for callers that do not have the class of the service."""
+"""Calls by name, ``"service.method"``, for callers that do not have the class of the service.
+
+A call needs a ``Target``, which describes the method and has a codec for its values. A stub gets that from the
+annotations of the service. Here there are none, so this file makes up a definition from the arguments of each call.
+"""
 
 from __future__ import annotations
 
@@ -35,8 +39,8 @@ def split_name(full_name: object) -> tuple[str, str]:
 class MethodsByName:
     """Makes targets for unary methods that are only known by name.
 
-    Arguments are converted according to their own classes. Results are plain values; instances of classes arrive as
-    dictionaries.
+    An argument of an attrs class is converted according to that class, and any other argument must be plain data.
+    Results are plain data too, so an object arrives as a dict of its fields.
 
     Args:
         config: limits for values.

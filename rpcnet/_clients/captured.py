@@ -5,8 +5,8 @@ again and again, and a loop may change one object for each child of a nursery.
 
 The rules of this file:
 
-* An ordinary call keeps its encoded arguments. A call with *layers*, which are middleware and streams, needs objects,
-  so its arguments are copied.
+* An ordinary call is encoded right away, and keeps the bytes. A call with *layers*, which are middleware and streams,
+  needs objects, so its arguments are copied instead.
 * A nursery may have any number of waiting children, which may all share one huge array. So it only copies up to
   ``MAX_COPIED_BYTES``.
 * Arguments beyond that budget, and arguments that cannot be copied, are kept as they are, with a checksum. The call
@@ -14,6 +14,8 @@ The rules of this file:
 * *Bulky* arguments have so many objects that encoding them would block the event loop. ``scatter`` and
   ``nursery.start`` leave them to a thread, because the application waits meanwhile. ``start_soon`` cannot wait, and the
   application may change the arguments in its next statement, so it encodes them on the spot.
+
+``scatter`` uses :func:`prepare_call`, and a nursery uses :class:`ArgumentCopies`.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ from .stubs import RemoteMethod
 from .targets import OnAttempt
 
 CallInTask: TypeAlias = Callable[["OnAttempt | None"], Awaitable[object]]
-"""Makes a call in a Trio task, and reports each attempt."""
+"""Makes a call in a Trio task. Its argument, unless it is None, is called before each attempt of the call."""
 MAX_COPIED_BYTES = 64 << 20
 """The encoded size of the arguments that a nursery copies for children that have not ended."""
 _IMMUTABLE = frozenset({type(None), bool, int, float, str, bytes})
@@ -52,7 +54,7 @@ def prepare_call(
     may_block: bool = True,  # noqa: FBT001, FBT002 - for speed
     item_may_change: bool = False,  # noqa: FBT001, FBT002
 ) -> bytes | CallInTask:
-    """Choose the code path of a unary call. This works in any thread.
+    """Prepare a unary call that starts later. This works in any thread.
 
     Args:
         remote: the method.
@@ -74,7 +76,8 @@ def prepare_call(
         except Exception as error:
             if isinstance(error, Bulky) or not remote.caller.middleware:
                 raise
-            # Let the hooks see the error: the call fails inside them.
+            # The middleware consists of hooks, which run before and after a call. They must see the error, so the
+            # call fails inside them.
             return partial(_without_attempts, remote.caller.unencoded(remote.target, error, args, kwargs))
     if not item_may_change:
         return partial(_with_originals, remote, (args, kwargs))
@@ -166,6 +169,7 @@ class ArgumentCopies:
 
     def __init__(self) -> None:
         self._size = 0
+        """The bytes that are copied for children that have not ended."""
 
     def capture(self, remote: RemoteMethod, arguments: Arguments, *, caller_waits: bool = False) -> CapturedCall:
         """Check the arguments, and return a call that will send them as they are now. Pass that call to :meth:`run`.
@@ -218,6 +222,7 @@ def _if_unchanged(remote: RemoteMethod, arguments: Arguments, checksum: int) -> 
 
 
 def _encode(remote: RemoteMethod, arguments: Arguments, *, may_block: bool = True) -> bytes:
+    """Encode the arguments of a call, without its stream of requests."""
     args, kwargs, _ = remote.target.codec.split_requests(*arguments)
     return remote.target.keys.encode_arguments(args, kwargs, may_block)
 

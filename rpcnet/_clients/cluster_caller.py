@@ -1,7 +1,7 @@
 """Chooses the worker for each call in a cluster, and counts the calls on each worker.
 
 :class:`ClusterCaller` is the part of a ``ClusterClient`` that knows the cluster. Its base classes send and retry the
-calls (``caller.py``, ``hedging.py``). The methods that it overrides are documented in ``peer_choice.py``.
+calls (``caller.py``, ``hedging.py``).
 
 Terms:
 
@@ -12,6 +12,7 @@ Terms:
 * A *slot* is a worker's capacity for one call. A *job* is a call of a method that declares ``concurrency``.
 * A *loose* call could go to any worker. If all are full, it waits in this client until a worker *offers* a slot.
 * A *place* is where a job runs, as far as its failures are concerned: a node, or one of the node's worker processes.
+* A *target* describes the method that is called, with the options of its stub. An *attempt* is one try of a call.
 
 The workers of a call are narrowed down in steps::
 
@@ -23,17 +24,15 @@ The workers of a call are narrowed down in steps::
 The rules of this file:
 
 * The balancing strategy chooses among the workers that match the stub's selector.
-* A call with a key goes to its owner, unless the strategy declares ``uses_keys``. If the key was given to the stub, the
-  application's strategy chooses in any case, because it may read the key without declaring so. That is logged.
+* A call with a key goes to the key's owner instead, unless the strategy declares ``uses_keys``.
 * If the chosen node has no free slot, the strategy chooses again among the nodes that have one. If all are full, the
   call waits; see ``waiting.py``.
 * Healthy nodes are preferred to degraded nodes. A node that is ejected, is not ready, or was unreachable a moment ago
   is only called if there is no other node.
 * The state of a key is at its owner. So a degraded node keeps its keys, and a suspected node keeps them for two
   seconds.
-* A draining node no longer advertises its services. Its own handlers can still call them, if no other node is left.
-* Once a node's version of a method has proved incompatible, that process gets no more calls of the method; see
-  ``_core/balancing/versions.py``.
+
+An overriding method without a docstring is documented in ``peer_choice.py`` or ``hedging.py``.
 """
 
 from __future__ import annotations
@@ -307,6 +306,7 @@ class ClusterCaller(HedgingCaller):
         return reachable or nodes
 
     def _select(self, target: Target, body: bytes, state: RetryState | None = None) -> NodeInfo | None:
+        """Return the worker for an attempt; None if there is none. For a retry, ``state`` has the tried nodes."""
         # First, narrow down the nodes.
         nodes = self._candidates(target, body)
         if state is not None and target.node is None and all(state.avoids(node.id) for node in nodes):
@@ -329,16 +329,21 @@ class ClusterCaller(HedgingCaller):
         if not target.keys.are_used:
             return self._balancing.select(self.view_of(nodes))
         key = target.keys.of(body)
+        # If the key was given to the stub, a strategy of the application chooses in any case, because it may read the
+        # key without declaring `uses_keys`. `checked_key` warns about that.
         if key is None or self._strategy_uses_keys or (self._has_strategy and target.key is not None):
             return self._balancing.select(self.view_of(nodes, key))
         if self.watch.ejections.current:
-            owner = self._owners.choose(self.view_of(nodes), key, NEVER)
+            owner = self._owners.choose(self.view_of(nodes), key, NEVER)  # NEVER: without spilling over
             if self.watch.is_silent(owner):
                 return owner  # its calls pile up while it stalls, which is no reason to spill over
         return self._owners.choose(self.view_of(nodes), key, target.keys.spill_over)
 
     def compatible(self, target: Target, n_arguments: int, nodes: Nodes) -> Nodes:
-        """Leave out the nodes whose version is known to be incompatible with a call that has so many arguments."""
+        """Leave out the nodes whose version is known to be incompatible with a call that has so many arguments.
+
+        Once a node's version of a method has proved incompatible, that process gets no more calls of the method.
+        """
         return self._compatibility.compatible_nodes(target.contracted, n_arguments, nodes)
 
     def usable(self, target: Target, n_arguments: int) -> Nodes:
@@ -365,7 +370,10 @@ class ClusterCaller(HedgingCaller):
         return (pinned,) if pinned is not None and pinned.is_usable else ()
 
     def _draining_self(self, target: Target, body: bytes) -> Nodes:
-        """Return this client's own node if it drains, still serves the method, and one of its handlers is calling."""
+        """Return this client's own node if it drains, still serves the method, and one of its handlers is calling.
+
+        In this way, the handlers of a draining node can still call its services if no other node is left.
+        """
         own_node = self.latest(self._host.own_id)
         service = target.name[0]
         # A draining node is still alive, but no longer advertises the service.
@@ -389,6 +397,7 @@ class ClusterCaller(HedgingCaller):
         return [self._endpoint.session(node.address, node.name) for node in self.workers_of(target)]
 
     def _place(self, attempt: Attempt[NodeInfo], peer: NodeInfo) -> NodeInfo | None:
+        """Return the node that has room for a new call, preferably ``peer``; None if the call has been queued."""
         target = attempt.target
         waiting = self.waiting
         rule = waiting.methods[target.name].rule
@@ -396,7 +405,7 @@ class ClusterCaller(HedgingCaller):
             if rule.kind is _SHARED:
                 attempt.move(_BOUND)  # it waits for a thread or a handler at its node
             return peer
-        slots = waiting.reach(target, peer)
+        slots = waiting.reach(target, peer)  # the peer's slots, or a `Reach` that says why they are not known
         if isinstance(slots, RemoteSlots) and slots.rule.kind is not rule.kind:
             return peer  # this worker's own rule decides, when the call is sent
 
@@ -472,6 +481,7 @@ class ClusterCaller(HedgingCaller):
         return untried or nodes
 
     def _take_slot(self, attempt: Attempt[NodeInfo], session: ClientSession, method: MethodEntry) -> None:
+        """Let a loose attempt take a slot just before it is sent. Raise ``Returned`` if the node has none."""
         if attempt.slots is not None:  # the connection has been replaced
             attempt.move(_NEW)
         if session.is_draining or (slots := session.slots_of(method)) is None:
@@ -487,6 +497,7 @@ class ClusterCaller(HedgingCaller):
             raise Returned
 
     def _goes_back(self, attempt: Attempt[NodeInfo], peer: NodeInfo, error: StatusError) -> bool:
+        """Return whether a call goes back to the queue after an error, without counting the attempt."""
         target = attempt.target
         if attempt.state not in (_NEW, _BOUND):  # the call has had a slot, or has tried to take one
             self.waiting.note_work(target)
@@ -507,10 +518,12 @@ class ClusterCaller(HedgingCaller):
         return was_last_resort or self.waiting.survives_outage(target, attempt.deadline)
 
     def _is_cut_job(self, target: Target, peer: NodeInfo, error: StatusError) -> bool:
+        """Return whether a failed attempt was a running job that has only lost its connection."""
         is_gone = isinstance(error, Unavailable) and self._endpoint.session(peer.address, peer.name) is None
         return is_gone and not error.never_ran and self.waiting.is_job(target)
 
     def _prospect(self, request: Request, peer: NodeInfo, error: StatusError) -> Prospect:
+        """Return whether another attempt can help an idempotent call that has failed on a node."""
         target = request.target
         tried = request.state.avoided
         if error.never_ran or error.hops or not self.is_job(target):  # a deeper tier has made its own attempts
@@ -522,7 +535,7 @@ class ClusterCaller(HedgingCaller):
         # attempt for each place. A policy with more attempts than the default insists on using all of them.
         workers = self.workers_of(target)
         has_untried_place = any(tried.count(node.id) < self._places_on(target, node) for node in workers)
-        # Count the job's failures on nodes that are still workers.
+        # Count the job's failures on nodes that are still workers. The first item of a place is the id of its node.
         runs = sum([any(node.id == failure.place[0] for node in workers) for failure in request.failures])
         if tried.count(peer.id) > 1 and self.watch.places_of(target).judge.was_broken(place_of(peer)):
             runs -= 1  # the trial of a node that was broken does not use up an attempt
@@ -566,6 +579,7 @@ class ClusterCaller(HedgingCaller):
             return await self._start_in_turn(request, None)
 
     async def _start_in_turn(self, request: Request, preferred: NodeInfo | None) -> Attempt[NodeInfo] | None:
+        """Queue a call for a slot, and return its attempt; None if the call is not loose, or gets no worker."""
         target = request.target
         waiting = self.waiting
         method = waiting.methods.get(target.name)
@@ -582,6 +596,7 @@ class ClusterCaller(HedgingCaller):
     # --- waiting for workers
 
     async def _wait_for_peer(self, target: Target, body: bytes) -> NodeInfo:
+        """Wait until a suitable worker exists and is below the client's ``LoadLimit``, and return that worker."""
         until = trio.current_time() + target.wait_for_worker
         node = None
         while node is None:
@@ -605,6 +620,7 @@ class ClusterCaller(HedgingCaller):
         return None
 
     async def _compatible_peer(self, request: Request, peer: NodeInfo, refusal: Incompatible) -> NodeInfo | None:
+        """Remember that a node's version is incompatible, and return another worker; None if the node is fixed."""
         target = request.target
         body = request.body
         known_ids = [node.id for node in self._registry.snapshot().nodes]

@@ -7,12 +7,14 @@ have different contracts. A server lists a hash of each method in its HELLO, the
 The rules of this file:
 
 * Equal hashes mean that the versions are compatible, which costs one comparison per call. If the hashes differ, the
-  caller fetches the server's description of the method, once per connection, and stores the verdict as a ``Limit``.
+  caller fetches the server's description of the method, once per connection. It stores the verdict as a ``Limit``,
+  which says how many arguments the server accepts, if it accepts any call, and why.
 * An incompatible call is rejected before anything is sent, and the error names the method and each difference. A
   caller that can choose another server does so; see :class:`Incompatible`.
 * A server whose method has fewer parameters still accepts the calls that do not use the additional parameters.
 * A compatible change that may alter what a value means is logged, once for each contract.
-* If the server has no reflection service, the contract is assumed to match. The server still checks the values itself.
+* The description comes from the server's built-in *reflection* service. If the server has none, the contract is assumed
+  to match. The server still checks the values itself.
 """
 
 from __future__ import annotations
@@ -73,7 +75,10 @@ class Incompatible(StatusError):
 
 
 class KeyAnnounced(Incompatible):
-    """The server routes this method by a key that the caller did not know of, so the node must be chosen again."""
+    """The server says that calls of this method are routed by a key in their arguments, which the caller did not know.
+
+    All calls with one key belong to one node, so the node must be chosen again.
+    """
 
     def __init__(self, session: ClientSession, rule: KeyRule) -> None:
         answer = Unavailable(f"the method has the key {str(rule)!r}; the call goes to its owner", never_ran=True)
@@ -155,7 +160,8 @@ async def _compare(session: ClientSession, target: Target, method: MethodEntry, 
     """Compare the server's description of a method with the caller's, and return which calls the server accepts."""
     version = _version(session, target)
     if target.contract is not None and target.contract.asks_for_json:
-        # Such a caller always gets here, even with an equal contract, because older servers cannot write JSON.
+        # This caller wants results as JSON, which older servers cannot write. So it checks every server here, even one
+        # with an equal contract.
         if ("rpcnet.Reflection", "describe_json") not in session.methods:
             return Limit(_NO_CALL, version, "its version of rpcnet cannot answer with JSON")
         if method.schema == target.contract.hashes[target.name[1]]:

@@ -4,16 +4,17 @@ Calls wait at their caller until a worker has a free slot. The caller normally r
 whose metrics then include them. But if a service has no worker at all, there is nobody to report to, and that is when
 an autoscaler most needs to know.
 
-The rules of this file:
+A waiting call is counted in the first of these places that is available:
 
-* A caller reports its waiting calls to a worker if it can.
-* Otherwise, the calls appear in the caller's own metrics, if it has any. That is true of the default client of a node
-  or of a worker process, and of a gateway that is being scraped.
-* All other waiting calls are :class:`UnseenDemand`, and so are the items that a ``scatter`` has yet to send. A node
-  counts the unseen calls of its own clients. A client that is not a member of the cluster is a *follower*: it gets its
-  view of the cluster from one node, and reports its unseen calls to that node.
-* A report expires unless it is repeated. So a follower that has died, or has moved to another node, soon stops
-  counting.
+1. The metrics of a worker, to which the caller reports.
+2. The caller's own metrics. They exist for the default client of a node or of a worker process, and for a gateway that
+   is being scraped.
+3. The :class:`UnseenDemand` of a node. The calls there are called *unseen*. They include the items that a ``scatter``
+   has yet to send.
+
+A node counts the unseen calls of its own clients, and those of its *followers*. A follower is a client that is not a
+member of the cluster: it gets its view of the cluster from one node, and reports its unseen calls to that node. A
+report expires unless it is repeated, so a follower that has died, or has moved to another node, soon stops counting.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from rpcnet._util.bounded_dict import BoundedDict
 from rpcnet.errors import InvalidArgument, ResourceExhausted
 
 REPORT_INTERVAL = 1.0
+"""The seconds between two reports of a follower."""
 MAX_SERVICES = 100
 """The largest number of services in one report, and in the sum of all reports."""
 _LIFETIME = 5 * REPORT_INTERVAL
@@ -97,6 +99,7 @@ class UnseenDemand:
         return {**self._known, **total}
 
     def _expire(self, now: float) -> None:
+        """Drop the reports that have expired."""
         while self._reports:
             oldest = next(iter(self._reports))
             expires_at, _ = self._reports[oldest]

@@ -1,6 +1,7 @@
 """Keeps old programs working that use internal attributes of :class:`ClusterClient`, with a deprecation warning.
 
 In earlier releases, the client inherited these attributes from ``Caller``. Its ``__getattr__`` now looks them up here.
+For example, ``client.deadline`` warns, and then returns that method of the client's ``Caller``.
 """
 
 from __future__ import annotations
@@ -50,25 +51,30 @@ class _FormerMethods:
     _caller: Caller[Any]
 
     def call(self, target: object, /, *args: object, **kwargs: object) -> Coroutine[Any, Any, object]:
+        """Call a unary method, given its ``Target``."""
         if not isinstance(target, Target):
             raise ConfigError(f"only the blocking client of a cluster has call(); in async code, {_ADVICE['call']}")
         return self._caller.call(target, *args, **kwargs)
 
     def send_now(self, target: Target, body: bytes) -> Coroutine[Any, Any, object]:
+        """Call a unary method whose arguments are encoded already."""
         return self._caller.call_encoded(target, body)
 
     def choose(self, target: Target, body: bytes) -> Peer | None:
+        """Choose the peer for a call, and count the call; None if there is no suitable peer."""
         peer: Peer | None = self._caller._select(target, body)
         if peer is not None:
             self._caller._calls += 1
         return peer
 
     async def call_on(self, target: Target, peer: Peer, body: bytes, deadline: float) -> object:
+        """Make a call on a peer that ``choose`` has returned."""
         return await self._caller.finish(self._caller.start_attempt(target, body, deadline, peer=peer))
 
     def begin(
         self, target: Target, peer: Peer, body: bytes, deadline: float, on_end: Callable[[Any], None], *, about: object
     ) -> Attempt[Any] | None:
+        """Send a call without waiting, and return its attempt with ``about`` attached; None if it must wait."""
         attempt = self._caller.start_attempt(target, body, deadline, on_end, peer=peer)
         if not attempt.is_in_flight:
             attempt.cancel()
@@ -80,11 +86,13 @@ class _FormerMethods:
         """Do nothing, because an attempt counts its own end."""
 
     def give_up(self, call: Attempt[Any], deadline: float) -> None:
+        """Cancel a call that ``begin`` has sent."""
         call.cancel()
 
     def end_failed(
         self, target: Target, sent: Attempt[Any], error: BaseException
     ) -> Coroutine[Any, Any, object] | None:
+        """End a call that ``begin`` has sent. Return the coroutine that retries it; None unless it has a status."""
         sent.cancel()
         if not isinstance(error, StatusError):
             return None
@@ -93,6 +101,7 @@ class _FormerMethods:
     async def retry(
         self, target: Target, peer: Peer | None, error: StatusError, body: bytes, deadline: float
     ) -> object:
+        """Continue a call as if its first attempt had just failed on a peer with this error."""
         failed: Attempt[Any] = Attempt(target, body, deadline, self._caller.pump.clock.current_time())
         failed.peer = peer
         failed.fail(error)

@@ -5,12 +5,15 @@ nodes. It also owns the client's ``Watch``, which observes all attempts, and *ej
 them. The watch calls an attempt *overdue* if it is much slower than usual, or if its node is *silent*, which means that
 it has stopped acknowledging packets.
 
+An *attempt* is one try of a call on one node, and its *owner* is the task or callback that waits for it. A *hedge* is
+a further attempt beside a slow one. A *budget* limits the hedges, or the retries, to a share of all calls.
+
 The rules of this file:
 
 * Only a client with a ``HedgePolicy`` hedges, because the losing attempt can take effect after the caller's next call.
-* A hedge starts in two cases. The policy's delay has passed, and then the policy's own budget pays for the hedge. Or
-  all running attempts are overdue, and then the retry budget pays. Both kinds count as attempts, but ``max_attempts``
-  only stops the second kind.
+* A hedge starts when the policy's delay has passed. The policy's own budget pays for such a hedge.
+* A hedge also starts when all running attempts are overdue, unless the call has reached ``max_attempts``. The retry
+  budget pays for such a hedge. Both kinds of hedges count as attempts.
 * A slow attempt is not given up, since it may still win. The first result ends the race, and so does an error that
   another node would return too. If all attempts fail, the call is retried like any other.
 * Most calls end before a hedge is due. So the nursery of a race is only opened when it may be needed.
@@ -126,7 +129,10 @@ class HedgingCaller(Caller[NodeInfo]):
         return target.shape is Shape.UNARY and target.node is None and self._may_run_twice(target)
 
     def tie_of(self, target: Target, body: bytes) -> Tie:
-        """Return how firmly a call belongs to the owner of its key, which depends on whether it may spill over."""
+        """Return how firmly a call belongs to the node that owns its routing key.
+
+        A key may *spill over* to another node while its owner is too busy. A strict key never does.
+        """
         if target.keys.of(body) is None:
             return Tie.NONE
         spill_over = target.keys.spill_over if self._spill_over is None else self._spill_over
@@ -139,6 +145,7 @@ class HedgingCaller(Caller[NodeInfo]):
             attempt.wake()
 
     def _prospect(self, request: Request, peer: NodeInfo, error: StatusError) -> Prospect:
+        """Return whether another attempt can help an idempotent call that has failed on a node."""
         target = request.target
         prospect = super()._prospect(request, peer, error)
         if prospect is not Prospect.NONE or target.node is not None or not is_doubtful(error):
@@ -151,6 +158,7 @@ class HedgingCaller(Caller[NodeInfo]):
     # --- dials
 
     async def _connect(self, attempt: Attempt[NodeInfo], peer: NodeInfo, *, is_early: bool = False) -> ClientSession:
+        """Return the connection for an attempt. During a dial, the watch may move the attempt to another node."""
         if (session := self._endpoint.session(peer.address, peer.name)) is not None:
             return session
         name = attempt.target.name
@@ -211,6 +219,7 @@ class HedgingCaller(Caller[NodeInfo]):
     # --- races
 
     async def _result_of(self, attempt: Attempt[NodeInfo], peer: NodeInfo) -> bytes:
+        """Wait for the encoded result of an attempt, or of a hedge that wins against it."""
         if self._hedging is None:
             return await super()._result_of(attempt, peer)
         is_hedged = attempt.hedge_delay != inf  # the policy has a delay for this call
@@ -230,7 +239,7 @@ class HedgingCaller(Caller[NodeInfo]):
         except BaseExceptionGroup:  # the caller was cancelled, and all attempts with it
             await trio.lowlevel.checkpoint_if_cancelled()
             raise
-        attempt.peer, outcome = race.outcome.pop()
+        attempt.peer, outcome = race.outcome.pop()  # The call now counts as answered by the deciding node.
         if isinstance(outcome, BaseException):
             try:
                 raise outcome

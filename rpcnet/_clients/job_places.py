@@ -9,11 +9,13 @@ Terms:
 * A *place* is where jobs run. Here it is one process of a node, so a node that restarts begins without failures.
 * A node that is to blame *pauses*: it gets no jobs for a while, and then a few *trials*.
 * A *cooldown* holds all retries back briefly while every node fails, as during an outage of a shared database.
+* A node that a client avoids is *ejected*. The client keeps these nodes in its table of ``Ejections``.
+* An *attempt* is one try of a job on one node. A ``Request`` has what all attempts of a job share.
 
 The rules of this file:
 
-* A node that pauses is put into the client's table of ejections, like any other node that calls avoid. But its trials
-  and the end of its pause come from the judge, and not from that table.
+* A node that pauses is put into the table of ejections. Other ejections end at a fixed time (they are *timed*). But the
+  trials of a pausing node, and the end of its pause, come from the judge.
 * Deadlines come first. A job that would miss its deadline ends the pauses, and a cooldown only applies while all
   retries have plenty of time.
 * If a retry has to wait, its error is logged, because the caller will only see that error much later, or never.
@@ -75,9 +77,10 @@ class JobPlaces:
         self._failing: dict[Place, tuple[NodeInfo, Reason]] = {}
         """The places that have failed jobs lately, each with its node and the kind of its latest failure."""
         self._report_at = -inf
+        """The earliest time at which the error of a waiting retry may be logged again."""
         self._cooldown = Cooldown()
         self._resting = trio.lowlevel.ParkingLot()
-        """The failed jobs that wait for the usual duration of a job. Each result corrects it, and so wakes them."""
+        """The failed jobs that rest after their backoff. Each result may change how long, and so wakes them."""
         self.retrying = 0
         """How many jobs are between two attempts."""
         self.backing_off = 0
@@ -142,7 +145,8 @@ class JobPlaces:
         """Return whether retries must not go to a node now, because all nodes fail."""
         if (until := self._cooldown.until) is None or place_of(node) not in self._failing:
             return False
-        # Retries only wait if the most urgent one would still have plenty of time after the cooldown.
+        # Retries only wait if the most urgent one would still have plenty of time after the cooldown: `PATIENT_AFTER`
+        # seconds more than all retries need.
         return self._first_deadline - until > PATIENT_AFTER + self._seconds_for_retries(len(self._failing))
 
     def _seconds_for_retries(self, nodes: int) -> float:
@@ -150,7 +154,7 @@ class JobPlaces:
         return (_RESERVE_IN_JOBS + self.retrying / nodes) * (self.judge.job_seconds or 0.0)
 
     async def back_off(self, request: Request, seconds: float) -> None:
-        """Let a failed job wait for the ``seconds`` of its retry policy, and then as the judge demands.
+        """Let a failed job wait for the ``seconds`` of its retry policy, and then *rest* as long as the judge demands.
 
         A checkpoint.
         """
@@ -248,4 +252,5 @@ class JobPlaces:
 
 
 def _is_retry(attempt: Attempt[NodeInfo]) -> bool:
+    """Return whether an attempt follows a failure of its job."""
     return attempt.request is not None and bool(attempt.request.failures)

@@ -1,6 +1,7 @@
 """Finds the routing key of each call. All calls with the same key go to the same node, which has the key's state.
 
-The key is either fixed for a whole stub, or is read from the arguments by a *rule* that the method declares.
+The key is either fixed for a whole stub, or is read from the arguments by a *rule* that the method declares. For
+example, the rule of ``def add(self, user: str, item: Item)`` may say that ``user`` is the key.
 
 The rules of this file:
 
@@ -30,12 +31,13 @@ class _KeyedBytes(bytes):
 
 
 class _KeyedParts(Parts):
-    """The same for arguments that are encoded in several parts."""
+    """Long encoded arguments with their key. They are in several pieces of memory, but stand in for ``bytes``."""
 
     key: str | None
 
 
 def _with_key(body: bytes | Parts, key: str | None) -> bytes:
+    """Return encoded arguments with their key in the attribute ``key``."""
     keyed = _KeyedParts(*body.content) if isinstance(body, Parts) else _KeyedBytes(body)
     keyed.key = key
     return cast(bytes, keyed)

@@ -42,7 +42,9 @@ class LazyStub(Stub):
 
     __slots__ = ("_make_method",)
     _service: str
+    """The name of the service."""
     _names: tuple[str, ...]
+    """The names of its methods."""
 
     def __init__(self, make_method: Callable[[str], object]) -> None:
         self._make_method = make_method
@@ -72,7 +74,7 @@ class _UnusedMethod(functools.partial[Any]):
         if stub is None:
             return self
         method = stub._make_method(self._name)  # noqa: SLF001 - public names belong to the service
-        setattr(stub, self._name, method)
+        setattr(stub, self._name, method)  # The attribute hides this descriptor from now on.
         return method
 
 

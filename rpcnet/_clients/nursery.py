@@ -1,5 +1,11 @@
 """A nursery whose children run on other nodes, with the semantics of a Trio nursery.
 
+For example::
+
+    async with node.open_nursery() as nursery:
+        task = nursery.start_soon(Hashing.digest, chunk)
+    print(task.result())
+
 The rules of this file:
 
 * Each child is a local task in a Trio nursery, and waits for a handler on another node. So Trio itself determines when
@@ -173,6 +179,7 @@ class StartingChild:
             self._settled.set()
 
     async def _listen(self, call: Callable[[], AbstractAsyncContextManager[AsyncIterator[object]]]) -> None:
+        """Read the child's stream to its end, and store its only value."""
         async with call() as values:
             async for value in values:
                 if self._values:
@@ -198,6 +205,7 @@ class ClusterNursery:
         self._settings = settings
         self._methods: dict[object, RemoteMethod] = {}
         self._copies = ArgumentCopies()
+        """Keeps the arguments of each child as they were when the child was requested."""
 
     def __repr__(self) -> str:
         """Return the number of children."""

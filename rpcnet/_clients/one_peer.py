@@ -1,5 +1,8 @@
 """Makes calls to a single peer at one address, as for ``rpcnet.connect``.
 
+The base class ``Caller`` sends and retries calls, and asks a subclass which peer to use; see ``peer_choice.py``. Here
+the answer is always the same.
+
 There is no other peer to turn to. So a call can wait for the connection to come back, or for a draining server to be
 replaced. That waiting happens in ``Endpoint.connect``, and not through retries: a call whose wait has timed out is not
 retried.
@@ -63,6 +66,7 @@ class OnePeerCaller(Caller[OnePeer]):
         self.peer = peer
         self._waits = waits
         self._key = (peer.address, peer.name)
+        """Identifies the connection in the endpoint."""
         self.active: int = 0
         """Attempts in flight."""
 

@@ -10,6 +10,7 @@ Terms:
 * A *slot* is a worker's capacity to run one call of a method. A *job* is a call of a method that declares
   ``concurrency``, which is the number of its slots.
 * A *loose* call could go to any worker, so it waits for a slot at its caller. Other calls wait at their node.
+* A *request* has what all attempts of one call share, and a *body* is the encoded arguments of a call.
 """
 
 from __future__ import annotations
@@ -71,7 +72,10 @@ class PeerChoice(ABC, Generic[P]):
         return None
 
     async def _wait_for_connection(self, target: Target, *, is_early: bool) -> None:
-        """Wait for a connection before an attempt, for longer than one dial takes. By default, do not wait."""
+        """Wait for a connection before an attempt, for longer than one dial takes. By default, do not wait.
+
+        ``is_early`` says whether a connection may be used before its handshake has ended (QUIC's 0-RTT).
+        """
 
     # --- counting attempts
 
@@ -97,7 +101,10 @@ class PeerChoice(ABC, Generic[P]):
         return False
 
     async def _start_in_turn(self, request: Request, preferred: P | None) -> Attempt[P] | None:
-        """Wait for a slot, and start an attempt there; None if the call is not loose, or no peer can be reached."""
+        """Wait for a slot, and start an attempt there; None if the call is not loose, or no peer can be reached.
+
+        ``preferred`` is the peer to ask first.
+        """
         return None
 
     def has_backlog(self, target: Target) -> bool:

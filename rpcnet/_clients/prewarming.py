@@ -65,7 +65,7 @@ class WarmBlock:
     @asynccontextmanager
     async def kept(self) -> AsyncGenerator[None, None]:
         """Keep connections open during a block, which starts when the first ones are open, or after ``max_wait``."""
-        outcome: list[BaseException] = []
+        outcome: list[BaseException] = []  # the error that has ended the block, if any
         ready = trio.Event()
         self.prewarmer.blocks[self] = None
         try:
@@ -94,6 +94,7 @@ class WarmBlock:
         async with self.subscribe() as events, trio.open_nursery() as nursery:
             nursery.start_soon(self._begin, ready, limiter)
             while True:
+                # Wait for an event, and then for the further events that follow it closely.
                 with trio.move_on_after(self.interval):
                     if await anext(events, None) is None:
                         return  # the node has stopped

@@ -1,13 +1,14 @@
 """Passes metadata, such as a request id, from the call that a handler serves to the calls that the handler makes.
 
-:class:`Propagation` is a hook in the clients of a node with ``propagate_metadata``.
+:class:`Propagation` is a *hook*, a simple middleware that only runs before and after a call. It is in the clients of a
+node with ``propagate_metadata``. If a handler is called with ``{"request-id": "7"}``, its own calls then have that too.
 
 The rules of this file:
 
 * Metadata must not leak into another cluster. So only a node's own clients have this hook, and it only reads calls that
-  the same node serves. The identity of the node's objects decides that, because any cluster can have any name.
-* Nothing is passed on to a built-in service, or after the served call has ended. The handler of a batch, a loader and
-  a periodic method have no metadata to pass on.
+  the same node serves. Nodes are compared as objects for this, because names need not differ between clusters.
+* Nothing is passed on to a built-in service, or after the served call has ended. Code that serves no single call has
+  nothing to pass on: the handler of a batch, a loader, or a periodic method.
 * This hook is the outermost middleware, so that other middleware sees the values and can remove them. A value that the
   stub sets itself is not overwritten.
 * If it is the only hook, nothing else looks at the values. They are then encoded once for all calls of a handler; see
@@ -41,7 +42,10 @@ class Propagation(Hook):
         self._encoded = encoded
 
     def applied_to(self, target: Target) -> Target | None:
-        """Return the target with the metadata that the hook would add; None if the hook itself has to run."""
+        """Return the target with the metadata that the hook would add; None if the hook itself has to run.
+
+        This is the fast path. The target describes the call, and has its metadata in encoded form.
+        """
         if target.is_builtin:
             return target
         try:
@@ -55,6 +59,7 @@ class Propagation(Hook):
         return target.changed(metadata=metadata)
 
     def _around(self, call: ClientCall) -> None:
+        """Add the inherited values to a call that is about to be made. This is the hook itself."""
         if not call.method.startswith(BUILTIN_PREFIX):
             for key, value in self._inherited(call.metadata):
                 call.metadata.setdefault(key, value)

@@ -1,4 +1,8 @@
-"""The views of the cluster that nodes and clients share: all nodes, and the workers among them."""
+"""The views of the cluster that nodes and clients share: all nodes, and the workers among them.
+
+Neither class stores the cluster itself. Whenever the cluster changes, a new ``RegistrySnapshot`` is published on the
+*bus*, through which the tasks of a node exchange their state. The methods here read the latest snapshot.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +36,7 @@ def _internal(n_parts: int, advice: str) -> Callable[[Callable[P, None]], Callab
     def decorate(init: Callable[P, None]) -> Callable[P, None]:
         @wraps(init)
         def checked(*args: P.args, **named: P.kwargs) -> None:
-            if len(args) + len(named) != 1 + n_parts:
+            if len(args) + len(named) != 1 + n_parts:  # The 1 is `self`.
                 raise TypeError(f"a {type(args[0]).__name__} is not created directly: {advice}")
             init(*args, **named)
 
@@ -49,7 +53,8 @@ class NodeRegistry:
         self._latest = bus.latest
         self._peek: Callable[[], RegistrySnapshot | None] = partial(bus.latest, RegistrySnapshot)
         self._hub = hub
-        self._await_proof: Callable[[], Awaitable[None]] | None = None  # set by a node; a client has no quorum
+        # A node sets this function, which waits until the node has confirmed its quorum. A client has no quorum.
+        self._await_proof: Callable[[], Awaitable[None]] | None = None
 
     def snapshot(self) -> RegistrySnapshot:
         """Return an immutable snapshot of the registry."""

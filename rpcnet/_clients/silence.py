@@ -1,15 +1,16 @@
-"""Finds the nodes that have stopped acknowledging packets, long before membership or ``silence_timeout`` does.
+"""Finds the nodes that have stopped acknowledging packets, long before gossip or a connection's timeout notices it.
 
 Until a dead node is noticed, every call that is sent to it is stuck. But a live node acknowledges data within a few
-round trips, however long its handlers take. ``Watch`` therefore calls :meth:`Silence.tick` every ``TICK`` seconds.
+round trips, however long its handlers take. The client's ``Watch`` (``watch.py``) therefore calls :meth:`Silence.tick`
+every ``TICK`` seconds.
 
 The rules of this file:
 
 * A node is *silent* if it acknowledges no data for two ticks and three round trips, or leaves a dial unanswered. It is
   then *ejected*: the client avoids it until it answers. Its connection stays open, because a node whose event loop is
   blocked for a while is silent too.
-* Calls with a key need the state at the key's owner. So they stay with a silent node for two seconds. If their key may
-  never spill over to another node, they stay until membership declares the node failed.
+* All calls with the same routing *key* go to one node, which has the key's state. So they stay with a silent node for
+  two seconds. If the key is declared never to move to another node, they stay until gossip declares the node failed.
 * Silence is counted in ticks rather than in seconds, so that a stall of this process is not blamed on a node.
 * A node is only checked if it was called, and has not acknowledged everything since.
 """
@@ -43,7 +44,9 @@ class _Wait:
     progress: int
     """The connection's ``progress`` when the wait began. Any change shows that the node is alive."""
     since: float
+    """When the wait began."""
     ticks: int = 0
+    """How many ticks have passed without an answer."""
     is_silent: bool = False
 
 
@@ -65,7 +68,7 @@ class Silence:
         return max(min(pauses, default=math.inf), TICK)
 
     def tick(self, now: float) -> set[str]:
-        """Eject and restore nodes. Return the ids of the silent nodes that may have calls to give up."""
+        """Eject and restore nodes. Return the ids of the silent nodes whose calls may now have to go elsewhere."""
         called = self.called
         self.called = {}
         silent = set[str]()
@@ -88,6 +91,7 @@ class Silence:
         for node in [node for node_id, node in called.items() if node_id not in self._waits]:
             session = self._endpoint.session(node.address, node.name)
             if session is not None:
+                # Keep the longest round trip, but let it decay, so that one slow measurement does not last forever.
                 decayed_rtt = 0.0 if self._rtt == math.inf else 0.99 * self._rtt
                 self._rtt = max(session.link.statistics().rtt, decayed_rtt)
             if session is None or session.link.buffered_bytes:
@@ -127,12 +131,14 @@ class Silence:
         Return whether they moved just now.
         """
         ejection = self._ejections.get(wait.node, ALL_METHODS)
+        # `breaks` says which keys the ejection moves. With `Tie.NONE`, it has not moved any yet.
         if ejection is None or ejection.breaks is not Tie.NONE or now < ejection.since + KEYS_STAY:
             return False
         self._ejections.move_keys(ejection)
         return True
 
     def _restore(self, wait: _Wait) -> None:
+        """End the ejection of a node, if it was ejected for its silence."""
         ejection = self._ejections.get(wait.node, ALL_METHODS)
         if ejection is not None and ejection.reason is Reason.SILENT:
             self._ejections.remove(ejection)

@@ -1,4 +1,8 @@
-"""Frozen counters of clients."""
+"""Frozen counters of clients.
+
+An *attempt* is one try of a call on one node. A client *ejects* a node that fails or is slow: it avoids the node for a
+while.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,12 @@
 """Lets a caller report that a call has failed although it has returned a result.
 
-A client avoids nodes that keep failing jobs (``job_places.py``), and normally counts every result as a success. But the
-executor returns the exceptions of its tasks inside ordinary results. So it sets ``Target.hold_verdict`` to
-:meth:`Verdict.hold`, reads the result, and then calls :meth:`Verdict.give`.
+A client avoids nodes that keep failing calls (``job_places.py``), and normally counts every result as a success. But
+rpcnet's executor, which runs the application's functions on workers, returns their exceptions inside ordinary results.
+So it postpones the *verdict*, which says whether the call counts for or against its node:
+
+1. The executor sets ``Target.hold_verdict`` of the call to :meth:`Verdict.hold`.
+2. When the result arrives, the client calls that function, instead of judging the node.
+3. The executor reads the result, and calls :meth:`Verdict.give`.
 """
 
 from __future__ import annotations
@@ -30,7 +34,9 @@ class Verdict:
     def __init__(self, earlier: Verdict | None = None) -> None:
         self._earlier = earlier
         self._failures: Sequence[Failure[Place]] = ()
+        """The nodes on which this work has failed so far."""
         self._judge: Callable[[StatusError | None], None] | None = None
+        """Takes the error, or None for a success, and counts it for the node. It is only set while a verdict is due."""
 
     def hold(
         self,

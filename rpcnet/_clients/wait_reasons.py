@@ -34,16 +34,17 @@ _LOG_INTERVAL = 60.0
 class WaitReason(enum.StrEnum):
     """What keeps a job from starting. If several reasons apply, the first in this list is the most informative."""
 
-    NO_WORKER = "no_worker"
-    PAUSED = "paused"
-    NO_CONNECTION = "no_connection"
-    NO_PROCESS = "no_process"
-    LOAD_LIMIT = "load_limit"
-    LINK = "link"
-    BACKOFF = "backoff"
-    RETRY = "retry"
-    NO_OFFER = "no_offer"
-    BUSY = "busy"
+    NO_WORKER = "no_worker"  # No worker is ready.
+    PAUSED = "paused"  # The client avoids a node for a while.
+    NO_CONNECTION = "no_connection"  # A node is unreachable, or is still being dialled.
+    NO_PROCESS = "no_process"  # A node has no worker process that is ready.
+    LOAD_LIMIT = "load_limit"  # The client has reached its own `LoadLimit`.
+    LINK = "link"  # Large arguments wait for their upload.
+    BACKOFF = "backoff"  # Failed jobs wait before their next attempt.
+    RETRY = "retry"  # Failed jobs wait for another node.
+    NO_OFFER = "no_offer"  # The slots of a node go to other callers.
+    BUSY = "busy"  # All slots are in use. This is normal, and is never logged.
+    # With the remaining reasons, `scatter` has not taken the items yet.
     MEMORY = "memory"
     TIMEOUT = "timeout"
     WINDOW = "window"
@@ -89,7 +90,7 @@ def explain(
         pause_of: returns the seconds for which the client still avoids a node; None if it does not avoid the node.
         has_failed: whether the calls are retries.
     """
-    usable = {node.id for node in backlog.workers.usable()}
+    usable = {node.id for node in backlog.workers.usable()}  # the workers that these calls may ask for a slot
 
     def explain_worker(node: NodeInfo, slots: RemoteSlots | Reach) -> Explanation:
         """Return why the calls do not go to one worker."""

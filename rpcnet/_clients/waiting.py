@@ -15,6 +15,7 @@ Terms:
 * A call is *patient* if its deadline is more than ``PATIENT_AFTER`` seconds away, and *nested* if a handler makes it.
 * A node announces the *kind* of a method's slots. They come from its ``concurrency``, from ``method_limits``, or are
   *shared*: the threads and handlers that all methods of the node use.
+* A ``LoadLimit`` is the client's own limit on its calls in flight on each worker.
 
 The route of a call that waits for a slot::
 
@@ -26,13 +27,12 @@ The rules of this file:
 * A call with a key or a fixed node cannot choose its worker, so it is never loose. Every other job is loose.
 * A call that only needs a shared slot is loose if it is patient, is not nested, and its client has no ``LoadLimit``.
   A call with little time is better off at its node, which sheds load best.
-* A job with large arguments is only sent on an offer. So is the retry of a job, which thus never goes to a dead node.
-* A retry waits for a node that it has not tried, unless it is a job whose first attempt has only lost its connection.
-  For a job, ``places.py`` chooses these nodes, and ``cooldown.py`` may hold the retry back while all nodes fail.
-* If the workers of a method were running jobs a moment ago, patient jobs wait through an outage in which no worker can
-  be reached. The exception is a nested job that the client's own node serves. If that node cannot be found, it is
-  draining, and takes the calls of its own handlers without offers.
-* If the last workers drain, the other calls that have waited for their slots are sent to them, and wait there.
+* The retry of a job is only sent on an offer, so it never goes to a dead node. A job with large arguments needs an
+  offer too.
+* A retry normally waits for a node that it has not tried. For a job, ``job_places.py`` chooses these nodes, and may
+  hold the retry back in a *cooldown* while all nodes fail.
+* If no worker can be reached any more, the waiting calls are handed back. Two cases differ: patient jobs wait through
+  the outage, and workers that only drain still get the calls. See ``_release_if_stranded``.
 """
 
 from __future__ import annotations
@@ -168,10 +168,12 @@ class _Group:
         """Why the calls have been waiting at the latest reviews, and since when that has been the reason."""
 
     def postpone_report(self, now: float) -> None:
+        """Do not log a stall of this method during the next ``STALL`` seconds."""
         if self.method is not None and self.method.report_at < now + STALL:
             self.method.report_at = now + STALL
 
     def reach(self, node: NodeInfo) -> RemoteSlots | Reach:
+        """Return the slots of a worker, or a ``Reach`` that says why it has none to ask for. This may start a dial."""
         if self.method is None:
             return Reach.UNLIMITED
         self.method.is_local |= node.name == self._queue.own_name
@@ -186,11 +188,13 @@ class _Group:
         return Reach.UNANNOUNCED if is_refusing else reach
 
     def is_at_limit(self, node: NodeInfo) -> bool:
+        """Return whether the calls must leave a worker alone for now, because of the ``LoadLimit`` or a cooldown."""
         if (limit := self._queue.limit) is None:
             return bool(self.avoided) and self._queue.cools_down(self, node)  # a cooldown only holds retries
         return self.need is not Need.WORKER and self.in_flight(node) >= limit.max_in_flight
 
     def slots_under_repair(self) -> int:
+        """For retries: return the number of slots on the workers that keep failing these jobs."""
         return self._queue.broken_slots(self.target) if self.avoided else 0
 
 
@@ -452,7 +456,11 @@ class WaitingCalls:
         return is_patient and self._expects_workers(target, is_nested=served_call.get() is not None)
 
     def _expects_workers(self, target: Target, *, is_nested: bool) -> bool:
-        """Return whether the jobs of a method should keep waiting although no worker can be reached."""
+        """Return whether the jobs of a method should keep waiting although no worker can be reached.
+
+        They should if workers were running them a moment ago. The exception is a nested job that the client's own node
+        serves. If that node cannot be found, it is draining, and takes the calls of its own handlers without offers.
+        """
         if self._endpoint.is_closed or not self.is_job(target):
             return False
         if self.expects_workers is not None:
@@ -706,6 +714,7 @@ class WaitingCalls:
     # --- groups
 
     def _open(self, group: _Group) -> None:
+        """Register a new group, and start its reviews if it waits for slots."""
         self.groups[group.key] = group
         self._demand.on_wait()
         # While any group exists, the queue follows changes of the workers, and the end of the client.

@@ -11,8 +11,9 @@ gives this evidence to several *judges*, most of which are state machines in ``_
 * ``Breakers`` has the circuit breakers, if the application has configured them.
 
 A judge *ejects* a node by adding it to the table ``Ejections``. The node then gets no calls during a *pause*, and after
-the pause a *trial* call. An attempt is *late* if it has run much longer than calls on other nodes do. To *accuse* a
-node is to count an attempt against it.
+the pause a *trial* call. An *attempt* is one try of a call on one node. It is *late* if it has run much longer than
+calls on other nodes do. To *accuse* a node is to count an attempt against it. A call may have a routing *key*, which
+ties it to the node that has the key's state.
 
 The rules of this file:
 
@@ -129,6 +130,7 @@ class Watch:
         self.ejections = Ejections(policy.probes, policy.max_ejected)
         self._breakers = None if breaker is None else Breakers(breaker, self.ejections)
         self._pauses = None if breaker is None else (breaker.ejection, breaker.max_ejection)
+        """The first and the longest pause of an ejected node, in seconds, if the application has configured them."""
         self._silence = Silence(endpoint, self.ejections)
         self._capacities: Capacities | None = None
         """Estimates how many calls each node can take; None until a strategy asks for that."""
@@ -142,6 +144,7 @@ class Watch:
         """When to log each ejection next, by its key in ``Ejections.current``."""
 
     def _method(self, target: Target) -> _Method:
+        """Return the judges of a method, which are created on first use."""
         if target.name not in self._methods:
             name = target.full_name
             table = self.ejections
@@ -251,6 +254,7 @@ class Watch:
             request = self._caller.request_of(attempt)
             places.failed(request, node, reason, attempt.begun, now)
             if reason is Reason.ERRORS and not error.hops and self._caller.is_repeatable(attempt.target):
+                # The job will be repeated, so the judge can wait for proof: whether it succeeds on another node.
                 places.judge.repeats(request.failures[-1])
 
     def _review(self, method: _Method) -> None:
@@ -342,6 +346,7 @@ class Watch:
         if error.never_ran or verdict_on(error) is Verdict.UNKNOWN:  # the error says nothing about the node's health
             if isinstance(error, ResourceExhausted) and not error.is_local:
                 self.on_overload(attempt.target)
+        # `wire_fields` is only set for an error that the method declares, which is an ordinary outcome.
         elif isinstance(error, _OF_A_PLACE) and error.wire_fields is None and self._caller.is_job(attempt.target):
             self._judge_job(method, attempt, node, error)
         elif isinstance(error, (Internal, Unavailable)):
@@ -371,6 +376,7 @@ class Watch:
             method.outliers.failed(node, reason, attempt.begun, self._now(), key=key, is_repeatable=is_repeatable)
 
     def _is_job(self, attempt: Attempt[NodeInfo], node: NodeInfo) -> bool:
+        """Return whether an attempt is a job, according to its node or to what the client knows of the method."""
         entry = self.entry_of(attempt.target, node)
         # Workers may differ, as during a deployment.
         return (entry is not None and bool(entry.concurrency)) or self._caller.is_job(attempt.target)
@@ -383,6 +389,7 @@ class Watch:
             self._tick_at(soon)
 
     def _tick_at(self, due: float) -> None:
+        """Set the timer to a new time; infinity turns it off."""
         if self._timer is not None:
             withdraw(self._timer)
         self._timer = None if due == inf else self._endpoint.expiries.add(due, self._tick)
@@ -418,7 +425,7 @@ class Watch:
 
     def _leave_silent(self, method: _Method, silent: set[str]) -> None:
         """Act for the attempts on the silent nodes with these ids: give up their dials, or report them as overdue."""
-        is_short = method.outliers.is_short()
+        is_short = method.outliers.is_short()  # whether nine of ten calls of the method end quickly
         for attempt, node in [(attempt, node) for attempt, node in method.running.items() if node.id in silent]:
             if attempt.leave_dial is not None:
                 if self.ejections.excludes(node, method.name, self._caller.tie_of(attempt.target, attempt.body)):
@@ -430,7 +437,7 @@ class Watch:
         """Judge the attempts that are late, and return the seconds until another attempt may be late."""
         first = next(iter(method.running))
         if first.target.shape is not Shape.UNARY or first.target.keys.are_used:
-            return inf
+            return inf  # Streams and calls with a key are never late.
         if now - first.begun < TICK:
             return TICK
         oldest, on_peers = self._oldest(method, now)  # `on_peers` is the age of the oldest attempt on another node

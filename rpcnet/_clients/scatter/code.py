@@ -49,6 +49,7 @@ log = logging.getLogger("rpcnet.client")
 _ANSWER_TIMEOUT = 1.0
 """Seconds for which the end of a ``scatter`` waits for the files of a digest."""
 _WARN_AFTER = 1.0
+"""Seconds between learning the files of a digest and the warning, in which further nodes may answer."""
 _REPEAT_AFTER = 60.0
 """Seconds for which the same warning is not repeated. A server may run a ``scatter`` for each of its requests."""
 _RETRY_INTERVAL = 0.01
@@ -78,6 +79,7 @@ class CodeCheck:
 
     def __init__(self) -> None:
         self._on_answered: Callable[[], object] | None = None
+        """Wakes whoever waits for the nodes to list their files."""
         self._nodes: dict[tuple[str, str], dict[int, dict[str, None]]] = {}
         """By method, and then by digest: the names of the nodes that have returned such results."""
         self._codes: dict[int, Code] = {}
@@ -85,6 +87,7 @@ class CodeCheck:
         self._asking: set[int] = set()
         """The digests whose files are being fetched."""
         self._watchers: list[tuple[PortPump, Callable[[ClientSession, int], None]]] = []
+        """The functions that this check has registered to see results, each with the pump that reads those results."""
         self._is_stopped = False
         self._warnings = itertools.count()
         """Only the thread that draws 0 from this counter logs a warning."""
@@ -152,6 +155,7 @@ class CodeCheck:
             caller.call_later(_RETRY_INTERVAL, partial(self._ask, caller, session, digest))
 
     def _learn(self, caller: CodeCaller, digest: int, code: Code) -> None:
+        """Store the files behind a digest, and look for differences a moment later."""
         self._codes[digest] = code
         if not self._is_stopped:
             caller.call_later(_WARN_AFTER, self._warn_while_running)
@@ -188,7 +192,10 @@ class CodeCheck:
                     log.warning("%s. Copy the code to the nodes, and run 'rpcnet reload --wait' or restart them", text)
 
     def _copies(self) -> dict[str, list[tuple[list[str], Mapping[str, str]]]]:
-        """Return the copies of each service's code. A copy is the names of its holders, and the digest of each file."""
+        """Return the copies of each service's code.
+
+        A copy is a pair: the names of the nodes that have it, and the digest of each of its files.
+        """
         copies: dict[str, list[tuple[list[str], Mapping[str, str]]]] = {}
         for (service, method), by_digest in list(self._nodes.items()):
             for digest, nodes in list(by_digest.items()):
@@ -211,7 +218,10 @@ def _claim_warning(text: str) -> bool:
 
 
 def _may_serve(session: ClientSession, caller: CodeCaller, target: Target) -> bool:
-    """Return whether a connection leads to a worker of the target. The client may call other nodes too, as a canary."""
+    """Return whether a connection leads to a worker that the ``scatter`` may use.
+
+    Meanwhile, the client may get results from other nodes too, such as a canary that has newer code on purpose.
+    """
     if target.node is not None:
         node_id = session.peer_hello and session.peer_hello.node_id
         return target.node in (session.peer_name, node_id)

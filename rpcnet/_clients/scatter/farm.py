@@ -11,22 +11,17 @@ Terms:
   function is scattered, its stages are learned from the calls that it makes.
 * A *probe* is a small request for a slot, sent only to measure how soon the answer comes.
 
-The rules of this file:
+A ``Caller`` is the part of a client that sends calls. Each :class:`Stage` polls its caller for the slots of the
+connected workers, because slots can change without any call ending. It adds them to ``Farm.supply``, and wakes the
+window. For example, four workers with ``concurrency=8`` give a supply of 32 slots. The first polls are frequent, since
+they are waiting for the first connections.
 
-* A stage only uses its ``Caller`` in the thread of that caller's Trio run. Any thread may read ``Farm.supply``, and any
-  thread may close the farm.
-* Slots are polled, because they can change without any call ending. The first polls are frequent, since they are
-  waiting for the first connections.
+A stage only uses its caller in the thread of that caller's Trio run. Any thread may read ``Farm.supply``, and any
+thread may close the farm.
 
 If the stub has a timeout, that runs from the moment an item is taken. Items should then only be taken if their requests
-can start soon:
-
-* Free slots only count while the requests that are being uploaded need less than a quarter of the timeout, and no
-  upload has taken longer than that. Connections do not share a link equally, so new uploads could starve an old one.
-* While uploads are slow, the other workers are probed. If no probe is delayed, the slow uploads must be using other
-  links, and do not hold back the rest of the farm.
-* A worker counts with no more slots than there is room for requests in its ``max_request_bytes``.
-* A worker that keeps failing jobs counts with a single slot, for the trial jobs that it still gets.
+can start soon. ``Supply.sure_slots`` counts the slots that requests can reach, and :meth:`Farm.slots_in_time` also
+considers how long their uploads will take.
 """
 
 from __future__ import annotations
@@ -125,7 +120,10 @@ class Farm:
         return 0 if self.on_change is None else 1
 
     def note(self, caller: _Caller, target: Target, calls: float = 1) -> None:
-        """Count calls of a method, and add its stage if it is new. ``calls`` is infinite if every item calls it."""
+        """Count calls of a method, and add its stage if it is new.
+
+        ``target`` describes the method and its selector. ``calls`` is infinite if every item calls the method.
+        """
         key = caller, target.name, target.where, target.node
         if (stage := self.stages.get(key)) is not None:
             stage.calls += calls
@@ -139,6 +137,10 @@ class Farm:
         """Return how many calls may be in progress, such that each has a slot and is uploaded in a quarter of its time.
 
         ``size`` is the size of one request in bytes, and ``timeout`` the timeout of each call in seconds.
+
+        Free slots only count while the requests that are being uploaded need less than a quarter of the timeout, and no
+        upload has taken longer than that. Connections do not share a link equally, so new uploads could starve an old
+        one.
         """
         unsent = min(supply.unsent_bytes, supply.in_flight * size)  # the rest belongs to other calls
         is_slow = size > _SHORT_BYTES and supply.sending_for > timeout / 4
@@ -215,11 +217,11 @@ class Stage:
         broken = self.caller.broken_connections(self.target)
         sure_slots = len(workers) - len(connected)  # one for each worker without a connection
         for session, slots in connected.items():
-            if session in broken:
+            if session in broken:  # This worker keeps failing jobs, so it only gets single trial jobs.
                 reachable = max(slots.in_flight, 1)
-            elif session in slow_alone:
+            elif session in slow_alone:  # This worker counts with the calls that it has, but gets no more.
                 reachable = slots.in_flight
-            else:
+            else:  # The worker's `max_request_bytes` may have room for fewer requests than it has slots.
                 reachable = session.calls_that_fit(self.target.name, size)
             sure_slots += min(reachable, slots.slots or 1)
 
@@ -252,7 +254,8 @@ class Stage:
     ) -> set[ClientSession]:
         """Return the connections with slow uploads, if those uploads have proved not to delay the idle connections.
 
-        Otherwise, return an empty set. To get that proof, the idle connections are probed.
+        Otherwise, return an empty set. To get that proof, the idle connections are probed. If no probe is delayed, the
+        slow uploads must be using other links, and need not hold back the rest of the farm.
         """
         idle = [session for session in connected if session not in uploading_since]
         slow = {session for session in connected if uploading_since.get(session, now) <= now - _LONGEST_INTERVAL}

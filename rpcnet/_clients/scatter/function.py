@@ -67,6 +67,7 @@ class ScatteredFunction:
 
 
 def _is_transient(error: Exception) -> bool:
+    """Return whether an error of the function may go away if the function runs again."""
     if isinstance(error, ExceptionGroup):  # the function makes its calls in a task group
         return all(map(_is_transient, error.exceptions))
     return isinstance(error, NoWorkers) or may_retry(error, idempotent=True)

@@ -206,6 +206,7 @@ class ManyCalls(ABC):
         return False
 
     def _slots_in_thread(self, items: list[Any]) -> Iterator[Slot]:
+        """Take the items, and yield the slot of each. This runs in a thread."""
         try:
             yield from (self._slot_in_thread(item) for item in self._counted(items))
         except RuntimeError as error:  # Trio and others report the wrong thread in this way
@@ -342,6 +343,7 @@ class _MethodCalls(ManyCalls):
         return Slot(item, request)
 
     def _begin(self, slot: Slot, deadline: float) -> None:
+        """Start the call of an item, without a task if possible."""
         if slot.error is not None:
             self._end_with_error(slot, slot.error)
         elif callable(slot.request):  # the call needs a task, for example because of middleware
@@ -364,7 +366,10 @@ class _MethodCalls(ManyCalls):
         self._start(self._call, slot, finish)
 
     def _on_end(self, attempt: Attempt[Any]) -> None:
-        """Handle the end of an attempt. This runs in the reader of the port, so it must not raise."""
+        """Handle the end of an attempt, which is one try of a call.
+
+        This runs in the code that reads the packets of all connections, so it must not raise.
+        """
         slot = self._pending.pop(attempt)
         if attempt.result is not None:
             slot.peer = attempt.peer
@@ -373,7 +378,7 @@ class _MethodCalls(ManyCalls):
         except BaseException as error:  # noqa: BLE001 - raised in a task
             attempt.raised = error
             value = UNFINISHED
-        if value is UNFINISHED:
+        if value is UNFINISHED:  # it has failed, or needs a task for another reason
             self._continue_in_task(slot, attempt)
         elif value is ENCODED:  # the reader decodes it
             if self.window.finish(slot, attempt.result, self._decode):

@@ -15,16 +15,18 @@ Terms:
 The rules of this file:
 
 * If the application passes ``concurrency``, at most that many items are held. If the method has no slots, the limit is
-  ``MIN_WINDOW``. Otherwise the limit follows the farm, and the next four rules apply.
-* One slow item must not stop the others. So items that are ahead do not count against the limit, as long as they fit
-  into ``MAX_AHEAD_BYTES``. Once the next result is ready, they count again, so that a slow reader stops new calls.
-* A call that waits for a retry does not count either, so that it holds up no new item. With a timeout, only a few such
-  calls are exempt. Otherwise a broken node would start the timeouts of a whole batch.
-* The window may always hold twice as many items as there are slots. Further items are only added while the held
-  requests and results take less than ``MAX_BYTES``. A request is dropped when its call ends.
-* A call's timeout also runs while the call waits for a slot. So with a timeout, items are only added for free slots.
-  Each call that ends long before its timeout allows one more call to wait.
-* A result is decoded when the reader takes it.
+  ``MIN_WINDOW``.
+* Otherwise the limit follows the farm, and :attr:`ScatterWindow.room` is the smallest of three limits:
+
+  1. *Number.* The window holds twice as many items as the farm can take, so a call is ready for each slot that becomes
+     free. One slow item must not stop the others, so items that are ahead do not count while the reader waits for it.
+     Calls that wait for a retry do not count either.
+  2. *Memory.* Beyond twice the slots, items are only added while the held requests and results take less than
+     ``MAX_BYTES``. The items that are ahead have ``MAX_AHEAD_BYTES`` of their own.
+  3. *Time.* A call's timeout also runs while the call waits for a slot. So with a timeout, items are only added for
+     free slots. Each call that ends long before its timeout allows one more call to wait.
+
+* A request is dropped when its call ends, and a result is decoded when the reader takes it.
 * The first error ends everything: no result follows it. With ``return_errors``, an :class:`RpcNetError` is a result.
 """
 
@@ -166,10 +168,13 @@ class ScatterWindow:
         held = self._held
         held_bytes = self._bytes
         if supply.room and self._ahead_bytes < MAX_AHEAD_BYTES and not self.is_ready:
-            # The reader waits for a slow item, so the items that are ahead do not count.
+            # The reader waits for a slow item, so the items that are ahead do not count. They count again once the next
+            # result is ready, so that a slow reader stops new calls.
             held -= self._ahead
             held_bytes -= self._ahead_bytes
-        retries = min(supply.retries, self._running)  # any further retries belong to other calls of the client
+        # With a timeout, the farm reports only a few retries. Otherwise a broken node would start the timeouts of a
+        # whole batch. Retries beyond this window's running calls belong to other calls of the client.
+        retries = min(supply.retries, self._running)
         room = min(max(self._limit, 2 * supply.room) + retries, self.max_limit) - held
 
         # The limit on memory. The window does not see the request of a function, or of a call with middleware, so it
@@ -240,8 +245,9 @@ class ScatterWindow:
             return self._slots[0] is slot
         if self._timeout is not None and supply is not None:
             # Adapt how many calls may wait for a slot: one more after a call that has ended early, else one fewer.
-            # One waiting call for each slot doubles the time of a call, so up to there, early is within a quarter of
-            # the timeout. More waiting calls are only of use if calls are very short.
+            # While fewer calls may wait than there are slots, waiting at most doubles the time of a call, so "early" is
+            # within a quarter of the timeout. Beyond that, waiting only pays for very short calls, so it is a
+            # twentieth.
             early_within = self._timeout / (4 if self._may_wait < supply.slots else 20)
             step = 1 if self._now() - slot.begun < early_within else -1
             self._may_wait = min(max(self._may_wait + step, 0), max(MIN_WINDOW, 2 * supply.room))
