@@ -24,7 +24,10 @@ GRACE_SECONDS = 15.0
 RESTART_SECONDS = 1.0
 """Seconds before a program is restarted."""
 _READY = re.compile(r"(?: serves at |^ready: ).*|^http\S+(?= offers )")
-"""Text that ends with the address, as the examples, ``rpcnet run`` and ``rpcnet gateway`` print it."""
+"""Matches the line with which a program says that it serves. The last word of the match is its address.
+
+The examples, ``rpcnet run`` and ``rpcnet gateway`` each print that line in a form of their own.
+"""
 _DIES_WITH_US = ("setpriv", "--pdeathsig", "KILL") if shutil.which("setpriv") else ()
 """A prefix for commands that makes Linux kill the program if the launcher dies."""
 
@@ -82,8 +85,8 @@ class Program:
     def _hear(self, line: str) -> None:
         """Show a line of output, and note the address if the line says that the program serves."""
         self.say(line)
-        if found := _READY.search(line):
-            self.address = found[0].rpartition(" ")[2]
+        if match := _READY.search(line):
+            self.address = match[0].rpartition(" ")[2]
             self.ready.set()
 
     def say(self, line: str) -> None:
@@ -175,6 +178,7 @@ def launch(example: Callable[[Launcher], Awaitable[int | None]], *, interrupted_
 
 
 async def _launched(example: Callable[[Launcher], Awaitable[int | None]], interrupted_code: int) -> int | str | None:
+    """Run an example and stop its programs. Return the argument for ``sys.exit``: a code, or an error message."""
     code: int | str | None = interrupted_code
     with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
         async with trio.open_nursery() as nursery:

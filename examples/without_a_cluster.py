@@ -51,8 +51,8 @@ async def count(address: str, path: str) -> None:
         rpcnet.connect(address) as connection,
         connection.stub(Words).count(lines) as found,
     ):
-        async for each in found:
-            print(f"{each.count:6} {each.word}")
+        async for entry in found:
+            print(f"{entry.count:6} {entry.word}")
 
 
 if __name__ == "__main__":

@@ -34,6 +34,7 @@ class Terminal:
     def print(self, line: str) -> None:
         """Print a line above the prompt. Text typed so far is kept: Ctrl-R shows it again."""
         harmless = "".join(filter(str.isprintable, line))  # others must not be able to control this terminal
+        # "\r\x1b[K" erases the current line, which has the prompt.
         print(f"\r\x1b[K{harmless}\n> ", end="", flush=True)
 
     def show(self, message: Message) -> None:
@@ -43,7 +44,7 @@ class Terminal:
 
     async def type(self, node: rpcnet.Node) -> None:
         """Execute the lines that are typed, until the input ends."""
-        typed = b""
+        typed = b""  # the beginning of a line that is not complete yet
         while True:
             await trio.lowlevel.wait_readable(sys.stdin.fileno())
             read = os.read(sys.stdin.fileno(), 4096)
@@ -72,7 +73,7 @@ class Terminal:
                 await node.publish("wave", node.name.encode())  # an event without history, seen only by those present
             case [word, *_] if word.startswith("/"):
                 self.print(f"* {HELP}")
-            case [_, *_]:
+            case [_, *_]:  # a message; its clock puts it after all messages that are known here
                 clock = self.talk.history.clock + 1
                 boot = node.membership.local.boot_id
                 self.talk.hear(Message(clock, node.name, boot, self.room, line[:MAX_TEXT]))
@@ -119,6 +120,7 @@ async def main() -> None:
     # Closing a terminal sends several signals, so they are handled until the node has left.
     with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
         async with AsyncExitStack() as stack:
+            # The first participant takes the meeting address. The others get another address, and join through it.
             try:
                 node = await stack.enter_async_context(node_at(options.meeting))
             except rpcnet.ConfigError:  # the address is in use, or belongs to another machine

@@ -5,10 +5,10 @@ The rules of this file:
 * When a link opens, both sides send their whole history. So participants that join late, or were disconnected, catch
   up.
 * A participant forwards every message that is new to it. So if one participant receives a message, all do, even if the
-  author dies half way.
+  author dies before it has sent the message to everybody.
 * Of two participants, the one with the higher id opens the link, and reopens it while the other one is alive.
-* A participant that reads too slowly loses its link and gets a new one, which begins with the missed messages. So
-  memory use is bounded.
+* Each link has an *outbox*, a bounded channel with the messages that it has yet to send. If a participant reads so
+  slowly that the outbox overflows, the link is closed. The next link begins with the history, so nothing is missed.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from .history import History, Message
 __all__ = ["Talk"]
 
 RELINK_SECONDS = 0.5
+"""Seconds before a link that has ended is opened again."""
 
 
 @rpcnet.service
@@ -62,6 +63,7 @@ class Talk:
             nursery.cancel_scope.cancel()
 
         async def leave_in_time(draining: trio.Event) -> None:
+            # This node is stopping, and waits for its calls. A link would never end by itself.
             await draining.wait()
             nursery.cancel_scope.cancel()
 
@@ -87,6 +89,7 @@ class Talk:
                         nursery.start_soon(self._keep_link, node.stub(Talk, node=peer), links[peer])
 
     async def _keep_link(self, peer: Talk, scope: trio.CancelScope) -> None:
+        """Open a link to one participant, and reopen it whenever it ends, until ``scope`` is cancelled."""
         with scope:
             while True:
                 with suppress(rpcnet.RpcNetError), self._outbox() as ours:

@@ -21,9 +21,9 @@ class Message:
 @dataclass
 class Token:
     text: str
-    prompt_tokens: int
-    cached_tokens: int
-    process: int
+    prompt_tokens: int  # the length of the prompt
+    cached_tokens: int  # how much of the prompt the model had cached
+    process: int  # the id of the worker process
 
 
 @rpcnet.service

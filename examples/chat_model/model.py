@@ -47,7 +47,8 @@ class Model:
         read = cached  # How many tokens the model has read.
         said = ""  # The text that has been yielded.
         try:
-            for left in reversed(range(max_tokens)):
+            for left in reversed(range(max_tokens)):  # `left` is the number of tokens that may still follow
+                # The model reads the tokens that its cache lacks. Its most likely next token is taken.
                 step = self._model(torch.tensor([tokens[read:]]), cache=cache, logits_to_keep=1)
                 read = len(tokens)
                 cache = step.cache
@@ -65,6 +66,7 @@ class Model:
         self._keep_cache(conversation, tokens[:read], cache)
 
     def _tokenize(self, messages: list[dict[str, str]], max_tokens: int) -> list[int]:
+        """Return the tokens of the prompt, or raise ``TooLong``."""
         if sum(len(message["content"]) + 10 for message in messages) <= MAX_CHARACTERS:
             tokens = self._tokenizer.apply_chat_template(messages, add_generation_prompt=True, return_dict=False)
             if len(tokens) + max_tokens <= MAX_TOKENS:
@@ -78,15 +80,17 @@ class Model:
         """
         with self._lock:
             earlier, cache = self._caches.pop(conversation, ([], None))
+        # The cache is valid for the tokens with which both the earlier and the new prompt begin.
         pairs = zip(earlier, tokens[:-1], strict=False)  # the last token must be read, to predict the next
         shared = len(list(takewhile(lambda pair: pair[0] == pair[1], pairs)))
         if not shared:
             return 0, None
         if shared < len(earlier):
-            cache.crop(shared - len(earlier))
+            cache.crop(shared - len(earlier))  # a negative number removes that many tokens from the end
         return shared, cache
 
     def _keep_cache(self, conversation: str, tokens: list[int], cache: Any) -> None:
+        """Store the cache of a conversation, and evict the oldest conversation if there are too many."""
         with self._lock:
             self._caches[conversation] = tokens, cache
             if len(self._caches) > MAX_CONVERSATIONS:

@@ -36,6 +36,7 @@ class Completion(pydantic.BaseModel):
 
 
 def chat_of(request: Request) -> Any:
+    """Return the stub of ``Chat`` that ``web.py`` has stored at startup."""
     return request.app.state.chat
 
 
@@ -44,8 +45,8 @@ Stub = Annotated[Chat, Depends(chat_of)]
 
 @app.get("/models")
 async def models(chat: Stub) -> dict[str, Any]:
-    found = [{"id": name, "object": "model", "created": 0, "owned_by": "rpcnet"} for name in await chat.models()]
-    return {"object": "list", "data": found}
+    entries = [{"id": name, "object": "model", "created": 0, "owned_by": "rpcnet"} for name in await chat.models()]
+    return {"object": "list", "data": entries}
 
 
 @app.post("/chat/completions")
@@ -60,7 +61,10 @@ async def complete(asked: Completion, chat: Stub) -> Response:
 
 
 async def events(asked: Completion, chat: Chat, head: dict[str, Any]) -> AsyncIterator[str]:
-    """Yield server-sent events. The status has been sent already, so a failure is the last event."""
+    """Yield server-sent events, each with the fields in ``head``.
+
+    The HTTP status has been sent already, so a failure is reported as the last event.
+    """
     head = head | {"object": "chat.completion.chunk"}
     tokens = list[Token]()
     try:
@@ -80,7 +84,7 @@ def event(value: dict[str, Any]) -> str:
 
 
 def ending(asked: Completion, tokens: list[Token], **choice: object) -> dict[str, Any]:
-    """Return why the answer has ended, and how many tokens it took."""
+    """Return the fields that say why the answer has ended, and how many tokens it took. ``choice`` has its content."""
     usage = {
         "prompt_tokens": tokens[0].prompt_tokens,
         "completion_tokens": len(tokens),

@@ -17,6 +17,7 @@ from . import DIRECTORS
 from .worker import Primes
 
 WORKERS = "role=worker"
+"""A selector for the nodes that have this tag."""
 
 
 @attrs.frozen
@@ -48,7 +49,7 @@ class Director:
 
     @functools.cached_property
     def _client(self) -> rpcnet.ClusterClient:
-        # The client's deadline, which is sent along, limits how long a piece is tried, not a number of attempts.
+        # Allow so many attempts that only the client's deadline, which is sent along, limits the retries of a piece.
         return rpcnet.ClusterClient(rpcnet.current_call().node, retry=rpcnet.RetryPolicy(max_attempts=100))
 
     @rpcnet.rpc(idempotent=True)

@@ -33,6 +33,7 @@ class Load:
         self._rng = rng
         self._pause = pause
         self._expected = primes_below(largest)
+        """The correct answers: ``_expected[n]`` is the number of primes below ``n``."""
         self.done = 0
         self.failed = 0
         self.lately: set[str] = set()
@@ -82,7 +83,7 @@ async def main() -> int:
     parser.add_argument("--directors", nargs="+", default=DIRECTORS, help="their addresses (%(default)s)")
     parser.add_argument("--clients", type=int, default=4, help="how many ask at the same time (%(default)s)")
     options = parser.parse_args()
-    # The client's deadline limits how long a job is tried, not a number of attempts.
+    # Allow so many attempts that only the deadline of a job limits its retries.
     retry = rpcnet.RetryPolicy(max_attempts=100)
     with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
         async with rpcnet.connect_cluster(options.directors, retry=retry) as client, trio.open_nursery() as nursery:

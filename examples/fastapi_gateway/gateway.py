@@ -85,6 +85,7 @@ async def open_primes(
     """Open the stream, and close it when the response has ended.
 
     The response starts only after the first value has arrived, so that an error still gets its own HTTP status.
+    ``last_event_id`` is the header with which a browser that reconnects names the last prime that it has received.
     """
     async with cluster.stub(Numbers).primes(above if last_event_id is None else last_event_id) as values:
         yield Primes(await anext(values), values)
@@ -131,6 +132,7 @@ async def limited(request: Request) -> AsyncIterator[None]:
             pass
         scope.reschedule(0)  # in the past, so that the block ends now
 
+    # `scope` has no limit of its own, and only serves `watch`. rpcnet's timeout also sends its deadline to the worker.
     async with asyncio.timeout(None) as scope, rpcnet.ext.asyncio.timeout(PATIENCE):
         watcher = asyncio.create_task(watch())
         try:

@@ -18,21 +18,21 @@ from .worker import Device, Row
 async def render(devices: Device, picture: Picture, show: Callable[[Row], object]) -> None:
     """Render a picture completely, even if workers are lost. A checkpoint; cancelling it frees the device.
 
-    rpcnet repeats failed calls automatically, but not a stream that has begun: only the caller knows what it has
-    received. Here these are rows, so another worker continues with the next one.
+    rpcnet repeats failed calls automatically, but not a stream that has begun, because only the caller knows what it
+    has received. So this function counts the rows, and asks the next worker to continue with the first missing row.
 
     Args:
         devices: a stub whose ``where=`` selects suitable devices.
         picture: the picture to render.
         show: called with each row, in order.
     """
-    have = 0
-    while have < picture.rows:
+    rows_received = 0
+    while rows_received < picture.rows:
         try:
-            async with devices.render(picture, have) as rows:
+            async with devices.render(picture, rows_received) as rows:
                 async for row in rows:
                     show(row)
-                    have += 1
+                    rows_received += 1
         except rpcnet.Unavailable:  # the worker was lost, which other nodes may notice a moment later
             await trio.sleep(0.2)
 

@@ -39,6 +39,7 @@ def render_row(picture: Picture, row: int) -> str:
 
 
 def _shade(point: complex, depth: int) -> str:
+    """Return the character for a point: the more iterations it takes to escape, the denser, on a logarithmic scale."""
     z = 0j
     for count in range(depth):
         if abs(z) > 2:

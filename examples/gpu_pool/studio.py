@@ -18,6 +18,7 @@ from .fractal import Picture
 from .worker import Device, Row
 
 NEEDS = ("gpu", "gpu=a100", "memory=80", "memory in (16,40)", "gpu!=a100,memory")
+"""Selectors over the tags of the workers. Each order picks one, to say which devices may render it."""
 
 
 async def order(client: rpcnet.ClusterClient, number: int, rng: random.Random) -> None:

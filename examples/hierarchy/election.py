@@ -7,14 +7,15 @@ expires unless it is renewed. The rules of this file:
   leader, and every node knows the successor.
 * Views can differ briefly, so no node leads on the basis of its own view alone. A leader needs the votes of more than
   half of the electorate, renewed every second. A voter gives its vote to one candidate at a time, for ``LEASE``
-  seconds.
+  seconds. So two candidates cannot both have a majority at the same time.
 * A leader counts its lease from before it asks, and a voter counts it from when it is asked. So a leader stops before
   the vote is free again, even if messages are lost or late, nodes are paused, or the network is partitioned. Clocks are
   never compared, but have to run at about the same speed.
-* During a partition, only a side with a quorum has a leader: candidates and voters must be ``membership.writable``.
+* During a partition, only a side with a quorum has a leader. ``membership.writable`` tells a node that it is on such a
+  side, and both candidates and voters check that.
 * The electorate changes when nodes join, fail or return, and other voters may notice that later. So after a change, a
-  voter accepts no new candidate for ``SETTLE`` seconds. By then, the others have noticed the change, and the lease of
-  their leader has expired. The same applies to a node that has just started, since it may have voted before.
+  voter accepts no new candidate for ``SETTLE`` seconds. By then, the other voters have noticed the change, and the
+  lease of their leader has expired. A node that has just started waits too, since it may have voted before its restart.
 """
 
 from __future__ import annotations
@@ -125,7 +126,7 @@ class Election:
 
 def first_of(nodes: Collection[rpcnet.NodeInfo]) -> str:
     """Return the id of the live node that has been running longest."""
-    return min((node.boot_id, node.id) for node in nodes if node.is_usable)[1]
+    return min((node.boot_id, node.id) for node in nodes if node.is_usable)[1]  # a lower `boot_id` is an earlier start
 
 
 def electorate_of(node: rpcnet.Node) -> frozenset[str]:
@@ -135,5 +136,8 @@ def electorate_of(node: rpcnet.Node) -> frozenset[str]:
 
 
 def are_enough(votes: Collection[str], electorate: Collection[str]) -> bool:
-    """Return whether votes are more than half, or half with the lowest id: two such sets always overlap."""
+    """Return whether the votes are a majority of the electorate.
+
+    Exactly half is enough if it includes the voter with the lowest id, because two such halves always overlap.
+    """
     return 2 * len(votes) > len(electorate) or (2 * len(votes) == len(electorate) and min(electorate) in votes)

@@ -89,5 +89,5 @@ class Router:
 
 @functools.lru_cache(maxsize=4)
 def _client_of(node: rpcnet.Node) -> rpcnet.ClusterClient:
-    # The deadline, which is sent along, limits how long a call is tried, not a number of attempts.
+    # Allow so many attempts that only the deadline, which is sent along, limits the retries of a call.
     return rpcnet.ClusterClient(node, retry=rpcnet.RetryPolicy(max_attempts=100))

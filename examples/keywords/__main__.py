@@ -16,7 +16,10 @@ from .stages import COUNTS, DATA, KEYWORDS, RAW, SETTINGS, choose_keywords, coun
 
 
 def run_stage(pool: Executor, stage: Callable[[Path, Path], None], sources: Iterable[Path], directory: Path) -> None:
-    """Make the outputs that a directory lacks. They are on this machine when the last result arrives."""
+    """Call ``stage(source, target)`` for each source whose output is missing in ``directory``.
+
+    The executor copies the files that the workers write, so they are on this machine when the last result arrives.
+    """
     targets = {source: directory / f"{source.stem}.json" for source in sorted(sources)}
     missing = {source: target for source, target in targets.items() if not target.exists()}
     list(tqdm(pool.map(stage, missing, missing.values()), desc=directory.name, total=len(missing), disable=None))

@@ -26,8 +26,9 @@ def count_words(source: Path, target: Path) -> None:
 def choose_keywords(source: Path, target: Path) -> None:
     """Rank the words of one text by tf-idf. That needs the counts of all texts, whichever host has made them."""
     texts = [json.loads(path.read_bytes()) for path in COUNTS.glob("*.json")]
-    spread = Counter(word for text in texts for word in text)
+    spread = Counter(word for text in texts for word in text)  # in how many texts each word occurs
     counts = json.loads(source.read_bytes())
+    # The key is the negative tf-idf, so the words that are frequent here and rare elsewhere come first.
     ranked = sorted(counts, key=lambda word: (counts[word] * math.log(spread[word] / len(texts)), word))
     _save(target, ranked[: _setting("keywords_per_text")])
 

@@ -55,7 +55,7 @@ class NewPreviews:
 
 
 def preview_of(photo: Photo, width: int, release: str) -> Preview:
-    """Make a preview, and sign it."""
+    """Make a preview, and name this worker in it. ``release`` is added to that name, to show the version."""
     try:
         return Preview(shrink(photo.data, width), rpcnet.current_call().node.name + release)
     except OSError as error:

@@ -24,7 +24,7 @@ class Sales:
     def summarize(self, orders: pd.DataFrame, products: pd.DataFrame) -> pd.DataFrame:
         """Join a chunk of orders with the products, and add it up."""
         rows = orders.merge(products, on="product", how="left", validate="many_to_one")
-        for product in rows.loc[rows["category"].isna(), "product"]:
+        for product in rows.loc[rows["category"].isna(), "product"]:  # raises for the first unknown product, if any
             raise rpcnet.NotFound(f"products.csv lacks the product {product!r}")
         rows["month"] = pd.to_datetime(rows["day"], format="ISO8601").dt.to_period("M")
         rows["cents"] = rows["quantity"] * rows["price_cents"]

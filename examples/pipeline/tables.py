@@ -1,7 +1,7 @@
-"""Reads the CSV files, and refuses what it would have to guess.
+"""Reads the CSV files strictly: it raises an error wherever it would have to guess.
 
-``pandas.read_csv`` would drop the region "NA" and rename a repeated column. In chunks, pandas 2 also drops the surplus
-cells of some rows, so that the quantity 1,200 becomes 1.
+``pandas.read_csv`` guesses. It would treat the region "NA" as missing, and rename a repeated column. In chunks, pandas
+2 also drops the surplus cells of some rows, so that the quantity 1,200 becomes 1.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class BadFile(Exception):
 
 
 def read_chunks(path: Path, columns: dict[str, tuple[str, str]], size: int) -> Iterator[pd.DataFrame]:
-    """Yield the rows of a file, whose columns must each match a pattern."""
+    """Yield a file as data frames of up to ``size`` rows. ``columns`` has the kind of each required column."""
     try:
         with path.open(encoding="utf-8-sig", newline="") as file:
             rows = _rows(file)
@@ -51,7 +51,7 @@ def _rows(file: TextIO) -> Iterator[tuple[int, tuple[str, ...]]]:
                 width = width or len(cells)
                 if len(cells) > width:
                     raise ValueError(f"line {line} has more cells than the header")
-                # Everything between two lone quotation marks is one cell, with the commas of the rows in it.
+                # Two stray quotation marks make everything between them one cell, which may swallow whole rows.
                 if reader.line_num > line and any(_has_rows(cell, width) for cell in cells):
                     raise ValueError(f"a quotation mark joins the lines {line} to {reader.line_num} into one row")
                 yield line, tuple(cells) + ("",) * (width - len(cells))
@@ -66,6 +66,7 @@ def _has_rows(cell: str, width: int) -> bool:
 
 
 def _header(cells: tuple[str, ...], columns: Iterable[str]) -> list[str]:
+    """Return the names of the file's columns, after checking that each required column occurs exactly once."""
     header = [name.strip().lower() for name in cells]
     if wrong := [name for name in columns if header.count(name) != 1]:
         raise ValueError(f"there must be one column {wrong[0]!r}, but the columns are {header}")

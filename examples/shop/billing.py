@@ -1,4 +1,4 @@
-"""Plain functions that call the other two services."""
+"""The billing service of the shop. Its handlers are plain functions, which call the other two services."""
 
 import logging
 import math
@@ -13,7 +13,7 @@ log = logging.getLogger("shop.billing")
 
 
 class CardBilling(Billing):
-    """Its calls carry the token, the request id and the trace without any code here."""
+    """The calls that these handlers make carry the user's token, the request id and the trace automatically."""
 
     @rpcnet.rpc
     def checkout(self, region: str, line: Line, months: int = 1) -> Receipt:
@@ -27,5 +27,5 @@ class CardBilling(Billing):
 
     @rpcnet.rpc
     def cancel(self, order: int) -> int:
-        """Leave it to the database, which knows the owner."""
+        """Cancel an order. The orders service checks that it belongs to the user."""
         return rpcnet.ext.sync.current_node().call(Orders.refund, order)

@@ -1,4 +1,4 @@
-"""All that callers import."""
+"""The contracts of the shop's three services, and their data. Callers import only this file."""
 
 from typing import Protocol
 

@@ -1,4 +1,4 @@
-"""All that production adds to the services: the rules for tokens, the log format, and Sentry."""
+"""What the shop needs in production besides its services: the check of users' tokens, JSON logs, and Sentry."""
 
 import json
 import logging
@@ -13,17 +13,17 @@ from rpcnet.ext.sentry import RpcNetIntegration
 
 FIELDS = ("created", "levelname", "name", "method", "trace_id", "x_request_id")
 user: ContextVar[str] = ContextVar("user", default="")
-gateway_middleware = ()  # importing this gives the gateway the log format and Sentry
+gateway_middleware = ()  # empty: the gateway only names it to import this file, and so gets the log format and Sentry
 
 
 @rpcnet.hook
 def authenticate(call: rpcnet.ServerCall) -> None:
-    """Check the caller and the user's token, on every hop."""
+    """Check the caller and the user's token before each call, including the calls between the services."""
     if call.is_periodic:  # the node itself calls it, for no user
         return
     if not call.method.startswith("Billing.") and not call.peer.is_member:
         raise rpcnet.PermissionDenied(f"only services may call {call.method}")
-    if call.method == "Orders.sold":  # a batch calls it, and has no user
+    if call.method == "Orders.sold":  # the pricing calls it for a batch of several users, so there is no token
         return
     token = call.metadata.get("authorization", "").removeprefix("Bearer ")
     try:

@@ -1,4 +1,4 @@
-"""A batched method with a key, a loaded value and a nested call."""
+"""The pricing service of the shop: a batched method with a routing key, a loaded value and a nested call."""
 
 import logging
 from collections.abc import Iterator
@@ -25,5 +25,5 @@ class ModelPricing(Pricing):
         """Price the items of several users with one query."""
         log.info("batch of %d", len(item))
         sold = rpcnet.ext.sync.current_node().call(Orders.sold, item)
-        with self.model(region[0]) as base:
+        with self.model(region[0]) as base:  # `region` is the routing key, so it is the same for the whole batch
             return [base * len(name) + sold.get(name, 0) for name in item]

@@ -54,7 +54,7 @@ def shown(path: Path) -> str:
 
 
 def find_clips(root: Path, results: Path) -> dict[Path, Path]:
-    """Return the output of each video below a directory, and name the other files."""
+    """Return the path of the output for each video below ``root``. Print the names of the other files."""
     outputs = {}
     earlier_results = results.resolve()
     for path in sorted(root.rglob("*")):
@@ -66,7 +66,7 @@ def find_clips(root: Path, results: Path) -> dict[Path, Path]:
         if not path.is_file() or path.suffix.lower() not in SUFFIXES.split() or name.startswith("._"):  # macOS metadata
             print(f"not a video: {shown(relative)}")
             continue
-        if len(os.fsencode(name)) > MAX_NAME_BYTES:
+        if len(os.fsencode(name)) > MAX_NAME_BYTES:  # shorten the name; the hash keeps it unique
             name = f"{name[:50]}-{hashlib.sha256(os.fsencode(name)).hexdigest()[:16]}.mp4"
         outputs[path] = results / relative.with_name(name)
     return outputs

@@ -19,6 +19,7 @@ OPTIONS = {
 }
 FORMATS = "mov,matroska,avi,mpeg,mpegts,flv,ogg,asf,gif"  # no playlists, which could name the worker's own files
 SHORTAGES = (b"No space left on device", b"Disk quota exceeded", b"Cannot allocate memory")
+"""The messages of ffmpeg that blame this machine, and not the clip."""
 TIMEOUT = float(os.environ.get("TRANSCODE_TIMEOUT", "3600"))
 
 
@@ -49,7 +50,8 @@ class Transcoder:
             # Trio ends the subprocess if the call is cancelled or times out.
             ran = await trio.run_process(command.split(), stdin=source, stdout=result, capture_stderr=True, check=False)
             if ran.returncode:
-                # A declared error is a result. A failure of this machine must send the clip to another one.
+                # `BadClip` is final, whereas `Unavailable` sends the clip to another machine. So first rule out that
+                # this machine is at fault: ffmpeg was killed, lacked space or memory, or fails on a test pattern too.
                 if ran.returncode < 0 or any(sign in ran.stderr for sign in SHORTAGES):
                     raise rpcnet.Unavailable(failure_of(ran))
                 await trio.to_thread.run_sync(try_encoders)

@@ -2,14 +2,16 @@
 
 Each key is stored on several nodes, its *replicas*. The rules of this file:
 
-* Every write has a version: the time of a hybrid logical clock, and the writer to break ties. The higher version always
-  wins, so all nodes end up with the same entry, in whatever order they received the writes.
+* Every write has a version: the time of a hybrid logical clock, and the writer to break ties. That clock follows the
+  wall clock, but always stays above every version that the node has seen. The higher version always wins, so all nodes
+  end up with the same entry, in whatever order they received the writes.
 * A deletion is an entry without a value (a tombstone), and has a version like any other entry. It is written even if
   the key seems absent, because an unreachable node may hold it.
 * Lifetimes are sent as durations, because nodes do not share a clock.
-* A *change* describes a write as data. It is sent to the one node that *decides* about its key, which means that this
-  node applies it and informs the others; see ``writing.py``. A change that depends on the current value, such as
-  counting or comparing, must not be applied twice. All other changes may be repeated.
+* A *change* describes a write as data, such as :class:`Put` or :class:`Count`. It is sent to the one node that
+  *decides* about its key, which means that this node applies it and informs the others; see ``writing.py``.
+* A change that depends on the current value, such as counting or comparing, must not be applied twice. All other
+  changes may be repeated if their outcome is unknown.
 * Numbers follow memcached: decimal digits, 64 bits; counting up wraps around and counting down stops at 0.
 """
 
@@ -140,7 +142,7 @@ class Result:
 
 @attrs.frozen
 class Request:
-    """Identifies a list of changes: which node has sent them, and when."""
+    """Identifies a list of changes: which node has sent them, and with which version."""
 
     node_id: str
     """The node that waits for the results."""

@@ -1,5 +1,8 @@
 """The TCP port of one node for memcached clients.
 
+``memcached_requests.py`` parses the bytes of a connection into requests. This file executes them on the cache, and
+sends the replies that ``memcached_replies.py`` formats.
+
 The rules of this file:
 
 * Every node answers for the whole cache, so a client may connect to any of them, and to another one if that fails.
@@ -35,6 +38,7 @@ T = TypeVar("T")
 Send: TypeAlias = Callable[[bytes], Awaitable[None]]
 
 _FAILURES = (Outcome.HALTED, Outcome.UNREACHABLE, Outcome.UNKNOWN)
+"""The outcomes which mean that no node could apply a change."""
 _PORTION = 50
 """The number of keys or changes in one portion."""
 
@@ -102,6 +106,7 @@ def _portions(items: Sequence[T]) -> Iterator[Sequence[T]]:
 log = logging.getLogger("p2p_cache")
 
 _CHUNK = 64 << 10
+"""The most bytes that are read from a connection in one step."""
 
 
 class MemcachedPort:
@@ -131,6 +136,7 @@ class MemcachedPort:
         self._connections_ever = 0
         self._started_at = trio.current_time()
         self._flushing = trio.CancelScope()
+        """Cancels the delayed ``flush_all`` that is waiting, if any."""
 
     async def serve(
         self,
@@ -208,7 +214,7 @@ class MemcachedPort:
                 return b"RESET\r\n"
             case Ask(verb="quit"):
                 return b""
-        return replies.OK  # verbosity, which the logging configuration controls here
+        return replies.OK  # the command `verbosity` has no effect here, because the logging configuration decides that
 
     async def _flush(self, seconds: float) -> None:
         """Delete everything, now or later; as in memcached, the latest command replaces earlier ones."""

@@ -29,7 +29,10 @@ _BY_VERB: Mapping[str, Mapping[Outcome, bytes]] = {
     "append": {**_STORING, Outcome.TOO_LARGE: b"NOT_STORED\r\n"},
     "prepend": {**_STORING, Outcome.TOO_LARGE: b"NOT_STORED\r\n"},
 }
-"""The replies that depend on the command. Commands without an entry use ``_STORING``."""
+"""The replies that depend on the command. Commands without an entry use ``_STORING``.
+
+"too large" is not a real command. It stands for a ``set`` whose value is too large, which only deletes the old value.
+"""
 _OF_ALL = {
     Outcome.NOT_A_NUMBER: b"CLIENT_ERROR cannot increment or decrement non-numeric value\r\n",
     Outcome.TOO_LARGE: TOO_LARGE,
@@ -41,7 +44,7 @@ _OF_ALL = {
 
 
 def written(verb: str, result: Result) -> bytes:
-    """Return the reply to a change."""
+    """Return the reply to a change. ``verb`` is the command that has asked for it, such as ``set``."""
     if verb in ("incr", "decr") and result.outcome is Outcome.DONE:
         return b"%d\r\n" % result.number
     return _BY_VERB.get(verb, _STORING).get(result.outcome) or _OF_ALL[result.outcome]
@@ -61,5 +64,5 @@ def statistics(values: Mapping[str, object]) -> bytes:
 
 
 def server_error(error: Exception) -> bytes:
-    """Return the reply for an error of the cluster."""
+    """Return the reply for an error of the cluster, with its message on one line."""
     return b"SERVER_ERROR %b\r\n" % b" ".join(str(error).encode().split())

@@ -1,5 +1,8 @@
 """Parse the requests of memcached clients. No I/O, and the time is an argument.
 
+For example, ``set colour 0 60 4``, followed by the line ``blue``, becomes a :class:`Write` of a ``Put`` that keeps
+these 4 bytes for 60 seconds.
+
 The rules of this file (from memcached's doc/protocol.txt, and the behaviour of memcached 1.6 where that is silent):
 
 * A request is a line. A value follows as a block of the length given in that line, plus a line end.
@@ -7,7 +10,8 @@ The rules of this file (from memcached's doc/protocol.txt, and the behaviour of 
   not read as commands; memcached itself does read it.
 * A value that is too large is never held in memory. ``set`` then deletes the old value, which would be outdated; all
   other commands keep it.
-* ``noreply`` is a keyword only in commands that change something. For ``get`` and similar commands it is a key.
+* ``noreply`` at the end of a line asks for no answer, but only in commands that change something. For ``get`` and
+  similar commands it is an ordinary key.
 * Keys are UTF-8 text, because the cache shares them with programs that use strings.
 """
 
@@ -152,6 +156,7 @@ class RequestParser:
         self._wall_time = wall_time
         self._buffer += data
         while True:
+            # The next thing in the buffer is either the value that a line has announced, or a line.
             if self._block is not None:
                 if not self._has_block(self._block):
                     return
@@ -166,6 +171,7 @@ class RequestParser:
                 yield request
 
     def _take_line(self) -> bytes | None:
+        """Remove the next line from the buffer, and return it without its line end; None if it is not complete."""
         end = self._buffer.find(b"\n", self._looked_at)
         if end < 0:
             self._looked_at = len(self._buffer)
@@ -184,6 +190,7 @@ class RequestParser:
         return len(self._buffer) >= block.length + 2
 
     def _end_block(self, block: _Block) -> Request:
+        """Remove a complete value from the buffer, and return its request, or an error if its length was wrong."""
         self._block = None
         value = bytes(self._buffer[: block.length])
         end = self._buffer[block.length : block.length + 2]
@@ -208,6 +215,7 @@ class RequestParser:
             return Refuse(error.reply, is_quiet)
         if not isinstance(request, _Block):
             return request
+        # A value follows. If it is too large, discard it as it arrives, and answer afterwards.
         self._block = request
         if request.length > self._max_value_bytes and request.is_held:
             too_large: Request = Refuse(TOO_LARGE, is_quiet)
@@ -306,6 +314,7 @@ class _Wrong(Exception):
 
 
 def _check_count(line: _Line, least: int, most: int | None = None) -> None:
+    """Raise ``_Wrong`` unless the number of words after the verb is within these bounds."""
     if len(line.words) < least or (most is not None and len(line.words) > most):
         raise _Wrong(_ERROR)
 
@@ -326,6 +335,7 @@ def _key(word: bytes) -> str:
 
 
 def _number(word: bytes, limit: int, reply: bytes = _BAD_LINE) -> int:
+    """Parse a decimal number below ``limit``. For anything else, raise ``_Wrong`` with the error ``reply``."""
     if not word.isdigit() or len(word) > 20 or int(word) >= limit:
         raise _Wrong(reply)
     return int(word)

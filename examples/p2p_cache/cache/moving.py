@@ -1,14 +1,18 @@
 """Move entries to other nodes: after a change of the cluster, after a missed write, and before this node leaves.
 
-Each key *belongs* on a few nodes, its replicas; see ``peers.py``. The rules of this file:
+Each key *belongs* on a few nodes, its replicas; see ``peers.py``. For example, a node joins and becomes a replica of a
+key. A node that has the key asks the new node whether it lacks that version, and sends the entry. If the sender is no
+longer a replica itself, it then drops its own copy.
+
+The rules of this file:
 
 * Versions are sent first, and values only to nodes that lack them. So after a small change, little data is sent.
 * An entry that does not belong on this node is dropped only when all nodes on which it belongs have it.
-* If a node cannot be reached, a *hint* is recorded (hinted hand-off), and the move is retried, unless the node has left
-  the cluster. A node that stores an entry in place of another node also records a hint, so that the write is delivered
-  even if the node that has made it dies.
-* A hint is a node and a key, not a value: when the node is reachable again, it gets the current entry. Attempts use
-  exponential backoff.
+* If a node cannot be reached, a *hint* is recorded (hinted hand-off): a note that this node has missed this key. The
+  move is retried with exponential backoff, until the node answers or has left the cluster.
+* A hint has no value. When the node is reachable again, it gets the entry that is current then.
+* A node that stores an entry in place of a replica also records a hint. So the write reaches that replica even if the
+  node that has made it dies.
 * There are at most ``max_hints``; beyond that, the oldest hints are discarded. Reading such a key then repairs it.
 """
 
@@ -102,6 +106,7 @@ _CHANGES = (
     *(rpcnet.NodeJoined, rpcnet.NodeUpdated, rpcnet.NodeFailed, rpcnet.NodeLeft),
     *(rpcnet.NodeRecovered, rpcnet.NodeReplaced, rpcnet.EventsDropped),
 )
+"""The events after which keys may belong on other nodes."""
 
 _PAUSE = 0.2
 """Seconds before a leaving node retries the entries that were not accepted."""
@@ -131,7 +136,7 @@ class Mover:
         self._missed.set()
 
     def took(self, keys: Iterable[str]) -> None:
-        """Record that this node received entries; those that belong elsewhere have to be moved."""
+        """Record a hint for each key that this node has just stored although it is not one of its replicas."""
         if self._peers.is_attached:
             for key in keys:
                 places = self._peers.places(key)
@@ -192,6 +197,7 @@ class Mover:
         await trio.lowlevel.checkpoint()
 
     async def _move_after_changes(self) -> None:
+        """Move all entries after each change of the cluster."""
         while True:
             await self._changed.wait()
             await trio.sleep(self._settle_seconds)
@@ -200,6 +206,7 @@ class Mover:
             await self.move_all()
 
     async def _deliver_hints(self) -> None:
+        """Move the keys that other nodes have missed, whenever their hints are due."""
         while True:
             due_at = self._hints.next_timer()
             with trio.move_on_at(math.inf if due_at is None else due_at):

@@ -6,8 +6,8 @@ The rules of this file:
   of nodes for a key, without communication. The first nodes of that ranking are the key's *replicas*. When a node joins
   or leaves, only the keys assigned to it move.
 * The replicas of a key are determined from this node's registry alone. Registries agree a moment after every change.
-* A node that is suspected, draining or gone no longer takes part in writes.
-* A node that does not answer delays a single operation by the timeout, and has no other effect.
+* A node no longer takes part in writes once it is suspected of having failed, is about to stop (*drains*), or is gone.
+* A node that does not answer delays each operation that calls it by the timeout, and has no other effect.
 * Data for one node is divided into messages of limited size, called *parcels*.
 """
 
@@ -86,6 +86,7 @@ class Peers:
         """The snapshot of the registry from which ``_ids`` was computed."""
         self._ids: tuple[str, ...] = ()
         self._changed_at = 0.0
+        """When the set of nodes last changed."""
         self._stubs: dict[str, Replica] = {}
         self._leaving: str | None = None
         """The id of this node, once it has begun to leave."""
@@ -117,7 +118,7 @@ class Peers:
 
     @property
     def ids(self) -> tuple[str, ...]:
-        """The ids of the nodes of the cache, sorted; includes this one unless it drains."""
+        """The ids of the nodes of the cache, sorted. This node is among them unless it is about to stop."""
         registry = self.node.registry
         snapshot = registry.snapshot()
         if snapshot is not self._snapshot:
@@ -167,8 +168,8 @@ class Peers:
             call: calls one node. If it sends several messages, it reports progress after each, which restarts the
                 timeout.
             timeout: seconds after which a call has failed. If this is None, other nodes get ``call_timeout``, and this
-                node is called first, without a timeout. ``call`` must then only read or store entries, so that it
-                cannot hang here.
+                node is called first, directly and without a timeout. ``call`` must then only read or store entries,
+                because nothing would end it if it hung.
         """
         results: dict[str, R] = {}
         failures: dict[str, rpcnet.RpcNetError] = {}
@@ -213,7 +214,7 @@ class Peers:
 
 
 def by_node(places: Mapping[T, Iterable[str]]) -> dict[str, list[T]]:
-    """Convert a mapping from items to nodes into one from nodes to items."""
+    """Invert a mapping from items to nodes: ``{"k": ["a", "b"]}`` becomes ``{"a": ["k"], "b": ["k"]}``."""
     items_by_node: dict[str, list[T]] = {}
     for item, node_ids in places.items():
         for node_id in node_ids:

@@ -23,7 +23,10 @@ Answers = dict[str, dict[str, Entry | None]]
 
 
 async def keep_all(replica: Replica, entries: Mapping[str, Entry], progress: Progress) -> set[str]:
-    """Store entries on one node, in as many messages as needed. Return the keys of which it has later versions."""
+    """Store entries on one node, in as many messages as needed. Return the keys of which it has later versions.
+
+    ``progress`` is called after each message, and restarts the timeout for that node.
+    """
     later: set[str] = set()
     for parcel in parcels(entries.items(), lambda item: len(item[0]) + len(item[1].value or b"")):
         later.update(await replica.keep(dict(parcel)))
@@ -33,11 +36,11 @@ async def keep_all(replica: Replica, entries: Mapping[str, Entry], progress: Pro
 
 async def _fetch_all(replica: Replica, keys: list[str], progress: Progress) -> dict[str, Entry | None]:
     """Fetch the entries of keys from one node, which may return only a part of them in each response."""
-    found: list[Entry | None] = []
-    while len(found) < len(keys):
-        found += await replica.fetch(keys[len(found) : len(found) + MAX_KEYS])
+    entries: list[Entry | None] = []
+    while len(entries) < len(keys):
+        entries += await replica.fetch(keys[len(entries) : len(entries) + MAX_KEYS])
         progress()
-    return dict(zip(keys, found, strict=True))
+    return dict(zip(keys, entries, strict=True))
 
 
 class Reader:
@@ -53,11 +56,11 @@ class Reader:
     async def read(self, keys: Iterable[str]) -> dict[str, Entry]:
         """Return the latest known entry of each key, including deletions. A checkpoint."""
         peers = self._peers
-        places = {key: peers.places(key) for key in keys}
+        places = {key: peers.places(key) for key in keys}  # the ids of each key's replicas
         answers = await self._fetch(places)
         found = {key: entry for key in places if (entry := _latest(answers, key)) is not None}
         missing = [key for key in places if key not in found]
-        if missing and peers.is_unsettled:
+        if missing and peers.is_unsettled:  # the cluster has changed recently, so ask the other nodes too
             usable = peers.usable()
             elsewhere = await self._fetch(
                 {key: [node_id for node_id in usable if node_id not in places[key]] for key in missing}
@@ -67,6 +70,7 @@ class Reader:
         return found
 
     async def _fetch(self, places: Mapping[str, list[str]]) -> Answers:
+        """Ask the nodes that ``places`` lists for each key. Nodes that fail are left out of the answers."""
         answers, _ = await self._peers.ask(by_node(places), _fetch_all)
         return answers
 

@@ -1,7 +1,10 @@
 """The cache: one service object per node, for the local application, for clients, and for the other nodes.
 
-The README lists what is guaranteed, and what is not. The rules of :meth:`Cache.get_or_load`, which loads a value only
-once, however many callers request it at the same time:
+Each key is stored on a few nodes, its *replicas*. :class:`Cache` checks the arguments of each operation, and leaves the
+work to ``reading.py``, ``writing.py`` and ``moving.py``. The README lists what is guaranteed, and what is not.
+
+Only :meth:`Cache.get_or_load` has rules of its own. It loads a missing value only once, however many callers request it
+at the same time:
 
 * Within a process, the first caller loads the value, and the other callers wait for its result or error. Such a load is
   a *flight*. If the first caller is cancelled, the next caller takes over.
@@ -51,6 +54,8 @@ __all__ = ["MAX_KEY_BYTES", "Cache", "Flights"]
 
 @attrs.define(eq=False)
 class _Flight:
+    """One load. If it is over with neither a value nor an error, its caller was cancelled."""
+
     over: trio.Event = attrs.field(factory=trio.Event)
     value: bytes | None = None
     error: Exception | None = None
@@ -165,7 +170,7 @@ class Cache:
                 yield
             except BaseException as error:  # noqa: BLE001 - raised again below, without a group
                 ended_by = error
-            nursery.cancel_scope.shield = True  # only until following has ended
+            nursery.cancel_scope.shield = True  # a cancellation from outside must not skip the hand-over below
             nursery.cancel_scope.cancel()
         with trio.CancelScope(shield=True):
             await self.hand_over()
@@ -225,10 +230,12 @@ class Cache:
         entry = (await self._reader.read([key])).get(key)
         if entry is not None and entry.value is not None:
             return entry.value
+        # The key's last deletion is part of the flight's name, so callers after a new deletion start a new load.
         last_deletion = None if entry is None else entry.version
         return await self._flights.join((key, last_deletion), lambda: self._load(key, load, ttl))
 
     async def _load(self, key: str, load: Callable[[], Awaitable[bytes]], ttl: float | None) -> bytes:
+        """Wait for the turn, and then load and store a value, unless another caller has stored one meanwhile."""
         async with AsyncExitStack() as stack:
             found = await self._take_turn(key, stack)
             if found is not None:
@@ -349,6 +356,7 @@ class Cache:
         return await self._writer.make(changes)
 
     async def _apply(self, change: Change) -> bool:
+        """Apply one change, and return whether its condition held. Raise if it has failed."""
         [result] = await self.apply([change])
         _check(result)
         return result.outcome is Outcome.DONE
@@ -394,8 +402,8 @@ class Cache:
         """Store entries. For each key of which this node already has a later version, return that version."""
         now = trio.current_time()
         later = {key: self._store.put(key, entry, now) for key, entry in entries.items()}
-        self._writer.see(max((entry.version.counter for entry in entries.values()), default=0))
-        self._mover.took(entries)
+        self._writer.see(max((entry.version.counter for entry in entries.values()), default=0))  # advances the clock
+        self._mover.took(entries)  # passes on the entries of which this node is not a replica
         return {key: version for key, version in later.items() if version is not None}
 
     @rpcnet.rpc(idempotent=True)
@@ -459,7 +467,7 @@ def _check_ttl(ttl: float | None) -> None:
 
 
 def _check(result: Result) -> None:
-    """Raise an error if a change was not applied."""
+    """Raise the error for a change that has failed. An unmet condition, such as an absent key, is not an error."""
     match result.outcome:
         case Outcome.TOO_LARGE:
             raise rpcnet.InvalidArgument("the value is larger than max_value_bytes")

@@ -105,16 +105,16 @@ class Store:
         return None
 
     def drop(self, key: str, version: Version) -> None:
-        """Remove a key without remembering the deletion, unless its version has changed."""
+        """Remove a key without leaving a deletion, but only if it still has this version."""
         if key in self._entries and self._entries[key].version == version:
             self._forget(key)
 
     def clear(self, now: float) -> int:
         """Delete everything; return the highest counter of the deletions.
 
-        All nodes that have a write delete it with the same version, so they agree without communication. A concurrent
-        write that no node here knew may have the same counter. It wins, because the deletion has an empty writer, which
-        sorts before all others.
+        Each deletion gets the counter of its value plus one. So all nodes that have a value delete it with the same
+        version, and agree without communication. A concurrent write may get that same counter. The write then wins,
+        because the deletion has an empty writer, which sorts before all others.
         """
         highest = 0
         for key, stored in list(self._entries.items()):
@@ -129,7 +129,7 @@ class Store:
         return StoreStatistics(len(self._entries), self._bytes, self._max_bytes, self._evictions)
 
     def _current(self, key: str, now: float) -> _Stored | None:
-        """Return the stored entry, after converting it to a deletion if it has expired."""
+        """Return the stored entry. An expired value first becomes a deletion, and an expired deletion is forgotten."""
         stored = self._entries.get(key)
         if stored is not None and stored.value is not None and stored.ends_at <= now:
             self._bytes -= _size(key, stored)

@@ -5,22 +5,21 @@ The *replicas* of a key are the nodes that store it, which are the first nodes o
 
     sender (`make`)  --changes, version-->  deciding node (`decide`)  --new entries-->  replicas (`keep`)
 
+A *request* is a list of changes, such as puts or counts. Each entry has a *version*, which is roughly the time of its
+write, and the higher version wins.
+
 The rules of this file:
 
 * All changes of a key are sent to its first replica, which applies them one after another. So counting and comparing
   are exact while the nodes agree on the ranking.
 * If that node cannot be reached, the next replica decides. A change that may have been applied is repeated only if that
   is harmless; otherwise the caller is told that the outcome is unknown.
-* The sender chooses the version of a change, so a write is as old as its request. Otherwise a deciding node that has
-  been paused would find abandoned requests in its socket, and put them over everything that was written meanwhile.
-* If the key already has a later version, the request was abandoned, was overtaken, or comes from a slow clock. Only the
-  sender knows which. So the deciding node asks the sender to *renew* the request with a new version, which it only does
-  if it still waits. The key stays locked meanwhile, so the request cannot be overtaken again.
-* A value from ``get_or_load`` is as old as the start of its load, and is written only if its key has not changed since.
-* On a side of a partition that may not continue, changes that depend on the current value are rejected: the other side
-  may be changing the same number. Plain values are written on both sides, and the later write wins.
-* If a replica does not answer, another node stores the value in its place, and a hint is recorded, so that the replica
-  gets it later (``moving.py``).
+* The sender chooses the version, and not the deciding node. Suppose that a deciding node is paused, and later finds
+  requests in its socket that their senders gave up long ago. With new versions, these would overwrite later writes.
+* If the key already has a later version than a request, the deciding node asks the sender to *renew* the request with
+  a new version. The sender only does that if it still waits for the result; see :meth:`Writer._write`.
+* If a replica does not answer, another node stores the value in its place. It also records a *hint*, a note that the
+  replica has missed this key, so that the replica gets the value later (``moving.py``).
 """
 
 from __future__ import annotations
@@ -47,6 +46,7 @@ _ROUNDS = 10
 _PATIENCE = 4
 """The timeout for the deciding node, as a multiple of ``call_timeout``: it calls others up to three times itself."""
 _NEVER_WRITTEN = Version(0, "")
+"""A version below all real ones."""
 
 
 class KeyLocks:
@@ -129,7 +129,11 @@ class Writer:
         return self._reserve(self._waiting[request])
 
     def begin_load(self, tombstone: Entry | None) -> Request:
-        """Return the request that will store a value whose load begins now."""
+        """Return the request that will store a value whose load, by ``get_or_load``, begins now.
+
+        Such a value is as old as the start of its load, and is only written if its key has not changed since.
+        ``tombstone`` is the key's current entry, which marks a deletion; None if there is none.
+        """
         since = _NEVER_WRITTEN if tombstone is None else tombstone.version
         self.see(since.counter)
         return Request(self._peers.node.id, self._reserve(1), unchanged_since=since)
@@ -178,6 +182,7 @@ class Writer:
         return results
 
     async def _send(self, replica: Replica, changes: list[Change], load: Request | None) -> list[Result]:
+        """Send changes to the node that decides. With ``replica.change``, that node chooses their versions itself."""
         is_draining = self._peers.node.id not in self._peers.ids
         if is_draining and load is None:
             return await replica.change(changes)  # This node would refuse the call that renews its request.
@@ -197,6 +202,8 @@ class Writer:
         A checkpoint; if cancelled, some changes may not be applied.
         """
         results = [Result(Outcome.UNKNOWN)] * len(changes)
+        # On a side of a partition without a quorum, reject the changes that depend on the current value: the other side
+        # may be changing the same number. Plain values are written on both sides, and the later write wins.
         may_depend_on_value = self._peers.node.membership.writable
         async with self._locks.hold(change.key for change in changes):
             todo = dict(enumerate(changes))
@@ -207,7 +214,10 @@ class Writer:
         return results
 
     async def _write(self, todo: Mapping[int, Change], request: Request, results: list[Result]) -> None:
-        """Apply changes whose keys are locked, and repeat those for which a replica has a later entry."""
+        """Apply changes whose keys are locked, and repeat those for which a replica has a later entry.
+
+        ``todo`` has the changes by their index in ``results``, where their outcomes are stored.
+        """
         version = request.version
         since = request.unchanged_since
         to_read = {change.key for change in todo.values() if since is not None or not _is_blind(change)}
@@ -217,6 +227,8 @@ class Writer:
             if since is not None and latest > since:  # The key has changed while its value was being loaded.
                 _conclude(todo, Outcome.CHANGED, results)
                 return
+            # A later version exists if the request was abandoned, was overtaken, or comes from a slow clock. Only the
+            # sender knows which. The keys stay locked while it is asked, so the request cannot be overtaken again.
             if latest.counter >= version.counter:
                 renewed = await self._ask_to_renew(request, latest.counter)
                 if renewed is None:
@@ -225,8 +237,8 @@ class Writer:
                     return
                 version = renewed
             written = self._apply(todo, version, current, results)
-            # Replicas report the keys of which they have later versions. Those changes are applied again, on top of
-            # them.
+            # Replicas report the keys of which they have later versions. The next round applies those changes again,
+            # on top of these versions.
             to_read = await self._tell(written) if written else set()
             todo = {number: change for number, change in todo.items() if change.key in to_read}
             if not todo:
@@ -234,7 +246,7 @@ class Writer:
         _conclude(todo, Outcome.UNKNOWN, results)
 
     async def _current(self, changes: Iterable[Change], to_read: set[str]) -> dict[str, Entry]:
-        """Return the entries that changes will replace: some from all replicas, and the others from this node."""
+        """Return the entries that changes will replace. Only the keys in ``to_read`` are read from all replicas."""
         current = await self._reader.read(to_read) if to_read else {}
         now = trio.current_time()
         for change in changes:
@@ -281,7 +293,11 @@ class Writer:
     async def _tell_others(
         self, entries: Mapping[str, Entry], places: Mapping[str, list[str]], took: Counter[str]
     ) -> None:
-        """Store missed entries on this node, which has recorded a hint, and on the next nodes in the ranking."""
+        """Store entries that a replica has missed on spare nodes, until each key has enough copies.
+
+        The spare nodes are this node, which has recorded the hint, and then the next nodes in the key's ranking.
+        ``places`` has the replicas of each key, and ``took`` counts its copies.
+        """
         local_id = self._peers.node.id
         for turn in range(1 + self._peers.replicas):
             # In each turn, a key that still lacks copies goes to its next spare node. This node always takes a copy.
@@ -296,6 +312,7 @@ class Writer:
 
 
 def _conclude(numbers: Iterable[int], outcome: Outcome, results: list[Result]) -> None:
+    """Give the changes with these indices the same outcome."""
     for number in numbers:
         results[number] = Result(outcome)
 
