@@ -378,6 +378,7 @@ def _adopt_method(cls: type, function: Callable[..., Any], method: MethodDefinit
         wrapper = direct(function, streams=method.shape.streams_results)
         if wrapper is not function:
             setattr(cls, method.name, wrapper)
+    # `contract_of_method` reads this set. A class that inherits the method adds itself to the same set.
     vars(getattr(cls, method.name)).setdefault(_CONTRACTS, WeakSet()).add(cls)
 
 
@@ -489,8 +490,8 @@ def _make_awaitable(cls: type, name: str, *, asyncio: bool) -> Any:
     If the method is a plain wrapper around an ``async def``, it is replaced in the class with an async wrapper.
     """
     member = getattr(cls, name)
-    # If @rpc has wrapped the method, it has already taken care of this. "Covered" means that yet another decorator is
-    # on top of that wrapper.
+    # If @rpc has wrapped the method, it has already taken care of this. The method is then either that wrapper, which
+    # `written` would remove, or is "covered": yet another decorator is on top of that wrapper.
     if isinstance(member, types.FunctionType) and written(member) is member and not is_covered(member):
         replaced = awaitable(member, asyncio=asyncio)
         if replaced is not member:
@@ -526,6 +527,7 @@ def _method_with_override(cls: type, definition: ServiceDefinition, method: Meth
         # service, and the override may be of any kind. So check it as if there were no flag; the caller applies the
         # flag afterwards.
         method = attrs.evolve(method, kind=Kind.ASYNC)
+    # The nearest mark decides whether the override runs in asyncio. Without a mark, it runs as the contract's does.
     _make_awaitable(cls, name, asyncio=marks[0].asyncio if marks else method.kind is Kind.ASYNCIO)
     return check_override(cls, contract, method, marks)
 
@@ -545,6 +547,7 @@ def _marked_methods(cls: type) -> dict[str, Mark]:
     """Return the mark of each marked method, by name. An override without a mark keeps the mark of the original."""
     marks: dict[str, Mark] = {}
     defined: dict[str, Any] = {}  # The last override of each marked method.
+    # Go from the base classes to the class itself, so that each override is applied after what it overrides.
     for base in reversed(cls.__mro__):
         for name, member in vars(base).copy().items():
             mark = _mark_of(member)

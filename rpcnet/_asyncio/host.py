@@ -169,6 +169,7 @@ class CallerIterator(Generic[T]):
         self._ending = None  # its traceback refers to this object
         self._answers.clear()
         # The task exists even if the first `__anext__` was cancelled, because the loop has run `_begin` before that.
+        # So None means that the iteration has never begun, or has already ended.
         if self._task is not None:
             self._task.cancel()
             await self._ended.wait()
@@ -190,6 +191,7 @@ class CallerIterator(Generic[T]):
                     self._set_answer(Value(answer))
                 except Exception as error:  # noqa: BLE001 - Trio raises it, and limits the time for closing
                     self._set_answer(Error(error))
+                # Wait until Trio wants another value. After an error of `on_yield`, `aclose` cancels this wait.
                 await self._wanted.wait()
                 self._wanted.clear()
         finally:

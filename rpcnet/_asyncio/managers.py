@@ -93,7 +93,7 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
         self._is_interrupted = False
         """Whether the asyncio task has been cancelled because the Trio block has ended on its own."""
         self._is_ending = False
-        """Whether the Trio block has been cancelled."""
+        """Whether the Trio block has been cancelled. Its task may still be cleaning up, without an outcome yet."""
         self._ended: asyncio.Event | None = None
         """Set when the Trio block has ended. It only exists for a stream that a generator has entered."""
         self._has_read_error = False
@@ -138,6 +138,7 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
         try:
             return await self._end(self._guest_task, error)
         finally:
+            # This also runs if `_end` raises. `_exited` is set last, so that readers only go on after the block.
             self._guest_task.forget()
             self._task = self._error = None  # each of these can lead back here, through a traceback
             del error, traceback
@@ -179,7 +180,14 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
             self._task.cancel("the block has ended by itself")
 
     async def _end(self, guest_task: BridgedTask[None], error: BaseException | None) -> bool:
-        """End the Trio block with the asyncio block's error. Return whether that error is suppressed."""
+        """End the Trio block with the asyncio block's error. Return whether that error is suppressed.
+
+        There are three cases:
+
+        1. The block is a generator's stream, and has failed (``_is_ending``). No task was cancelled for that.
+        2. Any other Trio block has ended on its own, and :meth:`_interrupt` has cancelled the asyncio task.
+        3. The Trio block is still open, which is the usual case.
+        """
         # First the cases in which the Trio block has ended on its own. `_ended` only exists for a generator's stream.
         if self._ended is None:
             guest_task.on_done = bool  # does nothing: the end of the Trio block must no longer interrupt this task
@@ -204,6 +212,7 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
             # A new error of the Trio block replaces the error of the asyncio block, and even a cancellation.
             if guest_task.failure is not error and not isinstance(guest_task.failure, asyncio.CancelledError | None):
                 raise guest_task.failure
+        # If the Trio block has ended without a failure although an error was raised in it, it has suppressed the error.
         return isinstance(error, Exception) and guest_task.failure is None
 
     def _explain(self, guest_task: BridgedTask[None], error: BaseException | None) -> bool:
@@ -218,7 +227,7 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
             return False  # another cancellation was requested, too
         if guest_task.failure is not None:
             raise guest_task.failure
-        return is_cancelled
+        return is_cancelled  # The Trio block has ended without an error, so the cancellation ends at this block.
 
 
 def _is_entered_by_generator() -> bool:

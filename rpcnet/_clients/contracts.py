@@ -118,10 +118,10 @@ def is_compatible(session: ClientSession, target: Target, method: MethodEntry, b
     Raises:
         Incompatible: the call is known to be incompatible. The message names the method and the differences.
     """
-    limit = session.verdicts.get((method.number, target.schema))
+    limit = session.verdicts.get((method.number, target.schema))  # `target.schema` is the hash of the caller's version.
     if limit is None:
         return False
-    if limit.most_arguments < 0:
+    if limit.most_arguments < 0:  # This is `_NO_CALL`.
         message = f"the contract of {target.full_name} does not match what {session.peer_name} serves: {limit.reason}"
         raise Incompatible(session, Unimplemented(message, never_ran=True), limit)
     if limit.most_arguments < ANY_NUMBER and count_arguments(body) > limit.most_arguments:
@@ -157,7 +157,12 @@ async def explain_refusal(
 
 
 async def _compare(session: ClientSession, target: Target, method: MethodEntry, timeout_ms: int) -> Limit:
-    """Compare the server's description of a method with the caller's, and return which calls the server accepts."""
+    """Compare the server's description of a method with the caller's, and return which calls the server accepts.
+
+    The arguments of a ``Limit`` are the most arguments that a call may have, the server's version of the service, the
+    reason for rejecting other calls, and optionally their status. ``target.name`` is the pair of the service's name
+    and the method's name.
+    """
     version = _version(session, target)
     if target.contract is not None and target.contract.asks_for_json:
         # This caller wants results as JSON, which older servers cannot write. So it checks every server here, even one
@@ -206,10 +211,10 @@ async def _describe(session: ClientSession, target: Target, timeout_ms: int) -> 
         answer = await session.call(FrameKind.CALL, describe.number, body, timeout_ms, even_draining=True)
         theirs = codec.decode_result(answer)
     except Unavailable:
-        raise
+        raise  # The connection has failed, which says nothing about the contract.
     except Unimplemented:
         return None
-    return theirs if isinstance(theirs, dict) else {}
+    return theirs if isinstance(theirs, dict) else {}  # A malformed answer counts as a description that lacks all keys.
 
 
 def _version(session: ClientSession, target: Target) -> int | None:

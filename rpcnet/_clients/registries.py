@@ -69,7 +69,7 @@ class NodeRegistry:
         return {} if reports is None else reports.crowded(len(self.snapshot().workers(None, Selector())), now)
 
     def _reported_load(self, node_id: str, now: float) -> int:
-        """Return the load that a node reports by gossip."""
+        """Return the load that a node reports by gossip; 0 without a current report. ``_builtin/admin.py`` uses it."""
         report = (self._latest(ReportedLoads) or ReportedLoads()).by_node.get(node_id)
         return 0 if report is None or report.until < now else report.calls
 
@@ -112,11 +112,14 @@ class NodeRegistry:
             return tuple(node for node in self.nodes() if node.state is state and selector.matches(node.tags))
 
         async with self.subscribe() as events:
+            # The content of an event does not matter: each event is only a reason to look at the nodes again.
             while len(nodes := matching()) < n:
                 if await anext(events, None) is None:
                     raise RuntimeError("the node has stopped, or the client was closed")
         if self._await_proof is not None:
-            await self._await_proof()  # Programs wait for their quorum in this way, and then expect to be writable.
+            # Programs call `wait_for` to wait for a majority of the nodes, and expect their node to be writable then.
+            # That also needs the node to have confirmed that it reaches this majority, its quorum.
+            await self._await_proof()
         await trio.lowlevel.checkpoint()
         return nodes
 
@@ -157,7 +160,9 @@ class WorkerRegistry:
         view: Callable[[tuple[NodeInfo, ...]], WorkerView],
     ) -> None:
         self._registry = registry
-        self._choose = choose
+        self._choose = choose  # Applies the client's balancing strategy.
+        # Returns what that strategy may know, given the workers to choose from. The result can also be asked about any
+        # other node, so the methods below pass no workers.
         self._view = view
 
     def workers(self, where: str | Selector = "") -> tuple[NodeInfo, ...]:

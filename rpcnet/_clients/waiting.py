@@ -21,6 +21,10 @@ The route of a call that waits for a slot::
 
     add -> _queue -> Backlog ... an offer arrives ... -> wake -> _settle -> ClusterCaller.start_granted
 
+Between ``wake`` and ``_settle``, a call is *woken*: it has left its backlog, and may have been *granted* a worker, but
+it has not been sent. A call is an ``Attempt``. Its flag ``is_in_flight`` means that its owner is still to be resumed,
+so the flag is already true while the call waits here. Cancelling the call or handing it back clears the flag.
+
 The rules of this file:
 
 * A call that waits for a slot needs no task. The queue starts the call, in the context in which it was made.
@@ -158,6 +162,7 @@ class _Group:
         """None unless the calls wait for slots."""
         self.policy: QueuePolicy | None = None
         if self.method is not None:
+            # Continue with the policy of an earlier group that had this key. A new policy assumes a single slot.
             self.policy = self.method.policies[key] = self.method.policies.get(key) or QueuePolicy(1)
         self.backlog = Backlog(self, queue.rng, self.policy)
         self.timer: Expiry | None = None
@@ -183,7 +188,8 @@ class _Group:
         if isinstance(reach, Reach):
             return reach
         self.asked[node.id] = node
-        # Only a client with a `LoadLimit` waits for the slots of `method_limits`.
+        # Only a client with a `LoadLimit` waits for the slots of `method_limits`. Any other client treats such a worker
+        # like one that announces no slots: it sends the call, which the worker may refuse.
         is_refusing = reach.rule.kind is SlotKind.LIMIT and self._queue.limit is None
         return Reach.UNANNOUNCED if is_refusing else reach
 
@@ -279,7 +285,8 @@ class WaitingCalls:
         for group in self.groups.values():
             name = group.target.name
             is_reported = group.backlog.reports_to is not None
-            # A service gets an entry even if its count is zero, which shows that calls are waiting.
+            # A service gets an entry even if its count is zero, which shows that calls are waiting. `name` is the pair
+            # of the service's name and the method's name.
             counts[name[0]] += 0 if is_reported or self.is_exported else len(group.backlog)
             is_method_reported[name] = is_reported or is_method_reported.get(name, False)
         # A report to a worker includes the items that a `scatter` has yet to send. Without a report, they count here.
@@ -312,8 +319,12 @@ class WaitingCalls:
         return explain(group.backlog, workers, pause_of, has_failed=bool(group.avoided))
 
     def _report_stall(self, group: _Group, method: _Method, count: int, now: float) -> None:
-        """Log why ``count`` calls of a group wait, if none has started for a while and the reason has lasted."""
-        # The reason is only worked out when a report is almost due.
+        """Log why ``count`` calls of a group wait, if none has started for a while and the reason has lasted.
+
+        The message needs two things: ``method.report_at`` has come, and the reviews have found the same reason for
+        ``LASTING`` seconds. The reason ``BUSY`` is normal, and is never logged.
+        """
+        # The reason is only worked out when a report is almost due. Until then, `BUSY` stands in for it.
         why = self._explain(group) if now >= method.report_at - LASTING else Explanation(WaitReason.BUSY)
         before, since = group.stands_for
         if (why.reason, why.node) != (before.reason, before.node):
@@ -325,6 +336,7 @@ class WaitingCalls:
                     its_why = self._explain(sibling)
                     if (its_why.reason, its_why.node) == (why.reason, why.node):
                         count += len(sibling.backlog)
+            # `report_stall` logs the message, and returns the seconds until the next one is allowed.
             method.report_at = now + report_stall(count, group.target.full_name, why)
 
     @property
@@ -352,6 +364,7 @@ class WaitingCalls:
         entry = session.methods.get(target.name)
         if entry is not None and (slots := session.slots.get(entry.number) or session.slots_of(entry)) is not None:
             return slots
+        # The method has no slots there. A node that is new enough to announce slots therefore takes every call.
         is_known = entry is not None and session.peer_hello is not None and session.peer_hello.knows_slots
         return Reach.UNLIMITED if is_known else Reach.UNANNOUNCED
 
@@ -372,7 +385,9 @@ class WaitingCalls:
         return node.id in self._dials
 
     def _on_dial(self, node: NodeInfo) -> None:
-        self.on_worker(node)  # first, so that only the next review repeats a dial that has failed
+        # The groups look at the node while it is still in `_dials`. If the dial has failed, they therefore cannot start
+        # another dial immediately, and only the next review repeats it.
+        self.on_worker(node)
         del self._dials[node.id]
 
     def _by_age(self) -> list[_Group]:
@@ -417,6 +432,7 @@ class WaitingCalls:
         """
         kind = rule.kind
         if kind is _SHARED:
+            # The two context variables show that a handler makes the call, so that the call is nested.
             waits = time_left > PATIENT_AFTER and self.limit is None and not (served_call.get() or call_depth.get())
         else:
             waits = kind is _CONCURRENCY or self.limit is not None
@@ -431,6 +447,7 @@ class WaitingCalls:
         method = self.methods.get(target.name)
         if served is None or make is None or method is None or method.has_warned:
             return
+        # Find the method that the current handler serves, through the object that `rpcnet.current_call()` returns.
         running = cast("Any", served.context or make(served))._handler.definition  # noqa: SLF001 - private only for users
         shares_service_slots = running.service_concurrency and running.service_name == target.name[0]
         if running.full_name == target.full_name or shares_service_slots:
@@ -513,7 +530,7 @@ class WaitingCalls:
         job: Attempt[NodeInfo] = Attempt(target, body, inf, self._now())  # only holds a position, and is never sent
         self._queue(job, need)
         try:
-            if not job.is_in_flight:
+            if not job.is_in_flight:  # The call is already handed back, so the next line may not be a checkpoint.
                 await trio.lowlevel.checkpoint()
             await job.wait_for_start()
         except BaseException:
@@ -546,7 +563,10 @@ class WaitingCalls:
             self._waits[job].timer = self._endpoint.expiries.add(until, partial(self._time_out, job, timeout, setting))
 
     def _unused_room(self, job: Attempt[NodeInfo], limit: LoadLimit) -> int:
-        """Return how many calls the workers could take now. So many may only be waiting for an offer to arrive."""
+        """Return how many more calls the workers could take now.
+
+        That many of the waiting calls may only be waiting for an offer that is on its way.
+        """
         return sum(
             max(min(slots.room, limit.max_in_flight) - slots.in_flight, 0)
             for node in self._client.askable(job.target, job.body, (), degraded=True, since=0.0)
@@ -589,6 +609,7 @@ class WaitingCalls:
         group.backlog.add(job, now, preferred)
         group.backlog.refuse_late(now)
         if len(group.backlog) == 1:
+            # The first call of a group finds out immediately if no worker can be reached, and not at the first review.
             self._release_if_stranded(group)
 
     def admits(self, job: Job, node: NodeInfo) -> bool:
@@ -619,6 +640,8 @@ class WaitingCalls:
         after_reading = self._endpoint.pump.after_reading
         # The task of the job that had the slot may yet report a failure, so the call normally starts a moment later.
         # But a short job starts as soon as the offer has been read, so that it is sent with the very next flush.
+        # `cost` is the usual length of a job in seconds, or 0 if the worker does not say. `after_reading` is None
+        # unless the port's datagrams are being read right now, and its callbacks run at the end of that reading.
         if after_reading is not None and job.slots is not None and 0 < job.slots.cost < REVIEW_INTERVAL:
             after_reading.append(settle)
         else:
@@ -637,8 +660,8 @@ class WaitingCalls:
             self._forget(job)
             self._client.start_granted(job, outcome)
         elif isinstance(outcome, NodeInfo) or self._client.watch.on_overload(job.target):
-            # Queue the call again. Either it may no longer use its node, or it would have been late, but an ejected
-            # node has just been given another chance.
+            # Queue the call again. Either it may no longer use its node, or it would have been late, but `on_overload`
+            # has just ended the pause of an *ejected* node, which is a node that the client avoided because it failed.
             node = self._unclaim(wait)
             group = wait.group
             job.move(JobState.NEW)
@@ -657,12 +680,14 @@ class WaitingCalls:
     def _still_holds(self, job: Attempt[NodeInfo], node: NodeInfo) -> bool:
         """Return whether a woken call may still use its node.
 
-        Since the offer, the node may have failed a job, or another call may have used up the trial of an ejected node.
+        Since the offer, the node may have failed a job. Or the client avoids the node, apart from a single trial call,
+        and another call has used up that trial. A node that has begun to drain still accepts the call.
         """
         avoided = () if job.request is None else job.request.state.avoided
         if avoided and self.cools_down(self._waits[job].group, node):
             return False
-        # The workers that a retry may use depend on how long it has waited. Accept the workers of both extremes.
+        # The workers that a retry may use depend on how long it has waited. Accept the workers of both extremes: a
+        # wait that has begun just now, and a wait that has lasted forever.
         for since in (self._now(), -inf):
             nodes = self._client.askable(job.target, job.body, avoided, degraded=True, since=since)
             if nodes is not self._checked[0]:
@@ -673,16 +698,17 @@ class WaitingCalls:
 
     def _time_out(self, job: Attempt[NodeInfo], timeout: float, setting: str) -> None:
         """End the wait of a call at its deadline, or with an error after ``timeout``, which ``setting`` has set."""
+        # Without an error from here, the owner of the call notices by itself that the deadline has passed.
         if self._now() >= job.deadline or not job.is_in_flight:
             self._hand_back(job)
         else:
-            self._client.watch.on_overload(job.target)
+            self._client.watch.on_overload(job.target)  # Give the avoided nodes another chance, for the later calls.
             self._hand_back(job, self._no_slot(job, f" after {timeout:g} s ({setting})"))
 
     def _hand_back(self, job: Attempt[NodeInfo], error: ResourceExhausted | None = None) -> None:
         """Take a call out of the queue, and resume its owner, with an error or to look for a worker itself."""
         job.error = error
-        job.end(error)
+        job.end(error)  # If the call is in the queue, this calls `_leave`, which `_queue` has set as its `leave_queue`.
         job.hand_back()
 
     def _leave(self, job: Attempt[NodeInfo]) -> None:
@@ -731,7 +757,9 @@ class WaitingCalls:
             withdraw(group.timer)
         if group.policy is not None:
             group.policy.on_empty(self._now())
-        group.usable = tuple  # drops the arguments of the first call, which would otherwise stay in a reference cycle
+        # `usable` holds the arguments of the first call, which would stay in a reference cycle with the group. So
+        # replace it with a function that returns no workers.
+        group.usable = tuple
         if not self.groups:
             self._listeners.pop(self.refresh, None)
             del self._endpoint.on_close[self.refresh]
@@ -750,7 +778,7 @@ class WaitingCalls:
         if group.backlog and group.method is not None:
             self._report_stall(group, group.method, len(group.backlog) + unsent, now)
         self._release_if_stranded(group)
-        if self.groups.get(group.key) is group:
+        if self.groups.get(group.key) is group:  # The steps above may have emptied the group, and so closed it.
             group.timer = self._endpoint.expiries.add(now + pause, partial(self._review, group))
 
     def _release_if_stranded(self, group: _Group) -> None:
@@ -769,6 +797,7 @@ class WaitingCalls:
             draining = [node for node in group.asked.values() if self.limit is None and self.is_draining(node)]
             if any(self._endpoint.session(node.address, node.name) for node in draining):
                 return  # gossip has reported the drain before the node's GOAWAY frame has arrived, so wait for that
+            # Each grant takes one call out of the backlog, and counts it in `in_flight`, so the calls spread evenly.
             while draining and backlog:
                 backlog.grant(min(draining, key=self.in_flight))
             backlog.release_all()

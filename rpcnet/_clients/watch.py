@@ -102,7 +102,10 @@ class _Method:
         self.outliers = outliers
         self.announcements = announcements
         self.read: BoundedDict[int, Nodes] = BoundedDict(_MAX_SETS)
-        """The tuples of workers whose announcements have been read, by the ``id`` of the tuple."""
+        """The tuples of workers whose announcements have been read, by the ``id`` of the tuple.
+
+        A new announcement makes a new tuple. The entry keeps the tuple alive, so that no other tuple gets its id.
+        """
         self.running: dict[Attempt[NodeInfo], NodeInfo] = {}
         """The attempts that have not been judged yet, with their nodes. The oldest attempt comes first."""
         self.places: JobPlaces | None = None
@@ -183,14 +186,17 @@ class Watch:
     def works_elsewhere(self, target: Target, node: NodeInfo, tie: Tie) -> bool:
         """Return whether a call that has failed on a node will probably succeed on another."""
         method = self._method(target)
+        # A call without a key may go anywhere. A call with a key only moves if its node fails other keys too, or if
+        # the node's ejection diverts such calls anyway.
         may_move = tie is Tie.NONE or (tie is Tie.KEY and method.outliers.fails_several_keys(node))
         if not (may_move or self.ejections.excludes(node, method.name, tie)):
             return False  # a node without the key's state might succeed with a wrong result
         alternatives = (worker for worker in self._caller.workers_of(target) if worker.id != node.id)
         if all(self.ejections.get(worker, method.name) for worker in alternatives):
             return False  # every other worker is ejected
+        # If no attempt on another node has ended yet, a running attempt is enough, since the first jobs may take long.
         runs_elsewhere = any(worker.id != node.id for worker in islice(method.running.values(), _MAX_SCANNED))
-        return method.outliers.works_elsewhere(node, if_unknown=runs_elsewhere)  # the first jobs may take long
+        return method.outliers.works_elsewhere(node, if_unknown=runs_elsewhere)
 
     def capacity_of(self, node_id: str) -> float:
         """Return the load above which a node queues its calls. Measuring begins when a strategy first asks."""
@@ -210,6 +216,7 @@ class Watch:
 
         Of all ejections, only an open circuit breaker excludes a node here.
         """
+        # A call with the firmest tie is only diverted by a circuit breaker, so ask as if the job had that tie.
         nodes = self.ejections.usable(ALL_METHODS, nodes, Tie.STRICT_KEY)
         slots_of = partial(self._slots_of, target)
         return self.places_of(target).for_retry(nodes, tried, since, self._now(), is_last=is_last, slots_of=slots_of)
@@ -233,6 +240,7 @@ class Watch:
         ejection = self.ejections.get(node, method.name) or self.ejections.get(node, ALL_METHODS)
         if ejection is None:
             return None
+        # For the judge of jobs, a node is a *place*, and `place.run` is its failures in a row.
         place = None if method.places is None else method.places.judge.failing.get(place_of(node))
         # The table knows the end of a timed ejection. For the pause of a job's node, only the judge knows it.
         due = ejection.due if ejection.is_timed or place is None else place.run.resumes_at
@@ -245,14 +253,17 @@ class Watch:
         reason = Reason.ERRORS if isinstance(error, (Internal, Unavailable)) else Reason.REFUSALS
         if isinstance(error, DeadlineExceeded):
             reason = Reason.TIMEOUTS
+            # The job had a fair chance if it has run for twice as long as an average job.
             had_time = now - attempt.begun > 2 * (places.judge.job_seconds or 0.0)
             if now >= attempt.deadline - _STALL and (self._has_stalled(attempt) or not had_time):
                 return  # the caller's deadline has passed, but this process has stalled, or the job was sent too late
         if self._endpoint.session(node.address, node.name) is not None:  # a lost connection is not counted
+            # The judge keeps this function for its later reviews, so the target is stripped of this call's own data.
             places.workers = partial(self._caller.workers_of, attempt.target.changed(on_attempt=None, metadata=b""))
             method.outliers.failed_job(node, now)
             request = self._caller.request_of(attempt)
             places.failed(request, node, reason, attempt.begun, now)
+            # Here, `hops` would show that the error comes from a call that the job's handler has made.
             if reason is Reason.ERRORS and not error.hops and self._caller.is_repeatable(attempt.target):
                 # The job will be repeated, so the judge can wait for proof: whether it succeeds on another node.
                 places.judge.repeats(request.failures[-1])
@@ -273,6 +284,7 @@ class Watch:
         attempt.judge = self.end
         if target.node is None:  # a call for a fixed node has no choice, so only a circuit breaker judges it
             if self.ejections.current:
+                # If the node is ejected and may have a trial, this attempt is that trial.
                 self.ejections.begin(node, method.name, now)
             if self._detects_outliers:
                 method.running[attempt] = self._silence.called[node.id] = node
@@ -312,7 +324,11 @@ class Watch:
             self._tick_if_changed()
 
     def _judge_late(self, node: NodeInfo, attempt: Attempt[NodeInfo], error: StatusError | None) -> None:
-        """Judge an attempt whose verdict was held back, as if it had ended just now."""
+        """Judge an attempt whose verdict was held back, as if it had ended just now.
+
+        "Late" refers to the verdict here. The attempt is put back into ``running``, because :meth:`end` would otherwise
+        take it for an attempt that has been judged already.
+        """
         self._method(attempt.target).running[attempt] = node
         self.end(attempt, node, error)
 
@@ -345,7 +361,7 @@ class Watch:
         """Give a failed attempt to the judge that is responsible for its kind of error."""
         if error.never_ran or verdict_on(error) is Verdict.UNKNOWN:  # the error says nothing about the node's health
             if isinstance(error, ResourceExhausted) and not error.is_local:
-                self.on_overload(attempt.target)
+                self.on_overload(attempt.target)  # The node is full, so the ejected nodes are needed.
         # `wire_fields` is only set for an error that the method declares, which is an ordinary outcome.
         elif isinstance(error, _OF_A_PLACE) and error.wire_fields is None and self._caller.is_job(attempt.target):
             self._judge_job(method, attempt, node, error)
@@ -428,6 +444,7 @@ class Watch:
         is_short = method.outliers.is_short()  # whether nine of ten calls of the method end quickly
         for attempt, node in [(attempt, node) for attempt, node in method.running.items() if node.id in silent]:
             if attempt.leave_dial is not None:
+                # The attempt still waits for a connection. If its call may use another node, let it choose again.
                 if self.ejections.excludes(node, method.name, self._caller.tie_of(attempt.target, attempt.body)):
                     attempt.leave_dial()
             elif is_short and not self._is_job(attempt, node):
@@ -446,9 +463,11 @@ class Watch:
             session = self._endpoint.session(node.address, node.name)
             if session is None or self._is_job(attempts[0], node):
                 continue
+            # `limit` is the age from which an attempt is late; infinity if the judge cannot tell for this node.
             limit = method.outliers.late_after(node, now, on_peers) + session.link.statistics().rtt
             if limit != inf:
                 pause = TICK
+            # The time before the end of a stall of this process does not count.
             late = [attempt for attempt in attempts if now - max(attempt.begun, self._resumed_at) > limit]
             if late:  # they count once, because one hiccup delays them all
                 self._accuse(method, late[-1], node, Reason.SLOW)
@@ -465,7 +484,7 @@ class Watch:
         0 if there is no such attempt.
         """
         by_node: dict[str, tuple[NodeInfo, list[Attempt[NodeInfo]]]] = {}
-        has_oldest = False
+        has_oldest = False  # Whether the scan has met the first node that is not ejected.
         for attempt, node in islice(method.running.items(), _MAX_SCANNED):
             if node.id not in by_node and not method.outliers.is_ejected(node):
                 if has_oldest:
@@ -481,6 +500,7 @@ class Watch:
         # Forget the ejections that are over, unless they were logged lately and could come back.
         self._log_at = {key: at for key, at in self._log_at.items() if key in current or at > now + _BRIEF}
         for key, ejection in current.items():
+            # An ejection without a fixed end is that of a silent node, or the pause of a node that fails jobs.
             may_be_brief = ejection.reason is Reason.SLOW or not ejection.is_timed
             first_log_at = now + _BRIEF if may_be_brief else now
             if now >= self._log_at.setdefault(key, first_log_at):
@@ -489,6 +509,7 @@ class Watch:
                 what = "all methods" if ejection.method == ALL_METHODS else ejection.method
                 fields = {"peer": name, "method": ejection.method, "reason": ejection.reason.value}
                 log.warning("avoiding %s for %s: %s", name, what, _EXPLANATIONS[ejection.reason], extra=fields)
+                # A silent node would not get the message, and a node that announces its failures knows of them.
                 if ejection.reason not in (Reason.SILENT, Reason.ANNOUNCED):
                     self._tell(ejection)
 
@@ -498,4 +519,5 @@ class Watch:
         if session is not None and (entry := session.methods.get(("rpcnet.Cluster", "report_avoided"))) is not None:
             body = cbor2.dumps([ejection.method, ejection.reason.value])
             if session.can_send(body):
+                # Nobody waits for this `PendingCall`. The 0 means that the call has no timeout.
                 session.send_call(PendingCall(), FrameKind.CALL, entry.number, body, 0)

@@ -62,6 +62,8 @@ def converted_arguments(spec: str, found: Any, arguments: Arguments) -> Argument
     Raises:
         ApplicationConfigError: the application has no such parameter, or a text does not match its annotation.
     """
+    # The values may be passwords, and error reporters show the local variables of a traceback. So the values stay in
+    # `Hidden` wrappers, and `reveal()` is repeated instead of assigning its result.
     converted = Hidden(dict(arguments.reveal()))
     for name in arguments.reveal():
         parameter = parameter_for(spec, found, name)
@@ -81,7 +83,7 @@ def _argument(spec: str, factory: Any, name: str, parameter: inspect.Parameter, 
         return _BOOLEANS[text.lower()]
     kind = _type_of_default(default)
     if kind is not Any and not _replaces_word(text, default):
-        with suppress(ApplicationConfigError):
+        with suppress(ApplicationConfigError):  # The default is only a hint, so a text of another type is allowed.
             return _typed(spec, name, kind, text)
 
     # The type is unknown, so read the text as JSON or as a string, and warn if the result may surprise the user.
@@ -105,7 +107,7 @@ def _replaces_word(text: str, default: object) -> bool:
 def _typed(spec: str, name: str, annotation: Any, text: str) -> object:
     """Convert a text to a value of an annotation, or raise ``ApplicationConfigError`` without showing the text."""
     if annotation in (bool, bool | None) and text in ("True", "False"):
-        return text == "True"
+        return text == "True"  # Python's spelling is accepted too, although JSON only has "true" and "false".
     method = _method_for(spec, name, annotation)
     try:
         return _convert(text, method)
@@ -123,10 +125,11 @@ def _without(text: str, problem: str) -> str:
         values = list(_values_in(json.loads(text, parse_int=str, parse_float=str)))
     except (ValueError, RecursionError):
         values = [text]
+    # Longer values go first, because a value may contain another one. A value may appear as it is, or as in its repr.
     for value in sorted(values, key=len, reverse=True):
         if len(value) >= _SHORTEST_SECRET:
             problem = problem.replace(repr(value)[1:-1], "...").replace(value, "...")
-    return problem.partition(", got ")[0]
+    return problem.partition(", got ")[0]  # rpcnet's own messages end like "expected int, got VALUE".
 
 
 def _values_in(data: object) -> Iterator[str]:
@@ -143,6 +146,7 @@ def _annotation(spec: str, factory: Callable[..., object], parameter: inspect.Pa
     # The factory is a class, a functools.partial, or a function.
     function = inspect.unwrap(factory.__init__ if isinstance(factory, type) else getattr(factory, "func", factory))  # type: ignore[misc]
     names = {**getattr(sys.modules.get(factory.__module__), "__dict__", {}), **getattr(function, "__globals__", {})}
+    # `get_type_hints` resolves all annotations of an object, so give it an object that has only this one.
     holder = types.SimpleNamespace(__annotations__={"value": parameter.annotation})
     try:
         return typing.get_type_hints(holder, names, include_extras=True)["value"]
@@ -168,7 +172,7 @@ def _method_for(spec: str, name: str, annotation: Any) -> MethodDefinition:
     try:
         return definition_of(service(type("Application", (), {"start": rpc(start)}))).methods["start"]
     except ConfigError as error:
-        problem = str(error).partition(": ")[2]
+        problem = str(error).partition(": ")[2]  # The part before the colon names the made-up method.
         raise ApplicationConfigError(
             f"{spec}: {name} cannot be given as text; create it in a function: {problem}"
         ) from None
@@ -181,6 +185,8 @@ def _convert(text: str, method: MethodDefinition) -> object:
     described = read_description(description)
     values = Values(described, messages=message_readers(method.parameters[0].annotation))
     sent = values.from_text(text, described.parameters[0].type)
+    # Compile two codecs. The caller's knows only the description, and so takes the plain data in `sent`. The handler's
+    # knows the real annotation, and so creates the application's objects.
     caller, handler = (
         compile_method(definition, max_depth=config.max_depth, max_bytes=config.max_message_bytes)
         for definition in (definition_of(described_service(description)).methods[method.name], method)

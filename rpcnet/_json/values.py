@@ -372,6 +372,7 @@ class Values:
         try:
             for name, item in fields.items():
                 field_type = types[name] if extra is None else types.get(name, extra)
+                # The fast path for plain strings, ints and bools. A `format` marks a special type, such as an array.
                 is_unchanged = type(item) is _UNCHANGED.get(field_type.type) and not field_type.format
                 converted[name] = item if is_unchanged else self._from_json(item, field_type)
         except InvalidInput as invalid:
@@ -441,6 +442,7 @@ class Values:
             written = plain(member)
             if type(written) is type(value) and written == value:
                 return member
+        # The value is not that of a member, but may be its name. Only an enum has a `name`, and a literal does not.
         if isinstance(value, str) and kind.name and value in self._side.named(kind).values:
             return self._side.named(kind).values[value]
         choices = ", ".join(json.dumps(plain(member)) for member in members)
@@ -453,6 +455,7 @@ class Values:
         if isinstance(value, str):
             bits = [names.get(word.strip()) for word in value.split("|")]
             numbers = [bit for bit in bits if isinstance(bit, int)]
+            # If any word is not the name of a flag, `total` is None, which leads to the error below.
             total = functools.reduce(operator.or_, numbers) if numbers and len(numbers) == len(bits) else None
         if type(total) is int and self._side.takes(kind, total):
             return total
@@ -475,6 +478,7 @@ class Values:
                 return [tag, _at("[1]", self._from_json, inner, members[tag])]
 
         # The value has no tag, so find the members that accept it. `fitting` has the converted value for each tag.
+        # `_attempt` returns a list with that value, or an empty list, so the inner loop only serves as a filter.
         fitting = {tag: converted for tag, member in members.items() for converted in self._attempt(value, member)}
 
         # If several members accept it, try to choose one.
@@ -491,6 +495,7 @@ class Values:
             fitting = exact or fitting
 
         if not fitting:
+            # If the user evidently meant one member, `_blame` raises the more exact error of that member.
             named = [member for member in members.values() if self._is_named_by(value, member)]
             self._blame(value, named or kind.items)
         if len(fitting) != 1:
@@ -514,7 +519,7 @@ class Values:
         for member in sorted(kind.items, key=lambda member: _looseness(member, value)):
             if converted := self._attempt(value, member):
                 return converted[0]
-        self._blame(value, kind.items)
+        self._blame(value, kind.items)  # This may raise a more exact error than the next line.
         raise _wrong_type(value, kind)
 
     def _keys(self, kind: TypeSchema) -> set[str]:
@@ -663,7 +668,8 @@ def _check_hashes(keys: list[Any], check: Callable[[list[int]], None]) -> list[A
     ``check`` is ``check_keys`` or ``check_elements``, which find different hashes that compete for the same slots.
     """
     if len(keys) > MAX_COLLISIONS:
-        # So many ints can only share one hash if they are very large. As text, hashes cannot collide in the Counter.
+        # So many ints can only share one hash if they are very large. The hashes are counted as hexadecimal text,
+        # because as ints they could be chosen to collide in the Counter too.
         counts = collections.Counter(hex(hash(key)) for key in keys if type(key) is int and key.bit_length() > 64)
         if max(counts.values(), default=0) > MAX_COLLISIONS:
             raise InvalidInput(f"more than {MAX_COLLISIONS} of its keys or elements have the same hash")
@@ -768,6 +774,7 @@ def _array(value: Any, kind: TypeSchema, *, rounds: bool) -> Any:
             array = numpy.array(numbers, dtype)
             may_round = rounds and array.dtype.kind == "f" and not any(isinstance(number, str) for number in numbers)
             is_time = array.dtype.kind in "mM"  # Dates and durations cannot be compared with their text.
+            # Otherwise the dtype must hold each number: exactly, which is quick to check, or in the sense of `_holds`.
             if may_round or is_time or array.tolist() == numbers or all(map(_holds, array, numbers)):
                 return array.reshape(as_objects.shape)
     raise InvalidInput(f"expected {show(kind)}, got elements that it cannot hold")

@@ -110,7 +110,8 @@ class ExitLimit:
     def enforced(self) -> Iterator[None]:
         """Limit the end of a process whose whole command runs in the block."""
         self._pid = os.getpid()
-        # Exit handlers run in reverse order, so these two follow the handlers of the application.
+        # Exit handlers run in reverse order, so these two follow the handlers of the application. The handler that is
+        # registered at the end of the block precedes them all.
         atexit.register(self._set_alarm)
         flush_files_at_exit()
         code = 1
@@ -149,7 +150,7 @@ class ExitLimit:
         """Note that step 1 is over, and with which code the process should exit."""
         self._code = code
         self._server_ends.put(None)
-        self.start(drain_timeout=0)
+        self.start(drain_timeout=0)  # This does nothing if a signal has already started the countdown.
 
     def start(self, drain_timeout: float) -> None:
         """Start the countdown, unless it is already running. A signal handler may call this."""
@@ -194,6 +195,7 @@ class ExitLimit:
         """Run the watcher. If the process exits in time, this thread ends with it while it is still waiting."""
         self._wait_for_first_steps(limit)
         if self._has_command_returned and _program_goes_on():
+            # The command was only a part of a longer program, such as a test runner. Stop the countdown.
             faulthandler.cancel_dump_traceback_later()
             self._limit = None
             return
@@ -216,7 +218,8 @@ class ExitLimit:
         try:
             self._server_ends.get(timeout=_seconds_until(limit + _SERVER_AFTER))
         except Empty:
-            return
+            return  # Step 1 has missed its limit, so step 2 has not even begun.
+        # Step 2 lasts until its own limit, or for a second from now if step 1 has ended late, but never into step 3.
         threads_limit = max(limit, monotonic() + _LEAST_THREAD_SECONDS)
         sleep(_seconds_until(min(threads_limit, limit + _LATEST_THREADS_AFTER)))
 

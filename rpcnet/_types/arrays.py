@@ -71,7 +71,7 @@ def _element_of(typecode: str) -> str:
 
 
 _TYPECODES = {_element_of(code): code for code in "QqLlIiHhBbfd"}
-"""The type code of ``array.array`` for each type of element that it supports."""
+"""The type code of ``array.array`` for each type of element that it supports. Of two equal codes, the later wins."""
 _ADVICE = "; only numbers, bool, datetime64, timedelta64 and text can be sent"
 
 
@@ -148,7 +148,7 @@ def read_array_type(annotation: Any) -> tuple[type, ArrayType] | None:
     origin = typing.get_origin(annotation) or annotation
     arguments = typing.get_args(annotation)
     if origin is array.array:
-        return array.array, ArrayType(_plain_elements(*arguments), (None,))
+        return array.array, ArrayType(_plain_elements(*arguments), (None,))  # It has one dimension of any size.
     numpy = sys.modules.get("numpy")
     if numpy is None or origin is not numpy.ndarray:
         return None
@@ -192,7 +192,7 @@ def _elements_of(numpy: Any, dtype: Any) -> tuple[str, ...]:
     for kind in _kinds_of(scalar):
         cls = typing.get_origin(kind) or kind
         if not isinstance(cls, type) or cls in (Any, numpy.generic):
-            return ()
+            return ()  # One member of the union accepts everything, as `Any` or a type variable does.
         names = list(_names_of(numpy, cls))
         if not names:
             raise Unsupported(f"arrays of {cls.__name__} cannot be sent{_ADVICE}")
@@ -294,6 +294,7 @@ def _element_name(dtype: Any) -> str:
     """Return ``TypedArray.element`` for a dtype, or raise ``ValueError`` if its arrays cannot be sent."""
     name = name_of(dtype)
     if dtype.kind in "US":
+        # numpy's kind "U" is text with four bytes for each character, and "S" is bytes.
         name = f"str[{dtype.itemsize // 4}]" if dtype.kind == "U" else f"bytes[{dtype.itemsize}]"
     elif dtype.kind == "T" and dtype == type(dtype)():  # a StringDType with default settings, so without missing values
         name = "string"
@@ -319,6 +320,7 @@ def count_texts(element: str, numbers: TypedArray) -> int:
         count, remainder = divmod(numbers.shape[0], int(with_width[1]))
         if not remainder:
             return count
+    # Strings of varying length: unless the data is empty, it must end with the terminator of its last string.
     if element in ("object", "string") and bytes(numbers.data[-1:]) in (b"", _END):
         return bytes(numbers.data).count(_END)
     raise ValueError("not a typed array with the name of its elements")
@@ -352,7 +354,7 @@ def make_array(cls: type | None, typed: TypedArray) -> Any:
 def _from_memory(numpy: Any, typed: TypedArray) -> Any:
     """Return a flat ndarray that uses the memory of a typed array, or a copy of it if necessary."""
     order = "<" if typed.is_little else ">"
-    name, _, width = typed.element.partition("[")
+    name, _, width = typed.element.partition("[")  # For "str[5]", these are "str" and "5]".
     dtype = numpy.dtype((name, int(width[:-1])) if name in TEXT_ELEMENTS else typed.element)
     if typed.is_little is not _IS_LITTLE:
         dtype = dtype.newbyteorder(order)

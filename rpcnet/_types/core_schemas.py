@@ -157,6 +157,7 @@ def gets_input(part: Schema) -> bool:
     """Return whether a schema passes its input to code of the application, before pydantic has validated it."""
     if part["type"] in ("function-before", "function-wrap", "function-plain"):
         return is_foreign_validator(part["function"]["function"])
+    # A model's own `__init__` gets the input too, and so does a function that chooses the member of a union.
     return bool(part.get("custom_init")) or callable(part.get("discriminator"))
 
 
@@ -199,6 +200,7 @@ class CoreSchema:
 
     def seen_as_input(self) -> Iterator[Schema]:
         """Yield the parts whose input code of the application can see, such as a validator with ``mode="before"``."""
+        # First find the parts that pass their input to the application. It then sees the input of all parts below.
         return self.reachable([part for part in self.reachable(self.root) if gets_input(part)])
 
     def shows_input_of(self, name: str) -> bool:
@@ -207,6 +209,7 @@ class CoreSchema:
         part = self.root
         while not gets_input(part) and (inner := wrapped_schema(part, self.named)) is not None:
             part = inner
+        # If the loop has stopped at such a validator, `part` has no fields, and the search begins at `part` itself.
         return any(map(gets_input, self.reachable(field_schemas(part).get(name, part))))
 
     def reachable(self, schemas: Any) -> Iterator[Schema]:
@@ -242,10 +245,11 @@ class CoreSchema:
         # A model's own serializer belongs to that model, about which the caller asks separately.
         if self._has_serializer(schema) and (kind != "model" or not _is_own_serializer(schema)):
             return True
+        # A setting of the class may write dates and durations in another form than the default, ISO 8601.
         if kind in _TEMPORAL and any(config.get(name, "iso8601") != "iso8601" for name in _TEMPORAL[kind]):
             return True
         if kind in ("model", "dataclass") and has_validator(schema["cls"]):
-            return False
+            return False  # This is an inner pydantic class, whose fields do not count here.
         if kind == "definition-ref" and schema["schema_ref"] not in seen:
             seen.add(schema["schema_ref"])
             return self.is_customised(self.named[schema["schema_ref"]], config, seen)
@@ -260,6 +264,7 @@ class CoreSchema:
         seen = set[str]()
         while waiting:
             for part in _all_parts(waiting.pop()):
+                # pydantic's secret types are recognized by the names of the functions that serialize them.
                 is_secret = "secret" in getattr(part.get("serialization", {}).get("function"), "__name__", "")
                 is_excluded = part.get("serialization_exclude") or part.get("serialization_exclude_if")
                 if is_secret or is_excluded or self._has_serializer(part):
@@ -315,6 +320,7 @@ def _all_parts(schema: Any) -> Iterator[Mapping[str, Any]]:
         is_schema = isinstance(schema.get("type"), str)
         if is_schema:
             yield schema
+        # The values of the dict are now a list, which the next statement searches.
         schema = [inner for key, inner in schema.items() if not is_schema or key not in ("metadata", "default")]
     if isinstance(schema, (list, tuple)):
         for inner in schema:

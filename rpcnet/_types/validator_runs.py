@@ -113,6 +113,7 @@ def _cloned(value: Any, copies: dict[int, Any]) -> Any:
         return kind([_cloned(inner, copies) for inner in value])
     stored = getattr(value, "__dict__", {})
     if id(value) not in copies and ROW_STATE not in stored:  # A copy of a database row would share its state.
+        # `names` are the declared fields of a pydantic model, a dataclass or an attrs class; empty for other values.
         names = getattr(kind, "__pydantic_fields__", None) or getattr(kind, "__dataclass_fields__", None)
         names = names or (attrs.fields_dict(kind) if attrs.has(kind) else ())
         if names or isinstance(value, (dict, set, collections.deque)) or is_array(value):
@@ -120,6 +121,7 @@ def _cloned(value: Any, copies: dict[int, Any]) -> Any:
             if isinstance(clone, Exception):  # For example, it is a dict that forbids changes.
                 return value
             copies[id(value)] = value, clone  # The original stays alive, so that no other object gets its id.
+            # The clone is shallow so far, so now clone its fields too. A class with slots has no `__dict__`.
             attributes = stored or {name: getattr(value, name, None) for name in names}
             for name, inner in attributes.items():
                 if name in names and (inner_clone := _cloned(inner, copies)) is not inner:
@@ -164,7 +166,9 @@ def _has_changed(value: Any, other: Any, sent: Any) -> bool:
     is the value that the other run has at the same place.
     """
     if type(value) is type(other) is type(sent) is str and _folded(value) != _folded(sent) == _folded(other):
-        return True  # The other run has at most normalized the text.
+        # This run has really changed the text, and the other run has at most normalized it. For example, " Admin" was
+        # sent, and the two runs have "guest" and "admin".
+        return True
     was_removed = value is ABSENT and sent is not ABSENT
     return was_removed or not differing_paths(other, sent)
 
@@ -195,6 +199,7 @@ def differences(
     first_parts = _parts(first)
     second_parts = _parts(second)
     if first_parts is None or second_parts is None:  # One of them is a single value, so they are compared as a whole.
+        # The same value may be JSON data in one run and an object in the other, such as a date and its text.
         if not _are_equal(first, second) and not _is_read_as(first, second) and not _is_read_as(second, first):
             yield Difference(path, first, second, sent)
         return
@@ -235,6 +240,7 @@ def _are_equal(first: Any, second: Any) -> bool:
             return not differing_paths(first.__reduce_ex__(4)[1:3], second.__reduce_ex__(4)[1:3])
         if not bool(first == second):
             return False
+        # Equal datetimes may still be in different time zones.
         return not isinstance(first, dt.datetime) or first.utcoffset() == second.utcoffset()
     return False
 
@@ -242,6 +248,7 @@ def _are_equal(first: Any, second: Any) -> bool:
 def _parts(value: Any) -> Mapping[Any, Any] | None:
     """Return the fields of an object by name, or the items of a container by key or index; None for other values."""
     if is_pydantic_model(type(value)):
+        # Only the fields that were set count. A field that has just its default is absent.
         fields = {name: inner for name, inner in vars(value).items() if name in value.model_fields_set}
         # An extra field with the name of a declared field must not stand in for it, so its key is put into a tuple.
         extra = (value.model_extra or {}).items()

@@ -199,7 +199,10 @@ def set_turn(turn: Turn | None) -> None:
 
 
 def run_from_thread(function: Callable[[], Awaitable[T]], token: trio.lowlevel.TrioToken) -> T:
-    """Run an async function from any thread: in the task that waits for the thread, or else in a new task."""
+    """Run an async function from any thread: in the task that waits for the thread, or else in a new task.
+
+    In a thread of ``trio.to_thread``, Trio uses the waiting task if it gets no token. Any other thread needs the token.
+    """
     if (portal := current_turn()) is not None:
         return portal.run(function)
     return trio.from_thread.run(function, trio_token=None if is_worker_thread() else token)
@@ -252,6 +255,7 @@ def in_asyncio_task() -> bool:
     """Whether the current code runs in an asyncio task, and not in a Trio task whose run is a guest of asyncio."""
     if "trio_asyncio" not in _modules and _SIMULATED_LOOP not in _modules and trio.lowlevel.in_trio_task():
         return False  # Only trio-asyncio and the simulated loop run asyncio tasks inside a Trio task.
+    # Ask asyncio's C module first. If that finds no task, ask the function in `asyncio`, which may know another loop.
     asyncio: Any = _modules.get("asyncio")
     try:
         loop = _modules["_asyncio"]._get_running_loop()  # noqa: SLF001 - documented, in spite of its name
@@ -264,6 +268,7 @@ def in_asyncio_task() -> bool:
 
 def in_event_loop() -> bool:
     """Whether the current code belongs to Trio or asyncio, so that it must not block."""
+    # A simulated thread, which has a turn, may block although it seems to be inside the run of Trio.
     if trio.lowlevel.in_trio_run() and current_turn() is None:
         return not runs_inline()  # A simulation runs some functions of `to_thread` in the Trio thread itself.
     running_loop = getattr(_modules.get("asyncio"), "_get_running_loop", None)

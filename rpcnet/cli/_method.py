@@ -105,6 +105,7 @@ def _frame_readers(method: MethodSchema) -> dict[str, Callable[[Any], Any]]:
 def _read_frame(custom: Any, sent: Any) -> Any:
     """Decode a received frame with the custom type of its library, and return it as JSON data."""
     try:
+        # `custom.decode` creates the library's own object, such as a DataFrame.
         return custom.json.write(custom.decode(sent))
     except Exception as error:  # noqa: BLE001 - the libraries raise many kinds
         raise rpcnet.Internal(f"the node has sent a {custom.library_name} that cannot be read: {error}") from None
@@ -180,7 +181,7 @@ class DescribedMethod:
         except ValueError as error:
             raise Unreadable(str(error)) from None
         stub = stub_of(contract, metadata=metadata)
-        return cls(method, values, vars(stub)[method.name])
+        return cls(method, values, vars(stub)[method.name])  # A stub has each of its methods as an attribute.
 
     def arguments(self, words: Sequence[str], data: str | None) -> list[Any]:
         """Convert the ``KEY=VALUE`` words and the JSON of ``--data`` to the arguments of a call.

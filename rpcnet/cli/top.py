@@ -117,7 +117,7 @@ class _View:
                     )
                     self.has_counted.set()
                     await trio.sleep(interval)
-        self.has_counted.set()
+        self.has_counted.set()  # The members cannot be reached from here, so the first view must not wait for them.
 
     async def look(self) -> RenderableType:
         """Return the current view."""
@@ -134,6 +134,7 @@ class _View:
         avoided = ["callers avoid {node} for {method}: {reason}".format_map(row) for row in tables["avoided"]]
         head = [_summary(report), _traffic(report, last), *avoided, ""]
         services = _services(tables["rows"])
+        # The worker processes of each node. The asked node's come from its own report, which needs no other connection.
         reported = {**self._calls.processes, report.id: report.statistics.get("processes")}
         processes_by_node = {node_id: processes for node_id, processes in reported.items() if processes}
         shown = members_table(members, self._calls, processes_by_node)
@@ -167,7 +168,7 @@ def _summary(report: rpcnet.NodeReport) -> str:
 def _traffic(report: rpcnet.NodeReport, last: rpcnet.NodeReport | None) -> str:
     """Return the line about the load of the asked node. Its rates need the previous report, ``last``."""
     text = f"{report.active_calls} calls run there"
-    if last is None or report.age <= last.age:
+    if last is None or report.age <= last.age:  # `age` is the node's uptime, which falls if the node has restarted.
         return text
     seconds = report.age - last.age
     port = report.statistics["port"]

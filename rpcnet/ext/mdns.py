@@ -92,7 +92,7 @@ class _Listening:
         self._thread = threading.Thread(target=self._loop.run_forever, name="multicast DNS", daemon=True)
         self._thread.start()
 
-        async def begin() -> Zeroconf:
+        async def begin() -> Zeroconf:  # zeroconf adopts the loop in which it is created.
             return Zeroconf(interfaces) if interfaces else Zeroconf()
 
         try:

@@ -97,12 +97,13 @@ class HostFaults(ClusterState):
             self._begin_lag(node)
 
     def _begin_lag(self, node: SimulatedNode) -> None:
-        """Apply the lag of a host, if it has one, to its current process."""
+        """Apply the lag of a host, if it has one, to its current process. Each start of the node calls this too."""
         if node.lag and node.task is not None:
             node.lagging = trio.CancelScope()
             self._nursery.start_soon(self._lag, node.lagging, node.task, node.lag, self._environment.rng())
 
     def _end_lag(self, node: SimulatedNode) -> None:
+        """Stop the task that makes a node lag. That task may be in the middle of a pause, so end that pause too."""
         if node.lagging is not None:
             node.lagging.cancel()
             node.lagging = None
@@ -153,7 +154,7 @@ class HostFaults(ClusterState):
             self._clocks.set_rate(node.clock, 1.0 + drift)
 
     def _local_time(self, node: SimulatedNode) -> float:
-        """Return the time that the clock of a node's host shows now."""
+        """Return the time that the clock of a node's host shows now. This is the clock of the node's environment."""
         return node.clock.local(self._clocks.true_time())
 
     # --- disks

@@ -134,7 +134,7 @@ class ManyCalls(ABC):
         """Return the next item if it has a result, and wake the calling task, which now has room for another item."""
         slot = self.window.take()
         if slot is None:
-            self._stop_if_failed()
+            self._stop_if_failed()  # `take` also decodes the result, and an error in that may have ended the `scatter`.
         elif self._is_parked:
             self._wake_task()
         return slot
@@ -171,6 +171,8 @@ class ManyCalls(ABC):
     async def _take_items(self, items: list[Any]) -> None:
         """Make the calls, in the way that suits the kind of iterable."""
         if isinstance(items[0], AsyncIterable):
+            # An asyncio generator runs in another task, and could change an item before this task gets it. For such
+            # items, the slot is made in that other task. For any other iterable, this returns `_slot_for` itself.
             slot_for = converting_at_source(items[0], self._slot_for)
             await self._call_each(self._counted(items), slot_for)
         elif is_in_memory(items[0]):
@@ -179,6 +181,8 @@ class ManyCalls(ABC):
         elif not has_real_threads() or not self._uses_thread(items[0]):
             await self._call_each(_with_checkpoints(self._counted(items)), self._slot_for)
         else:
+            # The thread takes as many items in one go as the window has room for. If it is stuck in the iterator when
+            # the `scatter` ends, it is abandoned.
             async with values_from_thread(
                 lambda _: self._slots_in_thread(items),
                 may_abandon=True,
@@ -224,7 +228,9 @@ class ManyCalls(ABC):
         async with iterating(values) as iterator:
             window = self.window
             left_in_turn = _CALLS_PER_TURN
-            deadline = None  # cached, since it can only change while this task waits, or while a generator runs
+            # The deadline of the calls is cached, and None means that it must be looked up again. It can only change
+            # while this task waits, or while a generator runs. So the cache only helps for items that are in memory.
+            deadline = None
             async for value in iterator:
                 slot = slot_for(value)
                 if slot.prepare is not None:  # a thread must encode this item
@@ -333,12 +339,13 @@ class _MethodCalls(ManyCalls):
     def _slot_for(self, item: object, may_block: bool = False) -> Slot:  # noqa: FBT001, FBT002 - for speed
         """Return the slot of an item, with its request. For a bulky item, ``Slot.prepare`` leaves this to a thread."""
         try:
+            # The last argument says whether the item may change before it is sent, as the buffer of a generator may.
             request = prepare_call(self.remote, (*self._args, item), self._kwargs, may_block, not self._is_in_memory)
         except Bulky:
             return Slot(item, prepare=prepare_encoding(self._slot_in_thread, item))
         except Exception as error:  # noqa: BLE001 - the reader gets it
             return Slot(item, error=error)  # a variable for the slot would form a cycle with the error's traceback
-        if type(request) is not bytes:
+        if type(request) is not bytes:  # It has long parts, such as arrays, or is a function that makes the call.
             expect_repeats(request, len(self._args))  # the common arguments will occur in every request
         return Slot(item, request)
 
@@ -350,6 +357,7 @@ class _MethodCalls(ManyCalls):
             self._start(self._call, slot, partial(slot.request, slot.watch))
         else:
             attempt = self._caller.start_call(self._target, slot.request, deadline, self._on_end)
+            # If the attempt is in flight, `_on_end` gets its outcome. Otherwise it could not start without waiting.
             if attempt.is_in_flight:
                 self._pending[attempt] = slot
             else:
@@ -374,6 +382,7 @@ class _MethodCalls(ManyCalls):
         if attempt.result is not None:
             slot.peer = attempt.peer
         try:
+            # This returns the result, or one of two markers. `defers` asks it to leave the decoding to the reader.
             value = attempt.complete(defers=True)
         except BaseException as error:  # noqa: BLE001 - raised in a task
             attempt.raised = error
@@ -381,7 +390,7 @@ class _MethodCalls(ManyCalls):
         if value is UNFINISHED:  # it has failed, or needs a task for another reason
             self._continue_in_task(slot, attempt)
         elif value is ENCODED:  # the reader decodes it
-            if self.window.finish(slot, attempt.result, self._decode):
+            if self.window.finish(slot, attempt.result, self._decode):  # True if there may be a result or more room.
                 self._on_result()
         elif self.window.finish(slot, value):
             self._on_result()
@@ -456,6 +465,7 @@ class ScatterResults(AsyncIterator[_R], LatestResult[_T], Generic[_T, _R]):
         check_run(self._calls.thread)
         if self._is_read:
             raise trio.BusyResourceError("another task reads these results")
+        # Take a result that is ready without a checkpoint, unless one is due. Otherwise wait, which is a checkpoint.
         slot = self._calls.take() if self._left else None
         if slot is not None:
             self._left -= 1
@@ -467,7 +477,7 @@ class ScatterResults(AsyncIterator[_R], LatestResult[_T], Generic[_T, _R]):
                 self._is_read = False
             self._left = CHUNK
             slot = self._calls.take()
-            if slot is None:
+            if slot is None:  # The `scatter` is over, either with an error or because all results have been read.
                 self._window.raise_error()
                 raise StopAsyncIteration
         result: _R = slot.result
@@ -506,8 +516,11 @@ class _Scatter(AsyncOnlyStream, AbstractAsyncContextManager[ScatterResults[_T, _
         self._calls.cancel_queued()
         code = self._calls.window.farm.code
         try:
+            # The nursery is not told of the block's own error, so that it does not wrap that error in a group.
             await self._manager.__aexit__(None, None, None)
-            if error is None and code.is_asking:  # the check whether the workers run the same code; see `code.py`
+            # The `scatter` may still be asking its workers which version of the code they run. `code.warn` below logs
+            # any difference; see `code.py`.
+            if error is None and code.is_asking:
                 await code.wait_for_answers()
         except BaseExceptionGroup as group:  # Ctrl-C or sys.exit() in the task of a function
             exits: BaseException | None = group.subgroup((KeyboardInterrupt, SystemExit))
@@ -596,5 +609,6 @@ def scatter(
     remote = remote_method(without_arguments(method)).narrowed(Selector.parse(where))
     remote.check_unary()
     check_no_retry(retry)
+    # The method of a stub may itself be a subclass of `partial`, but only the application's has common arguments.
     fixed = method if isinstance(method, partial) and not isinstance(method, RemoteMethod) else None
     return _Scatter(_MethodCalls(remote, fixed, window, in_thread=in_thread), items)

@@ -149,6 +149,8 @@ class Places(Generic[K]):
 
         # Prepare the pause, with exponential backoff. It only takes effect if ``review`` finds the place to blame.
         # Only a job that began after the last pause doubles the pause, so jobs that were sent together count once.
+        # `tolerated_length` is normally 1, so a single failure costs no pause. A pause that is still too short to take
+        # effect doubles with every failure.
         if run.length > run.tolerated_length and (begun >= run.resumes_at or run.pause < _JITTER):
             first = max(took, _PAUSE_PER_JOB * min(self.job_seconds or 1.0, 1.0))
             run.pause = min(2 * run.pause if run.pause else first, MAX_PAUSE)
@@ -201,6 +203,7 @@ class Places(Generic[K]):
                 self._end_pauses_after_recovery(run.length, now)
                 run.length = 1
                 run.length_at_extra_trials = 0
+            # A place that is healthy only because of a running job stays in `failing`, since that job may yet fail.
             forget_at = inf if key in with_job else place.ended_at + _FORGET_AFTER
             if place.succeeded >= run.since or now >= forget_at:
                 del self.failing[key]
@@ -209,14 +212,15 @@ class Places(Generic[K]):
             else:
                 due = min([due, *[at for at in (run.resumes_at, forget_at) if at > now]])
 
-        # Decide which of the remaining places pause.
+        # Decide which of the remaining places pause. `apply` gives a finding to the place's state machine. A place that
+        # is to blame ends up as PAUSED while its pause runs, and as ON_TRIAL afterwards.
         blamed = self._to_blame(keys, now)
         self.paused = {}
         for key, place in self.failing.items():
             place.apply(Finding.TO_BLAME if key in blamed else Finding.NOT_TO_BLAME)
             place.apply(Finding.PAUSE_IS_OVER if now >= place.run.resumes_at else Finding.PAUSE_RUNS)
             if place.state in (State.PAUSED, State.ON_TRIAL):
-                needs_trial = place.state is State.ON_TRIAL and key not in with_job
+                needs_trial = place.state is State.ON_TRIAL and key not in with_job  # A running job is the trial.
                 self.paused[key] = 1 if needs_trial else 0
         return min(due, self._presume_broken(keys, now))
 
@@ -239,6 +243,7 @@ class Places(Generic[K]):
             run = place.run
             fails_quickly = 2 * run.fails_after < (usual or inf)
             is_likely_broken = run.lacks_proof and run.length > 2 * FEW_FAILURES and fails_quickly
+            # A place is spared the presumption if several of its failures have turned out to be bad inputs.
             if not is_likely_broken or place.is_proven_broken or place.bad_inputs >= BAD_INPUTS_FOR_TRUST:
                 continue
             rested_at = place.rested_at(usual or 0.0)
@@ -263,6 +268,7 @@ class Places(Generic[K]):
         """
         with_job = set[K]()
         due = inf
+        # Both times are computed anew from the jobs that run now, so a job that has ended no longer counts.
         changed = {key: self._place(key) for key in keys}
         for place in changed.values():
             place.outlasting = place.barely_outlasting = -inf
@@ -313,7 +319,8 @@ class Places(Generic[K]):
 
     def _to_blame(self, keys: Collection[K], now: float) -> set[K]:
         """Return the places that are to blame, and so pause. A place that is no worse than the rest loses its pause."""
-        # Find out how well the best places do.
+        # Find out how well the best places do: when any place has last worked, whether the jobs time out everywhere,
+        # and the fewest failures of a place that has no pause.
         places = [self._place(key) for key in keys]
         last_worked_at = max([place.may_have_worked_at for place in places], default=-inf)  # inf if any is healthy
         all_hang = all(place.hangs for place in places)

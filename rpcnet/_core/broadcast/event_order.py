@@ -139,7 +139,9 @@ class EventOrder:
         heard = self._heard.get(sender)
         delivered = list[Event]()
         if heard is None or boot_id > heard.boot_id:
-            # The sender is new or has restarted. ``behind`` says how many earlier events may still be on their way.
+            # The sender is new or has restarted. Deliver all that is held of its old boot, and begin a new sequence.
+            # ``behind`` says how many earlier events may still be on their way. For example, event 9 with a ``behind``
+            # of 2 makes the sequence begin at 7.
             delivered = self._release(sender, float("inf"))
             heard = Heard(boot_id, max(1, number - event.behind))
         elif boot_id < heard.boot_id or number < heard.next or number in self._held.get(sender, ()):
@@ -147,12 +149,12 @@ class EventOrder:
             return None
 
         # Every event is first held, and then delivered if it is next in turn.
-        self._heard.pop(sender, None)
+        self._heard.pop(sender, None)  # This moves the sender to the end, as the most recently heard.
         self._heard[sender] = heard
         self._state = None
         self._hold(sender, number, event, now)
         delivered += self._in_turn(sender) + self._within_bounds()
-        if sender in self._held and sender not in self._ask_at:
+        if sender in self._held and sender not in self._ask_at:  # There is a new gap, which gossip may still fill.
             self._ask_at[sender] = now + self._gossip_delay()
         return delivered
 
@@ -182,6 +184,7 @@ class EventOrder:
     def _release(self, sender: str, until: float) -> list[Event]:
         """Skip a sender's gaps until no event is held that arrived by ``until``; return the events to deliver."""
         delivered: list[Event] = []
+        # Each pass skips the first gap, and `_in_turn` then removes at least the event behind that gap from `held`.
         while (held := self._held.get(sender)) and _oldest(held) <= until:
             heard = self._heard[sender]
             first = min(held)
@@ -194,6 +197,7 @@ class EventOrder:
     def _within_bounds(self) -> list[Event]:
         """Enforce the limits on held events and on senders; return the events that this releases."""
         delivered: list[Event] = []
+        # `_release` removes at least the event that has waited longest, and so lowers `_n_held`.
         while self._n_held > self._max_held:
             sender = min(self._held, key=lambda sender: _oldest(self._held[sender]))
             delivered += self._release(sender, _oldest(self._held[sender]))
@@ -229,7 +233,11 @@ class EventOrder:
         return requests
 
     def _gaps(self, sender: str, until: float) -> list[tuple[Identity, int]]:
-        """Return the gaps of a sender before the events that arrived by ``until``, split to fit into requests."""
+        """Return the gaps of a sender before the events that arrived by ``until``, split to fit into requests.
+
+        For example, 3 is the next event to deliver, and 5 and 9 are held. The requests are then for two events from 3
+        on, and for three events from 6 on. If 9 has arrived after ``until``, there is only the first request.
+        """
         heard = self._heard[sender]
         held = self._held[sender]
         requests: list[tuple[Identity, int]] = []

@@ -219,7 +219,7 @@ class UserEventMachine:
         self._round = min(self._config.gossip_fanout, max(n_members - 1, 1))
         n_own = self._queue.n_own
         taken = self._queue.take_many(budgets, n_members, now)
-        if self._queue.n_own != n_own:
+        if self._queue.n_own != n_own:  # An own string has been sent often enough, and only those are in the state.
             self._state = None
         return taken
 
@@ -268,6 +268,7 @@ class UserEventMachine:
     @property
     def has_room(self) -> bool:
         """Whether gossip can carry another event or query now."""
+        # Count the strings that have not yet been sent to as many nodes as one round of gossip reaches.
         return self._queue.n_sent_below(self._round) < self._config.max_waiting_events or not self._has_peers()
 
     def publish(self, command: Publish, now: float) -> list[UserEffect]:
@@ -280,6 +281,7 @@ class UserEventMachine:
             self._boot_id = local.boot_id
             self._repair.forget_own()
         identity = Identity(local.id, self._boot_id, self._number + 1)
+        # `behind` tells the receivers how many earlier events of this node may still be on their way to them.
         event = Event(identity, self._repair.behind(identity.number, now), command.name, command.payload)
         data = encode_event(event)
         self._number = identity.number
@@ -339,10 +341,11 @@ class UserEventMachine:
             return []
         others = [node.id for node in self._members() if node.is_usable and node.id != local_id]
         asked: dict[str, str] = {}  # By sender: the node that is asked for all of that sender's gaps.
-        for first, _ in gaps:
+        for first, _ in gaps:  # A gap is the identity of its first event, and the number of its events.
             if first.sender not in asked:
                 asks_sender = first.sender in others and self._rng.random() < _ASKS_SENDER
                 asked[first.sender] = first.sender if asks_sender or not others else self._rng.choice(others)
+        # The None is for an address, which only a receiver that is not a known member needs.
         return [
             Send(asked[first.sender], None, encode_missing(Missing(first, local_id, count))) for first, count in gaps
         ]

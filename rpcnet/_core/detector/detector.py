@@ -132,7 +132,18 @@ class DetectorMachine:
         self._evidence = Evidence(local_id, self._peers, self._suspicions)
         self._isolation = self._evidence.isolation
         self._refused: dict[str, tuple[int, bool]] = {}
-        """The members that were accused with a refusal: their boot id, and whether they have recovered since."""
+        """The members that were accused because of a refusal, each as ``(boot id, is alive anyway)``.
+
+        The address that a member advertises may be wrong, so that its port seems closed although the member runs. An
+        entry detects that in two steps:
+
+        1. ``(boot id, False)``: an accuser has met a refusal. :meth:`_handle_accusation` sets this.
+        2. ``(boot id, True)``: the same process has recovered afterwards. :meth:`_on_alive` sets this. From then on,
+           :meth:`_is_beyond_refusals` is true, and the member's refusals are ignored until it restarts.
+
+        The entry outlasts a verdict, because a failed member may still recover. It is removed when the member leaves or
+        is forgotten.
+        """
         self._links = LinkMonitor(local_id, config.probe_interval)
         self._dissemination = DisseminationTime(gossip.gossip_interval, gossip.gossip_fanout)
         self._overload = OverloadMonitor(now)
@@ -191,6 +202,7 @@ class DetectorMachine:
             for node in present.values():
                 self._keep(node, now)
 
+        # Make the open suspicions match the snapshot. Their accusers are unknown, so probe each new suspect.
         for node_id in [node_id for node_id in self._suspicions if present[node_id].state is not NodeState.SUSPECT]:
             self._suspicions.close(node_id)
         for node in [node for node in present.values() if node.state is NodeState.SUSPECT]:
@@ -201,6 +213,7 @@ class DetectorMachine:
         """Process one event; irrelevant events change nothing."""
         self._notice_lag(now)
         if isinstance(event, (ProbeAnswered, PeerHeard, SuspectHeard)):
+            # A suspect that gives any sign of life may get more time. For other members, this does nothing.
             self._suspicions.hear(event.node_id, max(now, self._judge_from))
         match event:
             case ProbeAnswered():
@@ -218,6 +231,7 @@ class DetectorMachine:
                 self._remove(node.id)
                 if not isinstance(event, NodeFailed):
                     self._refused.pop(node.id, None)
+                # Removing the last member ends an isolation. `take_end` returns the event for that, if one is due.
                 return self._isolation.take_end(now)
             case Accused():
                 self._handle_accusation(event, now)
@@ -262,7 +276,8 @@ class DetectorMachine:
                 # Nothing has shown for a long time that the member is alive.
                 return self._probe_soon(node_id, now)
             case PeerUnreachable(node_id=node_id) if (node := self._peers.get(node_id)) is not None:
-                # A call could not connect to the member.
+                # A call could not connect to the member. If the member answers probes, this may be reported as a
+                # fault of the link. Otherwise, probe the member. `latest` is 0 if its latest cycle had an answer.
                 is_answering = node_id not in self._suspicions and not self._evidence.latest(node_id)
                 events = self._links.call_failed(node, event.reason, now, is_answering=is_answering)
                 return events or self._probe_soon(node_id, now)
@@ -302,7 +317,7 @@ class DetectorMachine:
         if not len(self._peers):
             # This is the first member. The random start keeps nodes from probing in step.
             self._period_at = now + self._period * self._rng.random()
-            self._overload.hold_stalls(now)
+            self._overload.hold_stalls(now)  # Announce no stalls until it is clear whether this is a mass join.
         self._peers.put(node, self._rng)
 
     def _remove(self, node_id: str) -> None:
@@ -326,6 +341,8 @@ class DetectorMachine:
         suspicion = self._suspicions.get(node.id)
         if suspicion is not None and (suspicion.boot_id, suspicion.incarnation) == (node.boot_id, node.incarnation):
             return False
+        # `pause` is for how long a live suspect may be silent: the configured tolerance, plus the stalls that the
+        # suspect has announced. `node.stall` is rounded to a class, so the longest stall of that class is assumed.
         tolerance = self._config.pause_tolerance
         suspicion = open_suspicion(
             boot_id=node.boot_id,
@@ -346,7 +363,7 @@ class DetectorMachine:
             return []
         self._counters.suspicions += 1
         if self._local_id in event.accusers:
-            return []
+            return []  # This node has just probed the member, which is why it accuses it.
         if event.accusers and not is_confirmer(
             node.id, node.boot_id, node.incarnation, confirmer_id=self._local_id, n_members=self._n_members
         ):
@@ -359,7 +376,7 @@ class DetectorMachine:
         suspicion = self._suspicions.get(event.node_id)
         if suspicion is None or (suspicion.boot_id, suspicion.incarnation) != (event.boot_id, event.incarnation):
             return
-        at = max(now, self._judge_from)
+        at = max(now, self._judge_from)  # The evidence may make the verdict due, which must wait after a stall.
         is_refused = event.refused and not self._is_beyond_refusals(event.node_id)
         if is_refused:
             self._refused[event.node_id] = (event.boot_id, False)
@@ -369,7 +386,11 @@ class DetectorMachine:
             self._reconsider(now)
 
     def _reconsider(self, now: float) -> list[ClusterEvent]:
-        """Decide anew whether this node itself is cut off."""
+        """Decide anew whether this node itself is cut off.
+
+        The result has an event only if an isolation begins. So the callers that know that this node is isolated
+        already can ignore it. The end of an isolation is reported separately, by ``Isolation.take_end``.
+        """
         return self._evidence.reconsider(_GIVE_UP_TIMEOUTS * (self._config.pause_tolerance + self._spread), now)
 
     # --- answers
@@ -380,7 +401,8 @@ class DetectorMachine:
             case Answer.DIRECT:
                 self._links.answered_directly(event.node_id)
             case Answer.NOTHING:
-                return []
+                return []  # The answer belongs to no ping that is remembered.
+        # An answer through a helper gets here too: it shows that the member is alive, but says nothing about the link.
         self._succeed(event.node_id, now)
         position = self._prober.position
         lost = self._prober.loss.recent_one_way
@@ -401,7 +423,7 @@ class DetectorMachine:
         self._evidence.answered(node_id)
         suspicion = self._suspicions.get(node_id)
         if suspicion is not None:
-            suspicion.missed_at = -math.inf
+            suspicion.missed_at = -math.inf  # This node's earlier failure to reach the suspect supports no verdict now.
         if self._isolation.is_on:
             self._reconsider(now)
 
@@ -425,6 +447,7 @@ class DetectorMachine:
         self._counters.failed_probes += 1
         if self._prober.is_lenient(cycle, now):
             return []  # During a mass join, silence means nothing.
+        # `silence` is the probability that a live member would have left all these pings unanswered.
         silence = self._prober.silence(cycle, now)
         phi = self._evidence.failed(cycle, silence)
         events = self._reconsider(now)
@@ -439,9 +462,10 @@ class DetectorMachine:
             # This node has accused the member before, and the new failure strengthens its accusation.
             phi = max(phi, earlier_phi + REPEATED_FAILURE)
         elif suspicion is None and phi < self._config.suspicion_phi and not cycle.is_refused:
-            # The evidence is too weak to accuse. Either packet loss can explain the silence, or this node doubts its
-            # own probes. Another cycle only helps in the first case. ``silence`` is the probability that all packets
-            # were lost, and counts as the explanation if it alone is over half of what the threshold allows.
+            # The evidence is too weak to accuse. The phi of a cycle is `-log10(silence + doubt)`, where `doubt` is the
+            # probability that this node itself is at fault. So that sum is above `threshold`, and at least one of its
+            # two terms is above half of it. If `silence` is, packet loss may be the cause, and another cycle makes that
+            # less probable. Another cycle would not reduce the doubt.
             threshold = 10.0**-self._config.suspicion_phi
             may_be_loss = silence > threshold / 2
             if may_be_loss and cycle.repeats < _MAX_REPEATS:
@@ -495,7 +519,15 @@ class DetectorMachine:
         return self._end(cycle, now)
 
     def _judge(self, node_id: str, suspicion: OpenSuspicion, at: float, now: float) -> list[ClusterEvent]:
-        """Look at a suspicion that was due ``at``, and give the verdict unless there is a reason to wait."""
+        """Look at a suspicion that was due ``at``, and give the verdict unless there is a reason to wait.
+
+        A suspicion is normally due twice: shortly before its verdict, for a last probe, and then for the verdict. This
+        method uses three of its times:
+
+        * ``verdict_at`` is when the suspect's time to refute is over, given the evidence so far.
+        * ``latest_at`` is the limit to which stalls of this node can postpone ``verdict_at``.
+        * ``missed_at`` is when a cycle of this node has last failed to reach the suspect.
+        """
         if self._is_late(at, now) and not suspicion.is_postponed:
             # The refutation may be waiting in the socket.
             suspicion.is_postponed = True
@@ -531,6 +563,7 @@ class DetectorMachine:
         """Postpone a verdict until this node itself has failed to reach the suspect."""
         if math.isinf(suspicion.waits_until) and self._local_id not in suspicion.accusers:
             # The accusers' verdict will probably arrive soon. Waiting for it keeps a death from making all nodes probe.
+            # This node only waits once: `waits_until` is infinite until then.
             suspicion.waits_until = now + _ACCUSERS_FIRST * suspicion.spread
             self._suspicions.reschedule(node_id, suspicion.waits_until)
             return []
@@ -540,6 +573,7 @@ class DetectorMachine:
     def _give_up(self, now: float) -> list[ClusterEvent]:
         """Declare unreachable members failed, for this node alone, while it is cut off."""
         if self._is_late(self._isolation.gives_up_at, now) and not self._isolation.is_postponed:
+            # Answers may be waiting in the socket.
             self._isolation.postpone(now + self._grace)
             return []
         reason = "no answer, and this node is cut off"
@@ -566,7 +600,7 @@ class DetectorMachine:
     def _probe(self, node_id: str, now: float) -> list[ClusterEvent]:
         """Start a cycle now, even if it was scheduled for later, unless its first ping has already been sent."""
         cycle = self._prober.begin(node_id, now)
-        if cycle.seqs:
+        if cycle.seqs:  # The sequence numbers of the pings that the cycle has sent.
             return []
         cycle.started_at = now
         return [self._prober.attempt(cycle, now)]
@@ -617,7 +651,7 @@ class DetectorMachine:
         """
         is_long = lag > self._config.pause_tolerance
         self._judge_from = now + self._period / 4
-        self._tick_at = math.inf
+        self._tick_at = math.inf  # Until the tick has run, it would make each event report the same stall again.
         longest = partial(self._longest_stall, lag)
         self._prober.delay(lag, now, resume_at=self._judge_from, longest_stall=longest)
         self._prober.slowdown = min(self._prober.slowdown + 1, _MAX_SLOWDOWN)

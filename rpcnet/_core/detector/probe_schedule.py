@@ -97,7 +97,8 @@ class Peers:
         if at is None:
             return
         if at < self._cursor:
-            # First move the member across the cursor, so that the last member does not lose its turn.
+            # The last member of the list is about to fill the hole. It may still be waiting for its turn, which it
+            # would lose before the cursor. So first swap the member to be removed to the other side of the cursor.
             self._cursor -= 1
             self._swap(at, self._cursor)
             at = self._cursor
@@ -112,7 +113,8 @@ class Peers:
         if not self._nodes:
             return None
         if self._cursor >= len(self._nodes):
-            self._cursor = 0
+            self._cursor = 0  # A new pass begins.
+        # Draw one of the members that have not had their turn, and move the cursor past it.
         self._swap(self._cursor, rng.randrange(self._cursor, len(self._nodes)))
         self._cursor += 1
         return self._nodes[self._cursor - 1]
@@ -120,7 +122,7 @@ class Peers:
     def sample(self, count: int, rng: random.Random, is_able: Callable[[str], bool]) -> list[NodeInfo]:
         """Return up to ``count`` random distinct members for which ``is_able`` is true, after a bounded search."""
         nodes = self._nodes
-        if len(nodes) <= _TRIES * count:
+        if len(nodes) <= _TRIES * count:  # There are so few members that looking at all of them is as cheap as drawing.
             able = [node for node in nodes if is_able(node.id)]
             return rng.sample(able, min(count, len(able)))
         chosen: dict[str, NodeInfo] = {}
@@ -175,6 +177,7 @@ class ProbeSchedule:
         self._extra = _MAX_EXTRA_PROBES
         """How many more probes out of turn this period allows."""
         self._idle_periods = 0
+        """For how many periods in a row no member was probed in turn, because all candidates had been heard."""
 
     def heard(self, node_id: str, now: float) -> None:
         """Record that a member was heard on a connection."""
@@ -211,7 +214,7 @@ class ProbeSchedule:
             if node is None or node.id not in self._heard:
                 break
         else:
-            # All of these members were heard recently.
+            # All of these members were heard recently. After enough such periods, probe the last of them anyway.
             self._idle_periods += 1
             if self._idle_periods < _PROBE_ANYWAY_AFTER:
                 return None

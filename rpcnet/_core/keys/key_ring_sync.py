@@ -128,6 +128,7 @@ class KeyRingSync:
         self._cluster = cluster
         self._name = name
         self._configured = holder.ring.keys
+        """The keys of the configuration when it was last read. The ring may since have been changed in other ways."""
         self._first = [_checker(variant) for key in holder.ring.keys for variant in key.variants()]
         """The checkers of the keys that the node started with, and of their substitutes."""
         self._former: list[bytes] = []
@@ -168,7 +169,8 @@ class KeyRingSync:
             return False
         ring = KeyRing(tuple(configured))
         self._configured = ring.keys
-        # Where the present ring has a substitute for a configured key, keep it, unless two ids would then collide.
+        # Where the present ring has a substitute for a configured key, keep the substitute. If two keys of the result
+        # would then have the same id, use the configured keys as they are.
         installed = tuple(self.ring.find(key) or key for key in ring.keys)
         is_possible = len({key.key_id for key in installed}) == len(installed)
         return self.change(KeyRing(installed) if is_possible else ring)
@@ -178,6 +180,7 @@ class KeyRingSync:
         self._holder.adopt(ring)
         self._changes = changes
         self._version = RingVersion(changes, print_of([key.fingerprint for key in ring.keys]))
+        # Move the checkers of the present keys to the end of `_former`, and keep a limited number of older ones.
         new = [_checker(key) for key in ring.keys]
         former = [known for known in self._former if known not in new] + new
         self._former = former[-(_MAX_FORMER + len(new)) :]
@@ -237,7 +240,7 @@ class KeyRingSync:
         elif self.should_compare(theirs.version):
             raise SecurityError(f"{peer} has another key ring, and none of the keys that this node has or had")
         else:
-            return None
+            return None  # The peer has proved nothing, but neither ring would replace the other anyway.
         return self._note(has_keys=True) if self._version.is_newer_than(theirs.version) else None
 
     def _adopt(self, note: _Note) -> None:

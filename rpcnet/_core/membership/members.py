@@ -146,6 +146,7 @@ class MemberRecord:
     """Size and hash of the encoded tags and services, if these are too large for the record."""
     vitals: Vitals = NO_VITALS
     """Its reported condition."""
+    # The caches of `info` and `table_hash`. The record is frozen, so they are filled with `object.__setattr__`.
     _info: NodeInfo | None = attrs.field(default=None, init=False, eq=False, repr=False)
     _table_hash: int = attrs.field(default=0, init=False, eq=False, repr=False)
 
@@ -198,7 +199,7 @@ def _status(record: MemberRecord) -> tuple[int, int, int]:
 
 def _content(record: MemberRecord) -> tuple[str, str, bytes, tuple[tuple[str, str], ...], tuple[str, ...]]:
     """Return the metadata in a form that can be ordered, to break a tie between equal meta versions."""
-    if record.digest:
+    if record.digest:  # The digest stands for the tags and services, which one node may have fetched and another not.
         return record.name, record.address, record.digest, (), ()
     return record.name, record.address, b"", tuple(sorted(record.tags.items())), record.services
 
@@ -210,7 +211,7 @@ def _has_newer_metadata(a: MemberRecord, b: MemberRecord) -> bool:
         return a.meta_version > b.meta_version
     same = a.tags == b.tags and a.services == b.services and a.digest == b.digest
     if same and a.address == b.address and a.name == b.name:
-        return False
+        return False  # The usual case, which saves sorting the tags.
     return _content(a) > _content(b)
 
 
@@ -222,6 +223,7 @@ def _vitals_order(vitals: Vitals) -> tuple[int, bool, bool, float, bool, Coordin
 
 
 def _has_newer_vitals(a: MemberRecord, b: MemberRecord) -> bool:
+    # Between different boots, the later boot wins. For the very same vitals, this is a quick way to return False.
     if a.vitals is b.vitals or a.boot_id != b.boot_id:
         return a.boot_id > b.boot_id
     return _vitals_order(a.vitals) > _vitals_order(b.vitals)
@@ -235,9 +237,11 @@ def merge(old: MemberRecord, new: MemberRecord) -> MemberRecord:
     vitals = new if _has_newer_vitals(new, old) else old
     if status is metadata is vitals:
         return status
+    # The newer parts come from both records. Begin with the record that has the newer metadata, and add the others.
     merged = attrs.evolve(metadata, incarnation=status.incarnation, state=status.state, vitals=vitals.vitals)
     if status is metadata is old and new.vitals.public == old.vitals.public:
-        # This change causes no event, so other tasks keep the old ``NodeInfo``, and it must remain the current one.
+        # Only vitals that are not public have changed, such as the coordinates. That causes no event, so other tasks
+        # keep the old ``NodeInfo``, and it must remain the current one.
         object.__setattr__(merged, "_info", old.info())
     return merged
 

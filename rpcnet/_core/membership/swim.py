@@ -172,6 +172,7 @@ class SwimMachine:
         self._rng = rng
         self._store = MetadataStore(rng=rng, max_body_bytes=config.max_metadata_bytes)
         self._origins = Origins()
+        """Makes the ``Origin`` of a change: its time, and a new number, the *cause*, which all its events carry."""
         self.roster = Roster(local, known, max_members=config.max_members, now=now, hashes=hashes)
         """The records of all nodes."""
         self._queue = GossipQueue(multiplier=config.transmit_multiplier, max_subjects=config.max_members)
@@ -193,6 +194,7 @@ class SwimMachine:
         )
         self._responder = ProbeResponder(self.roster, self._builder, self._own.refute)
         self._checks = UnverifiedRecords()
+        """The records that were too old to be accepted from gossip. Each waits for its node to answer a ping."""
         self._healing = Healing(seeds, config.heal_interval, rng, now)
         self._syncs = SyncSchedule(self.roster, config.sync_interval, rng, now)
         self._intake = RecordIntake(
@@ -208,6 +210,7 @@ class SwimMachine:
         )
         self._rounds = GossipRounds(config.gossip_interval, now)
         self._known = KnownUpdates(self.roster)
+        # The known records may have only the digest of their tags. Tell the store of each, so that it fetches the tags.
         for record in [record for record in known if record.digest and record.id != local.id]:
             self._store.update(record.id, b"", record.digest, now)
 
@@ -220,7 +223,10 @@ class SwimMachine:
 
     @property
     def is_leave_spread(self) -> bool:
-        """Whether this node's departure has been sent as often as it will be, or there is no peer to send it to."""
+        """Whether this node's departure has been sent as often as it will be, or there is no peer to send it to.
+
+        This is always true of a node that has lost its name, because such a node sends nothing.
+        """
         if self.local.state is not NodeState.LEFT:
             return self.has_lost_name
         return self.has_lost_name or self.local.id not in self._queue or not self.roster.peers()
@@ -312,6 +318,7 @@ class SwimMachine:
             effects += self._note_asker(datagram.head, source, now)
         if datagram.head is not None:
             effects += self._handle_head(datagram, source, now)
+        # Finally, this node may conclude that the pings of other nodes never reach its address.
         return effects + self._responder.check_reachability(datagram.head, now)
 
     @property
@@ -338,6 +345,7 @@ class SwimMachine:
         if member is None:
             return []
         record = member.record
+        # `Member.reached_at` falls back on this source while the member's advertised port is reported as closed.
         member.source = None if source == record.address else source
         return [Emit(SuspectHeard(record.id, at=now))] if record.state is NodeState.SUSPECT else []
 
@@ -391,7 +399,11 @@ class SwimMachine:
         return [Emit(answered), *self._notify(member, now)]
 
     def _handle_ack(self, ack: Ack, carried: Sequence[MemberRecord], source: str, origin: Origin) -> list[Effect]:
-        """Process a complete answer; ``carried`` are the answering node's records that came in the same datagram."""
+        """Process an ack in the long form; ``carried`` are the answering node's records from the same datagram.
+
+        ``ack.node`` is the node that has answered the ping. ``ack.sender`` is the same node, or else the helper that
+        relays the answer.
+        """
         effects = self._apply_answer(ack, origin)
         # The range of the sequence number tells who wanted the ping.
         if FIRST_RELAY_SEQ <= ack.seq < FIRST_CHECK_SEQ:
@@ -414,7 +426,7 @@ class SwimMachine:
             effects.append(Emit(answered))
             effects += self._notify(member, origin.at)
         # If the answering node has a wrong idea of this node, correct it immediately. ``you`` is how it lists this
-        # node, if not as alive.
+        # node, if not as alive. If that is a suspicion, first raise the incarnation. Then send this node's own record.
         if ack.you is not None:
             self._own.refute(ack.you, origin.at)
         if ack.is_sender_unknown or (ack.you is not None and ack.you != Status.of(self.local)):
@@ -518,6 +530,7 @@ class SwimMachine:
         record = attrs.evolve(member.record, state=NodeState.SUSPECT)
         accusation = Accusation(self.local.id, suspicion.phi, suspicion.refused)
         effects = self._intake.receive(record, self._origins(now), (accusation,))
+        # No effects mean that the accusation has added nothing, so the member need not be told.
         return effects + self._notify(member, now) if effects else []
 
     def verdict(self, verdict: Verdict, now: float) -> list[Effect]:
@@ -619,6 +632,7 @@ class SwimMachine:
         if self.has_lost_name:
             return None
         soonest = min(self._syncs.at, self._healing.at, self._own.refresh_at)
+        # The next round of gossip only needs a timer if there is news, or if the last round has left some.
         if self._rounds.at < soonest and (self._rounds.is_expected or self._can_gossip):
             soonest = self._rounds.at
         reap_at = self.roster.next_reap(self._reap_after) if self.roster.has_gone else None
@@ -645,7 +659,8 @@ class SwimMachine:
                 effects.append(OpenSync(address))
         if now >= self._healing.at:
             # *Healing* tries to reach failed nodes and seeds again, so that the sides of a partition meet.
-            self._known.encoded.clear()  # gossip is repeated for a few seconds only
+            # This timer also empties the cache of known updates, because gossip repeats each for a few seconds only.
+            self._known.encoded.clear()
             addresses = self._healing.choose(self.roster, now)
             effects += [] if self.local.state is NodeState.LEFT else [OpenSync(address) for address in addresses]
         if _is_due(self._store.next_timer(), now):
@@ -658,7 +673,7 @@ class SwimMachine:
         """Forget the nodes that failed or left long ago."""
         forgotten, events = self.roster.reap(self._origins(now), self._reap_after)
         for record in forgotten:
-            self._store.update(record.id, record.digest, b"", now)
+            self._store.update(record.id, record.digest, b"", now)  # The node's large tags are no longer needed.
             self._known.forget(record.id)
         return [Emit(event) for event in events]
 

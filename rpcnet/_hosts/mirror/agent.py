@@ -86,7 +86,9 @@ class Agent:
         self._project = Project(*project)
         self._marks = Marks(str(running))
         self._slot: Slot | None = None
+        """The slot that this host has taken. :meth:`close` releases it, even if :meth:`open_tree` has failed midway."""
         self._mirrored: _Mirrored | None = None
+        """None on a host that works in place, and until :meth:`open_tree` has succeeded."""
         self._identity = ""
         self._working = threading.Lock()
         """Held while the tree is in use, so that :meth:`close` does not clean it up meanwhile."""
@@ -120,7 +122,8 @@ class Agent:
             self.prefix = replica.prefix
             self._lay_out(code)
             self._identity = slot.identity()
-            # The files that are still here are from lost tasks of the same script, or else from an earlier run.
+            # The files that are still here are from lost tasks of the same script, or else from an earlier run. The
+            # answer to `Commit`, in `_answer`, leaves the note in the slot that tells these cases apart.
             leftovers = Origin.ABANDONED if slot.was_delivering else Origin.INHERITED
             self._mirrored = _Mirrored(slot, replica, Changes(replica, self._marks, leftovers))
             return notices + replica.take_notices()
@@ -130,6 +133,8 @@ class Agent:
         project = self._project
         for name in (project.directory, *project.aliases.values(), *map(os.path.dirname, project.mirrored)):
             os.makedirs(self.prefix + name, exist_ok=True)
+        # An alias is a path with symbolic links by which the script knows a directory. It must work in the tree too.
+        # The mark says that the link is not an output of a task, so that `Replica.sweep` deletes it.
         for alias, real in project.aliases.items():
             os.makedirs(os.path.dirname(self.prefix + alias), exist_ok=True)
             os.symlink(self.prefix + real, self.prefix + alias)
@@ -156,12 +161,13 @@ class Agent:
                     self.link.write_value(prepared)
                 else:
                     self.link.write_value(self._answer(request))
-                prepared = None
+                prepared = None  # It is only valid for the very first request.
 
     def _greeting(self) -> Greeting:
         if self._mirrored is None:
             return Greeting()
         replica = self._mirrored.replica
+        # Tell the script which version of each file this host has, so that the script only sends what is different.
         bases = {name: Base(record.digest, record.script_stamp) for name, record in replica.index.records.items()}
         return Greeting(self._identity, self.prefix, bases)
 
@@ -180,11 +186,11 @@ class Agent:
                     return changes.used_by_tasks(tree, request.names)
                 case Remove():
                     failed = replica.remove(tree, request)
-                    changes.feed.forget_deletions(request.names)
+                    changes.feed.forget_deletions(request.names)  # They must not be reported as the work of tasks.
                     return Answer(failed)
                 case Store():
                     failed = replica.store(tree, self.link, request)
-                    changes.expect(tree, request.entries)
+                    changes.expect(tree, request.entries)  # The next look checks whether tasks have changed these.
                     # A new tree only learns with its first directory whether inotify works there. Without inotify, the
                     # chunks must pause, so that the time of a file shows which chunk has written it.
                     if not changes.feed.has_events:
@@ -227,13 +233,14 @@ class Agent:
         """Report the changed files, together with what the tasks have done since the last report."""
         marks = self._marks
         if not request.is_early:
+            # All results have arrived, but cancelled chunks may still be writing until their processes are killed.
             marks.wait_for_kills()
-        if self._mirrored is None:
+        if self._mirrored is None:  # In place, there are no files to report, but the script must know of failed tasks.
             return Report(Activity(doubt=marks.take_doubt(is_early=request.is_early)))
         changes = self._mirrored.changes
         # First read the marks. Failures are read before the look, so the look finds all that a failed task has changed.
         running = set(marks.running())
-        had_ended = marks.take_ended()
+        had_ended = marks.take_ended()  # whether any chunk has ended since the last report
         discards = marks.take_discards()  # the files that their own tasks have created and deleted
         doubt = marks.take_doubt(is_early=request.is_early)  # the worst failure, as an origin
         # Failed tasks that run again have begun or removed these files.
@@ -246,11 +253,13 @@ class Agent:
         changes.look(is_early=request.is_early)
         running.update(marks.running(), changes.unfinished_moves())
         if last_ring(self.prefix) != rung_at:
-            running.add(f"ended after {rung_at}")  # A whole chunk may have run during the look.
-        if not changes.feed.has_events:
+            # A whole chunk may have run during the look. Its name is unknown, so a made-up label stands for it.
+            running.add(f"ended after {rung_at}")
+        if not changes.feed.has_events:  # Without inotify, only the time of a file shows which chunk has written it.
             marks.separate_chunks()
 
-        # Finally report. What has happened during the look counts for this report and for the next.
+        # Finally report. What has happened during the look counts for this report and for the next. That is why the
+        # marks are now read with `has_ended` and `discards`, which do not reset them as the `take_` methods do.
         if had_ended or running or marks.has_ended() or doubt is not Origin.FINISHED:
             changes.note_tasks()
         scratch = {path.removeprefix(self.prefix) for path in discards | marks.discards()}
@@ -269,7 +278,7 @@ class Agent:
                 replica.index.save()
                 replica.sweep()
                 notices = replica.take_notices()
-                if late := changes.unfetched():  # as from a buffer of a worker process
+                if late := changes.unfetched():  # For example, a worker process has flushed a file as it exited.
                     notices.append(f"the next run fetches what has not come back, such as {self.prefix + late[0]!r}")
                     self._tell_script(self._project.shown(late[0]))
                 else:

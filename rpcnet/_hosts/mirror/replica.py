@@ -105,6 +105,8 @@ class Replica:
         failed = {}
         stamps = []
         for entry in request.entries:
+            # An entry without a mode is a file whose content follows on the link. If storing it fails, that content
+            # must still be read, so that the link is at the next file.
             arrival = Arrival(link) if entry.mode is None else None
             try:
                 if entry.stamp.is_directory:
@@ -141,6 +143,7 @@ class Replica:
             raise Refused(HELD)
         if script_stamp.is_file and mode is not None:  # Only the time and the permissions have changed.
             record = self.index.records[name]
+            # A changed file only gets here if it is in `.git`, for which `_replaceable` checks nothing.
             if present is None or (present != record.stamp and self._project.is_repository(name)):
                 raise Refused(HELD)  # The script wrongly assumes that the host still has the content.
             stamp = tree.touch(name, present, Attributes(script_stamp.modified, mode))
@@ -161,14 +164,14 @@ class Replica:
     def append(self, tree: Tree, link: Link, request: Append) -> dict[str, Failure]:
         """Append the bytes that follow the request to a file. Return the failure by name, or an empty dict."""
         name = request.name
-        end = b"".join(iter(link.read, b""))
+        end = b"".join(iter(link.read, b""))  # An empty block ends the bytes.
         if xxh3_128(end).hexdigest() != request.end_digest:
             return {name: Failure(Cause.OTHER, "it was damaged on its way")}
         record = self.index.records.get(name)
         if record is None or record.mode != request.mode:
             return {name: HELD}
         try:
-            self._replaceable(tree, name, is_early=True)
+            self._replaceable(tree, name, is_early=True)  # This raises if a task has changed the file.
             if tree.stamp_if_closed(name) is None:
                 return {name: _OPEN}
             self.index.announce(name, request.stamp, request.digest)
@@ -196,10 +199,13 @@ class Replica:
         raise Refused(HELD)
 
     def _is_of_running_task(self, name: str, stamp: Stamp, record: Record) -> bool:
-        """Return whether a task has written a name after the last chunk of tasks ended."""
-        # `last_ring` is the time at which that chunk ended.
+        """Return whether a task has written a name after the last chunk of tasks ended, and so must still be running.
+
+        A *chunk* is a group of tasks that a worker process runs together. ``last_ring`` is when the latest one ended.
+        """
         if not stamp.is_file:  # The stamp of a directory or a link has no times.
             return name in self.outputs and os.lstat(self.prefix + name).st_ctime_ns > last_ring(self.prefix)
+        # A task has written the file if its recorded version is an output, or if it was modified since it was recorded.
         is_written_here = name in self.outputs or stamp.modified != record.stamp.modified
         return is_written_here and min(stamp.modified, stamp.changed) > last_ring(self.prefix)
 
@@ -211,7 +217,7 @@ class Replica:
         records = self.index.records
         names = [name for name, record in records.items() if not mirrors(name, is_directory=record.digest == DIRECTORY)]
         with self.tree() as tree:
-            for name in sorted(names, reverse=True):
+            for name in sorted(names, reverse=True):  # In this order, a directory comes after its content.
                 # Delete an unchanged copy. Keep any other file, which may be an output that the script lacks.
                 with contextlib.suppress(OSError):
                     if records[name].stamp.is_link and tree.stamp(name) is OTHER:  # It leads out of this run's mirror.
@@ -234,7 +240,7 @@ class Replica:
             with contextlib.suppress(OSError):
                 if path.is_dir() and not path.is_symlink():
                     self.sweep(name)
-                    path.rmdir()
+                    path.rmdir()  # This fails, as it should, if something mirrored is still below it.
                 elif is_copied(path) or PARTIAL.fullmatch(path.name):
                     path.unlink()
                 else:
@@ -247,7 +253,9 @@ class Replica:
     def move_away(self, name: str) -> str:
         """Move a name to ``kept``, and return its path there."""
         with self.tree() as tree:
-            tree.descriptor_of(name.rpartition("/")[0])  # raises if a link leads to it
+            # This raises if a parent of the name is a symbolic link, through which a file outside the tree could move.
+            tree.descriptor_of(name.rpartition("/")[0])
+        # Begin a new subdirectory for the first file, and whenever the current subdirectory has this name already.
         if not self._kept or os.path.lexists(self._kept + name):
             (self._directory / "kept").mkdir(exist_ok=True)
             self._kept = tempfile.mkdtemp(prefix=time.strftime("%Y%m%d-%H%M%S-"), dir=self._directory / "kept")

@@ -22,6 +22,9 @@ Further words of this file:
 * A *batch* is the tasks of one ``map`` or ``submit``. They may need the outputs of other batches, but not of their own.
 * To *commit* is to flush the fetched files to the script's disk, and to tell the hosts that these files are safe.
 * The *turn* is the lock ``Mirror._turn``, which a thread holds to send, to begin or end a round, or to add a host.
+* A ``Look`` asks a host which of its files have changed. With ``is_early``, tasks may still be running there.
+* *Leftovers* are the files of a lost task that has run again. Both runs write the same files, so ``expects_leftovers``
+  says not to report that as a conflict.
 
 The rules of this file:
 
@@ -101,6 +104,7 @@ class Mirror:
         self._ending = threading.Event()
         """Set while the end of a round waits for the turn. It interrupts a sending, which no task needs any more."""
         self._closing = threading.Event()
+        """Set for good when the mirror is closed or abandoned."""
         self._sending = Errand("rpcnet mirror", self._send_on_request)
         """The thread that sends during a round."""
         self._fetching: dict[Remote, Errand] = {}
@@ -126,6 +130,7 @@ class Mirror:
         self._postponed: list[str] = []
         """The conflicts of this round, for its end to return."""
         self._has_warned_of_use = False
+        """Whether :meth:`_warn_of_use` has logged its warning, which it only does once."""
 
     def _connected(self) -> list[Remote]:
         return [remote for remote in self.remotes.values() if not remote.link.is_closed]
@@ -151,7 +156,8 @@ class Mirror:
         self._joining.add(link)
         try:
             # The first pass copies most files without the turn, so that it does not hold up the other hosts. The second
-            # pass, with the turn, copies what has changed meanwhile.
+            # pass, with the turn, copies what has changed meanwhile. That pass must also stop for the end of the round,
+            # which is then waiting for the turn.
             if problems := self._catch_up(remote, self._closing):
                 return problems
             with self._turn:
@@ -176,7 +182,7 @@ class Mirror:
         except OSError as error:
             return [_unlisted(error)]
         if _hosts_with(failures, Cause.NO_ROOM):
-            self._free(remote)
+            self._free(remote)  # The host gets no task after this problem, so its partial copy is of no use.
         self._warn_of_use(failures)
         if stop.is_set():
             return []  # The round or the mirror ends, which has interrupted the transfer.
@@ -216,7 +222,7 @@ class Mirror:
 
     def _free(self, remote: Remote) -> None:
         """Remove the copies of the script's files from a host on which no task runs."""
-        if not remote.bases:
+        if not remote.bases:  # `bases` has an entry for each file that the host has in common with the script.
             return
         problems = self._commit([remote])
         if not problems:  # Until a flush has worked, the host may have the only safe copy of a file.
@@ -302,7 +308,7 @@ class Mirror:
 
     def _fetch_all(self, remotes: list[Remote], *, expects_leftovers: bool) -> list[str]:
         """Fetch all changes while no task runs. Return the problems, including the conflicts of the round."""
-        self._unasked.clear()
+        self._unasked.clear()  # The hosts whose fetch fails are added again below.
         moment = self.ledger.now()
         problems = []
         if any(remote.prefix for remote in remotes):
@@ -337,6 +343,7 @@ class Mirror:
         with self._all_hosts() as remotes, contextlib.ExitStack() as parts:
             for part in (self._reminders, self._sender, self.ledger):
                 parts.callback(part.close)
+            # `end_round` takes the same locks again, which is possible because they are reentrant.
             problems = self.end_round() + self._commit(remotes, is_last=True)
             self._settled = [remote for remote in self._connected() if remote not in self._unasked]
             return problems
@@ -468,7 +475,8 @@ class Mirror:
         # Do not ask the other hosts again for the conflicts that have remained.
         remote.confirmed_disputes = disputed & remote.disputed
         if failed is not None:
-            # A file that changes all the time, such as a progress file, must not make the result fail.
+            # A file that changes all the time, such as a progress file, must not make the result fail. Such files are
+            # only logged, and all other failures go into the receipt.
             changing = self._lines(failed, tolerated=set(Cause) - {Cause.CHANGED})
             if changing:
                 log.info("files that running tasks keep changing will come back later:%s", listed(changing))
@@ -478,6 +486,7 @@ class Mirror:
 
     def _collect_early(self, remote: Remote) -> dict[str, Failure] | None:
         """Fetch from one host during a round. Return the failed files; None if the host or the round is gone."""
+        # `follows_crash` is true if a worker process has died since the latest fetch; see `note_crash`.
         look = Look(is_early=True, follows_crash=self._crashed_at.get(remote.host, 0) > remote.receipt.moment)
         with remote.lock:
             if not self.is_in_round:
@@ -505,7 +514,8 @@ class Mirror:
             conflicts = collection.run(remotes)
             self._postponed.extend(conflicts)
             if collection.kept:
-                # The next sending overwrites the losing versions on their hosts, so flush the only other copies first.
+                # The pass has decided conflicts, and has put the losing versions aside on the script's disk. The next
+                # sending overwrites these versions on their hosts, so flush the script's copies of them first.
                 self._commit(remotes)
             return collection.failed
 
@@ -532,6 +542,7 @@ class Mirror:
         causes = [Cause.LOCKED]
         if not self._in_place():  # Tasks that work in place change files all the time.
             causes.append(Cause.CHANGED)
+        # `_lines` takes the causes to leave out, so it gets all other causes.
         lines = {line for failed in failures.values() for line in self._lines(failed, set(Cause).difference(causes))}
         if lines and not self._has_warned_of_use:
             self._has_warned_of_use = True

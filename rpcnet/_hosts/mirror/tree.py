@@ -116,11 +116,11 @@ class Tree:
         The descriptor stays open for the next call. With ``creates``, missing directories are created.
         """
         parent, _, last = self.path_of(name).rpartition("/")
-        if name in self.project.roots:
+        if name in self.project.roots:  # The parent of a root is outside the project, so a root is "." in itself.
             parent = self.path_of(name)
             last = "."
         if self._opened is None or self._opened[0] != parent:
-            self.__exit__()
+            self.__exit__()  # This only closes the previous directory. The tree remains usable.
             self._opened = parent, self._open_directory(parent, creates=creates)
         return self._opened[1], last
 
@@ -206,6 +206,7 @@ class Tree:
                     on_directory(directory, self.descriptor_of(directory))
                 directories += self._list(directory, stamps)
             except OSError as error:
+                # A directory that has vanished or was replaced during the scan is skipped.
                 if (failure := failure_of(error)).cause is not Cause.CHANGED:
                     raise OSError(f"{self.project.shown(directory)} cannot be listed: {failure.text}") from None
             if len(stamps) > MAX_FILES:
@@ -236,13 +237,13 @@ class Tree:
                 # The fast path: without patterns, only `__pycache__` and rpcnet's own hidden files are skipped.
                 may_be_skipped = has_patterns or entry.name[0] in "._"
                 if may_be_skipped and self.project.skips(name, is_directory=is_directory):
-                    remove_if_abandoned(entry.name, parent)
+                    remove_if_abandoned(entry.name, parent)  # It may be the draft of a process that was killed.
                     continue
                 stamps[name] = stamp
                 if is_directory:
                     directories.append(name)
                 if len(stamps) > MAX_FILES:
-                    break
+                    break  # `scan` raises the error.
         return directories
 
     def remove_drafts_of_listed_files(self) -> None:
@@ -255,7 +256,10 @@ class Tree:
                     remove_if_abandoned(last, parent)
 
     def renew(self, stamps: dict[str, Stamp], digests: Digests) -> None:
-        """Touch the files of a tmpfs whose contents have changed although their stamps have not. Update ``stamps``."""
+        """Touch the files of a tmpfs whose contents have changed although their stamps have not. Update ``stamps``.
+
+        A touched file has a new stamp, so the rest of the mirror then notices the change in the usual way.
+        """
         for name in sorted(self._in_memory):
             if (stamp := stamps.get(name)) is None or not (known := digests(name, stamp)):
                 continue
@@ -266,6 +270,7 @@ class Tree:
                 parent, last = self._parent(name)
                 os.utime(last, dir_fd=parent, follow_symlinks=False)  # without times, it needs no ownership
             except OSError as error:
+                # If the stamp has changed meanwhile, the error does not matter: the change will be noticed anyway.
                 if self.stamp(name) == stamp:
                     raise OSError(f"{self.project.shown(name)} cannot be compared: {failure_of(error).text}") from None
             stamps[name] = self.stamp(name) or stamp
@@ -317,6 +322,7 @@ class Tree:
             OSError: the file no longer has the stamp. With ``may_grow``, a file that was only appended to is accepted.
         """
         if not self._prefix:
+            # On the script's machine, the user's program may be using the file right now.
             parent, last = self._parent(name)
             if self._locks.is_locked(os.lstat(last, dir_fd=parent)):
                 raise Refused(_LOCKED)
@@ -334,6 +340,7 @@ class Tree:
             if _has_grown(os.fstat(descriptor), stamp):
                 if not may_grow:
                     raise Refused(CHANGED)
+                # The file is longer by now. That is only acceptable if the part that was read is still the same.
                 _expect_beginning(descriptor, stamp.size, digest.digest())
         finally:
             self._close(descriptor)
@@ -372,6 +379,7 @@ class Tree:
         descriptor = os.open(last, _AS_DIRECTORY | NO_LINK, dir_fd=parent)
         try:
             if is_mode_chosen:
+                # Keep the setgid and sticky bits that the directory has, for example from its parent.
                 _set_mode(descriptor, mode | os.fstat(descriptor).st_mode & (stat.S_ISGID | stat.S_ISVTX))
             return Stamp.of(os.fstat(descriptor))
         finally:
@@ -386,6 +394,7 @@ class Tree:
     def draft_beside(self, name: str) -> Draft:
         """Return an empty draft for a name, or for any name below it. The directories above the name are created."""
         self._parent(name, creates=True)
+        # On a host, the draft is made beside the whole tree, where no task sees it. Otherwise it is beside the name.
         directory = os.path.dirname(self._prefix or self.path_of(name))
         return Draft(directory, is_on_host=bool(self._prefix))
 
@@ -440,7 +449,7 @@ class Tree:
             after = Stamp.of(os.fstat(descriptor))
         finally:
             os.close(descriptor)
-        if after.size != stamp.size + written:
+        if after.size != stamp.size + written:  # A task has written just now, and the new stamp would hide that.
             raise Refused(CHANGED)
         return after
 
@@ -510,7 +519,7 @@ class Tree:
             touched = Stamp.of(os.fstat(descriptor))
         finally:
             self._close(descriptor)
-        if touched.size != stamp.size:
+        if touched.size != stamp.size:  # Another program has written just now, and the new stamp would hide that.
             raise Refused(CHANGED)
         return touched
 

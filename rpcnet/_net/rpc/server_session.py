@@ -442,6 +442,7 @@ class ServerSession(Session):
     def send_offer(self, number: int, offer: Offer) -> None:
         """Answer the client's demand for a method."""
         if self._closed is None:
+            # Count the offers that pile up unread, so that `_on_demand` can refuse a client that only asks for more.
             self._unread_offers = self._unread_offers + 1 if self._is_full() else 0
             self.write(self._demands[number], encode_offer(number, offer))
 
@@ -476,7 +477,8 @@ class ServerSession(Session):
         call_id = call.call_id
         is_short = size <= self._short and self._closed is None
         if is_short and not (call.own_stream or call.is_cancelled):
-            # The fast path, for most answers. It does the same as `_send`, with fewer function calls.
+            # The fast path, for most answers. It does the same as `_send`, with fewer function calls. Each result
+            # also tells the client this node's load, and which version of the application's code has produced it.
             del self._incoming[call_id]
             if (load := self._sink.in_progress) > _MAX_LOAD:  # min() is slower
                 load = _MAX_LOAD
@@ -497,6 +499,7 @@ class ServerSession(Session):
             self.refuse(call, size_error("result", size, self.message_limit, self.peer_name))
             return
         if size > LARGE_RESULT_BYTES and call.number in self._demands and self._closed is None:
+            # The scheduler of the method's slots takes into account how long a large result needs to reach the client.
             self.results[call.number] = self._time_transfer(size)
         load = min(self._sink.in_progress, _MAX_LOAD)
         self._send(call, encode_head(RESULT, call.call_id, load, call.code or self._sink.code, size), body)
@@ -567,6 +570,7 @@ class ServerSession(Session):
             self._end(call)
             self.write(call.stream_id, head + body)
         else:
+            # The client limits the number of streams, so `_send_large` may only be called later.
             self.with_stream(lambda stream_id: self._send_large(stream_id, call, head, body), unidirectional=True)
 
     def _send_large(self, stream_id: int, call: IncomingCall, head: bytes, body: bytes) -> None:
@@ -574,7 +578,7 @@ class ServerSession(Session):
         self._end(call)
         if call.is_cancelled:  # The caller gave up while the answer waited for its stream.
             self.link.reset(stream_id, STREAM_CANCELLED)
-            self.forget(call)
+            self.forget(call)  # This tells the client on the lane that the call is over. Ending it twice is harmless.
         else:
             self.write_last(stream_id, bytes([StreamKind.RESULT]) + head, body)
             if self._long:  # The long answers that are still being sent, by stream id.
@@ -668,7 +672,7 @@ class ServerSession(Session):
 
         The values of a streaming call are not counted here, because the credit of their stream limits them.
         """
-        # `stream.counted` is the size that was counted for this stream last time.
+        # `stream.counted` is the size that was counted for this stream last time. The base class sets it to `size`.
         if stream.call_stream is not None:
             self._request_bytes -= stream.counted
             size = 0
@@ -791,7 +795,7 @@ class ServerSession(Session):
         if kind == FrameKind.ITEM and not call_stream.has_ended:
             call_stream.put(frame.body)
         elif kind == FrameKind.CREDIT:
-            call_stream.grant(frame.b)
+            call_stream.grant(frame.b)  # The second number in the frame's header is the credit in bytes.
         elif kind == FrameKind.END and not call_stream.has_ended:
             call_stream.end()
         elif kind == FrameKind.ERROR and not call_stream.has_ended:
@@ -822,7 +826,7 @@ class ServerSession(Session):
                 call.affinity, metadata = split_key(metadata)
             if metadata:
                 call.note, call.metadata = split_note(metadata, call.note)
-        if self.began_early:
+        if self.began_early:  # Most connections have had no early data, and need not ask the link.
             call.is_early = self.link.is_early
         return call
 
@@ -913,6 +917,7 @@ class ServerSession(Session):
         call = self._own_streams.get(stream_id)
         if call is not None:
             call.cancel()
+        # Without a call, the stream either has never had a complete frame, or is an unanswered state exchange.
         elif stream is None or stream.call_id is None or stream_id in self._states:
             self.link.reset(stream_id, STREAM_CANCELLED)  # No answer will end this side's half, so end it now.
         self._states.discard(stream_id)

@@ -77,6 +77,7 @@ def _measure_fault(fault: Fault, world: World, version: float, samples: Samples)
         case Partition():
             _measure_partition(fault, world, samples)
         case Restart():
+            # The nodes restart one after the other within `within` seconds, and each is down for `down` seconds.
             last_start = fault.at + max(fault.within, fault.down)
             samples["complete"].append(_until_complete(world, last_start))
         case Block():
@@ -156,7 +157,8 @@ def _measure_partition(fault: Partition, world: World, samples: Samples) -> None
         separated_at = None  # The sides did not separate while the partition lasted.
     samples["separate"].append(_seconds_until(separated_at, fault.at))
 
-    # The cluster has healed when all running nodes see each other as alive.
+    # The cluster has healed when all running nodes see each other as alive. `first_moment` replays the whole log, so
+    # `initially` says whether the condition held at the start of the run.
     healed_at = world.log.first_moment(
         lambda observer, subject: world.hosts[observer].is_up and world.hosts[subject].is_up,
         lambda change: change.state == state_log.ALIVE,
@@ -169,7 +171,7 @@ def _measure_partition(fault: Partition, world: World, samples: Samples) -> None
 
 def _until_minority(fault: Partition, side_of: Mapping[int, int], world: World) -> float:
     """Return the seconds until every node outside the largest side has reported that it is in a minority."""
-    largest = fault.groups.index(max(fault.groups))
+    largest = fault.groups.index(max(fault.groups))  # `groups` has the size of each side.
     reported_at: dict[int, float] = {}
     for note in world.notes:
         is_reported = isinstance(note.event, PartitionDetected) and note.event.status in _MINORITY_STATUSES

@@ -69,6 +69,7 @@ class FileAddress(NamedTuple):
     def mapped(self) -> memoryview:
         """In a worker: return the content as a private copy, which the caller may change; or raise ``OSError``."""
         if self.span is not None:
+            # A part of a memmap's file. `Original` opens the file and maps that part, here for a single task.
             return memoryview(Original(self).private(is_last=True))
         return SealedPart(self.open(os.O_RDONLY)).private()
 
@@ -208,6 +209,7 @@ class Original:
             offset, size = place.span or (0, os.fstat(descriptor).st_size)
             self._file = descriptor, offset, size
         self.size = len(self._memory or b"") if self._file is None else self._file[2]
+        """The length of the buffer in bytes."""
         self.copied_bytes = self.size if self._file is None else 0
         """How many bytes each private copy costs."""
 
@@ -217,6 +219,7 @@ class Original:
             return self._memory
         if self._file is None:
             return memoryview(bytearray(self._memory or b""))
+        # With too many mappings, copy the content. The new mapping then ends as soon as this function returns.
         memory = _map_privately(*self._file)
         return memory if len(_mapped) <= _MAX_MAPPINGS else memoryview(bytearray(memory))
 
@@ -238,6 +241,7 @@ def _map_privately(descriptor: int, offset: int, size: int) -> memoryview:
     start = _libc().mmap(None, padding + size, access, flags, descriptor, offset - padding)
     if start == ctypes.c_void_p(-1).value:  # This is `MAP_FAILED`.
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    # The result refers to this ctypes array. When the last view of it is gone, the weak reference unmaps the memory.
     memory = _array_type(size).from_address(start + padding)
     _mapped[start] = weakref.ref(memory, partial(_unmap, start, padding + size))
     return memoryview(memory).cast("B")

@@ -61,7 +61,7 @@ class Pickle(NamedTuple):
         """Return a pickle that stays the same if the value changes. With ``in_files``, buffers are copied to files."""
         if self.size < SHARED_BYTES:
             return self
-        pieces = [*shared(self.pieces)]
+        pieces = [*shared(self.pieces)]  # Each long piece becomes a block, which other pickles may have too.
         buffers = [_captured(buffer, in_file=in_files) for buffer in self.buffers]
         return Pickle(pieces, buffers, self.size)
 

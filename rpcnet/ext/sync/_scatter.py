@@ -103,7 +103,9 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         """
         try:
             if self._ended and isinstance(self._called, Method) and self._called.timeout is not None:
-                self._collect_ended()  # with a timeout, the window only has room for a new call when another has ended
+                # With a timeout, the window also limits how many calls run. So tell it first which calls have ended,
+                # or it would have no room for the next ones.
+                self._collect_ended()
             self._start_calls()
             while self._jobs and not self._window.is_ready:
                 self._wait()
@@ -132,7 +134,7 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         self._start_calls()
 
     def _is_held_back(self) -> bool:
-        """Return whether only a few calls have been started, and none of them has ended yet."""
+        """Return whether the window is still at its small initial size, and none of its calls has ended yet."""
         return 0 < len(self._jobs) < MIN_WINDOW and not self._ended
 
     def _start_calls(self) -> None:
@@ -154,6 +156,7 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         try:
             self._submit(slot, self._job_for(slot, bridge, remote, until))
         except RpcNetError as error:
+            # The item could not be encoded. With `return_errors`, the error becomes its result, and nothing is raised.
             self._window.add(slot)
             self._window.fail(slot, error)
             self._window.raise_error()
@@ -186,7 +189,7 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         if self._ended:
             self._collect_ended()
         elif self._items is None or self._window.room <= 0:
-            first.bridge.check()
+            first.bridge.check()  # This raises if the wait could never end, as in the client's own thread.
             first.wait()  # the mailbox is shared, and this job has the earliest deadline
 
     def _collect_ended(self) -> None:
@@ -200,7 +203,7 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
                 if job.error is None or self._window.is_result(job.error):
                     self._collect(slot, job)
                 elif self._window.is_ready:
-                    return
+                    return  # The position stays in `_ended`, so a later call of this method finds the error again.
                 else:
                     self._raise(slot, job)
             self._ended.discard(position)
@@ -211,6 +214,7 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
             slot.peer = job.peer
         if job.error is not None:
             slot.begun = -math.inf  # the window does not measure the duration of a failed call
+        # The window calls the lambda as the decoder. If the job has failed, `result` raises its error at that point.
         self._window.finish(slot, job.value, lambda _: job.result())
         del self._jobs[slot.position]  # last, so that Ctrl-C loses no result
 

@@ -123,6 +123,7 @@ def run_calls(calls: Calls, seed: int) -> None:
         lifetime = lifetime_of(local)
         async with nullcontext() if lifetime is None else lifetime:
             for name, examples in calls.examples.items():
+                # A method with `asyncio=True` needs an asyncio loop for a direct call, and this is a Trio task.
                 is_called_directly = calls.compares_direct and methods[name].kind is not Kind.ASYNCIO
                 for example in examples:
                     await _check_example(calls, example, stub, local if is_called_directly else None)
@@ -202,7 +203,10 @@ class _Items(AsyncIterator[Any]):
 
 
 def _copy_arguments(example: CallExample) -> tuple[list[Any], tuple[Any, ...]]:
-    """Return fresh copies of the arguments twice: as they are passed to the method, and without the stream."""
+    """Return fresh copies of the arguments twice: as they are passed to the method, and without the stream.
+
+    Both results hold the same objects, so the second one shows afterwards whether the call has changed an argument.
+    """
     values = copy.deepcopy(example.arguments)
     passed: list[Any] = list(values)
     if example.requests is not None:
@@ -308,7 +312,7 @@ def _message(error: BaseException) -> str:
 
 def _check_expected(example: CallExample, remote: _Outcome) -> None:
     """Check that a remote call has had the outcome that its example states."""
-    if example.result is ...:
+    if example.result is ...:  # The example accepts any outcome.
         return
     expected = _Outcome(example.results or [])
     error = example.error
@@ -346,4 +350,4 @@ async def _begin(stub: object, example: CallExample) -> None:
         else:
             await function(*passed)
     except StatusError:
-        pass
+        pass  # `_check_example` has already checked the outcome. Only the end of the handler matters here.

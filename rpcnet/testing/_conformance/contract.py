@@ -118,7 +118,7 @@ def _check_example_values(codec: MethodCodec, example: CallExample) -> None:
         is_declared = isinstance(error, method.raises)
         rule = f"an ApplicationError in an example must be declared in raises=[...] of {method.full_name}"
         require(is_declared, where, f"ends with {type(error).__name__}, which the method does not declare", rule)
-        if type(error) in method.raises:
+        if type(error) in method.raises:  # An undeclared subclass of a declared error is allowed, but is not checked.
             _check_round_trip(f"{where}: its error", type(error), error, _error_sender(codec))
 
 

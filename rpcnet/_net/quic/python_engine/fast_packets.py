@@ -76,7 +76,7 @@ class RenewableKeys(CryptoPair):
     on_change: Callable[[], None]
     """Called when new keys are requested, and when they are in use, whichever side started the change."""
     former: CryptoContext | None = None
-    """Decrypts packets sent before the last change; None when none of them can arrive any more."""
+    """Decrypts packets sent before the last change. ``fast.py`` resets it to None when none can arrive any more."""
     former_stop: int
     """The first packet number that is too high for the previous keys (RFC 9001, 6.4)."""
 
@@ -85,7 +85,7 @@ class RenewableKeys(CryptoPair):
         former = copy.copy(self.recv)
         super()._update_key(trigger)
         self.former = former
-        self.former_stop = _HIGHEST_NUMBER
+        self.former_stop = _HIGHEST_NUMBER  # No limit is known until a packet with the peer's new keys has arrived.
         self.on_change()
 
     def update_key(self) -> None:
@@ -107,6 +107,7 @@ class RenewableKeys(CryptoPair):
             if number >= self.former_stop:
                 raise
             return header, payload, number
+        # If the packet has the other key phase, aioquic has just called `_update_key`, which has replaced `former`.
         if self.former is not former:  # This is the first packet with the peer's new keys.
             self.former_stop = opened[2]  # its packet number
         return opened
@@ -149,6 +150,7 @@ class PacketKeys:
         self._encrypt: Seal = send.aead._aead.encrypt
         self._iv_in = recv.aead._iv
         self._iv_out = send.aead._iv
+        # For AES, the mask is simply the encrypted sample, so the encryptor is called without aioquic's wrapper.
         self._mask_in: Callable[[bytes], bytes] = recv.hp._mask if recv.hp._is_chacha20 else recv.hp._encryptor.update
         self._mask_out: Callable[[bytes], bytes] = send.hp._mask if send.hp._is_chacha20 else send.hp._encryptor.update
         self._phase = recv.key_phase << 2  # The key phase, at its position in the first byte.

@@ -138,15 +138,16 @@ class Recovery(QuicPacketRecovery):
                 handler(QuicDeliveryState.ACKED, *args)
         space.ack_eliciting_in_flight -= eliciting
 
-        # Measure the round trip, and look for losses.
-        # `packet` is the newest packet that is acknowledged for the first time (RFC 9002, 5.1).
+        # Measure the round trip, and look for losses. After the loop, `packet` is the newest packet that is
+        # acknowledged for the first time. It only gives a sample if it is the largest one in the frame, and if the peer
+        # had to acknowledge one of these packets promptly, which *eliciting* means (RFC 9002, 5.1).
         if packet.packet_number == largest and eliciting and packet.sent_time is not None:
             self._measure(now - packet.sent_time, ack_delay, now)
         oldest_in_flight = next(iter(sent), largest + 1)
         if oldest_in_flight <= largest:  # A later packet has overtaken it, so it may be lost.
             self._detect_loss(now=now, space=space)
         else:
-            space.loss_time = None
+            space.loss_time = None  # No packet has been overtaken, so no timer is needed to declare one lost.
         if self.peer_completed_address_validation:
             self._pto_count = 0  # The probe timeout stops doubling.
 
@@ -157,6 +158,7 @@ class Recovery(QuicPacketRecovery):
         round trip instead. If packets queue on the path, that is the whole queueing delay, and the probe timeout grows
         by four times as much.
         """
+        # `latest` is the raw sample. `recent` is at least a millisecond, and excludes the peer's delay if plausible.
         recent = max(latest, 0.001)
         self._rtt_min = min(self._rtt_min, recent)
         ack_delay = min(ack_delay, self.max_ack_delay)

@@ -77,7 +77,11 @@ class StreamTable(dict[int, QuicStream]):
         self.finished: list[Stream] = []
         """Streams that have ended in both directions since the last check."""
         self._owes_waiting = False
-        """Whether a fresh stream went before a waiting stream in the current packet."""
+        """Whether a fresh stream went before a waiting stream in the current packet.
+
+        :meth:`next_stream` sets this flag, and :meth:`begin_packet` moves it to ``_turn_of_waiting``. Under a constant
+        flow of small writes, every second packet therefore starts with a waiting stream.
+        """
         self._turn_of_waiting = False
         """Whether this packet must start with a waiting stream, because the previous packet owed one."""
 
@@ -146,7 +150,10 @@ class StreamTable(dict[int, QuicStream]):
         return len(self.fresh) + len(self.waiting)
 
     def next_stream(self) -> Stream:
-        """Remove and return the next stream from the queues."""
+        """Remove and return the next stream from the queues.
+
+        If the stream still has output afterwards, the caller must append it to ``waiting``.
+        """
         if not self.fresh or (self._turn_of_waiting and self.waiting):
             self._turn_of_waiting = False
             return self.waiting.popleft()
@@ -257,6 +264,7 @@ class StreamSender(QuicStreamSender):
         ends = stop == self._buffer_fin
         if ends:
             self._pending_eof = False
+        # `lost` is the live list, so it no longer has the bytes that were subtracted above.
         self.buffer_is_empty = self._unsent == self._buffer_stop and not self._pending_eof and not lost
         base = self._buffer_start
         return start, self._buffer[start - base : stop - base], ends
@@ -264,7 +272,7 @@ class StreamSender(QuicStreamSender):
     def get_frame(self, max_size: int, max_offset: int | None = None) -> QuicStreamFrame | None:
         """Take the content of the next frame, for aioquic's own code."""
         if max_size < 0:
-            return None
+            return None  # Not even the header of the frame fits into aioquic's packet.
         taken = self.take(max_size, self._buffer_stop if max_offset is None else max_offset)
         if taken is None:
             return None
@@ -315,7 +323,7 @@ class StreamSender(QuicStreamSender):
         """Stop sending and free undelivered data at once. Does nothing the second time or after the end."""
         if self._reset_error_code is not None or self.is_finished:
             return
-        was_queued = not self.buffer_is_empty
+        was_queued = not self.buffer_is_empty  # Read this first, because aioquic's `reset` sets `buffer_is_empty`.
         super().reset(error_code=error_code)
         self._forget(self._buffer_stop - self._buffer_start)
         self._unsent = self._buffer_stop
@@ -365,6 +373,7 @@ class StreamReceiver(QuicStreamReceiver):
         except _TOO_MANY_RANGES:
             # Ignore aioquic's own limit of gaps. It stores the bytes before it raises, so only the event is missing.
             event = StreamDataReceived(self._pulled, False, self._stream_id or 0) if self._pulled else None  # noqa: FBT003
+        # The bytes in order have been delivered, so whatever remains in the buffer is behind a gap.
         self.table.out_of_order += len(self._buffer) - buffered_before
         if len(self._ranges) > _MAX_GAPS:
             raise QuicConnectionError(QuicErrorCode.INTERNAL_ERROR, QuicFrameType.STREAM_BASE, "too many gaps")
