@@ -36,9 +36,9 @@ MAX_REGEX_LENGTH = 256
 
 # The tokens of a selector. A "bare" value is one that is written without quotes.
 _KEY = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_./:-]*")
-_OPERATOR = re.compile(r"==|=~|!=|=|(?:not)?in(?![A-Za-z0-9_./:-])")
+_OPERATOR = re.compile(r"==|=~|!=|=|(?:not)?in(?![A-Za-z0-9_./:-])")  # `in` must not be the start of a longer word.
 _BARE = re.compile(r'(?![=~])[^\s,()"]+')
-_BARE_REGEX = re.compile(r'[^\s,"]+')
+_BARE_REGEX = re.compile(r'[^\s,"]+')  # Unlike other bare values, a regular expression may contain parentheses.
 _QUOTED = re.compile(r'"((?:[^"\\]|\\.)*)"', re.DOTALL)
 _ESCAPE = re.compile(r'\\(["\\])')
 _SPACE = re.compile(r"\s*")
@@ -89,7 +89,11 @@ class Term:
                 return value is not None and self._regex is not None and self._regex.matches(value)
 
     def spelled_out(self, known: Sequence[Mapping[str, str]]) -> tuple[Term, ...]:
-        """Return terms without a regular expression that match the same nodes, out of the nodes with these tags."""
+        """Return terms without a regular expression that match the same nodes, out of the nodes with these tags.
+
+        For example, if the known zones are ``eu-1``, ``eu-2`` and ``us-1``, then ``zone=~eu-.*`` becomes
+        ``zone in (eu-1,eu-2)``.
+        """
         if self.operator is not Operator.MATCHES:
             return (self,)
         values = dict.fromkeys(tags[self.key] for tags in known if self.matches(tags))
@@ -223,6 +227,7 @@ class _Parser:
         return tuple(sorted(dict.fromkeys(values)))
 
     def regex(self) -> str:
+        """Read a regular expression, and check that it can be matched in bounded time."""
         start = self.position
         value = self.value(_BARE_REGEX)
         if len(value) > MAX_REGEX_LENGTH:
@@ -267,6 +272,7 @@ class _Parser:
         return True
 
     def expect(self, sign: str, what: str) -> None:
+        """Consume ``sign``, or raise an error that says that ``what`` was expected."""
         if not self.accept(sign):
             raise self.error(f"expected {what}")
 

@@ -135,6 +135,7 @@ class ClientAssembly:
         else:
             _, routes, failures = await self._open_tunnel([relay], environment, wanted=peer.name)
         if not routes:
+            # With a relay, `peer.address` is the relay's URL, so both kinds of failures are found under this key.
             reason = failures[peer.address]
             if relay is not None:
                 reason = f"the relay {peer.address}: {reason}"
@@ -183,6 +184,7 @@ class ClientAssembly:
         # `answers` says for each seed or relay what went wrong, for error messages.
         if relays:
             endpoints, routes, answers = await self._open_tunnel(relays, environment, is_required=is_required)
+            # The tunnel itself is the source of seeds: its addresses are the members that the relay reaches.
             book = SeedBook([check_seed("seeds", self._relay)], environment=environment, rng=self._rng)
             addresses = [route.address for route in routes]
         else:
@@ -205,6 +207,7 @@ class ClientAssembly:
         )
         # Usually, entering waits until a node is followed. With `begins_after`, the caller waits for that itself.
         async with serving(follower, follower.enter if begins_after is None else trio.lowlevel.checkpoint):
+            # The assembly takes the place of a node for the client, which calls `_client_host`.
             yield ClusterClient(self, retry=self._retry, middleware=self._middleware, **policies)
 
     def _create_follower(
@@ -231,7 +234,7 @@ class ClientAssembly:
         bus = Bus(supervision.inbox_size)
         self._hub = SubscriptionHub(supervision.subscription_size)
         self._registry = NodeRegistry(bus, self._hub)
-        self._demand = UnseenDemand()
+        self._demand = UnseenDemand()  # Counts the calls that wait in this client, and that no serving node knows of.
         follower = ClusterFollower(
             endpoints=endpoints,
             keeps_trying=keeps_trying,
@@ -246,8 +249,8 @@ class ClientAssembly:
             hub=self._hub,
             demand=self._demand,
         )
-        self.ports = follower
-        self._hub.thread = follower.endpoint.pump.thread
+        self.ports = follower  # A follower is also a `ClientPorts`: it runs the endpoints.
+        self._hub.thread = follower.endpoint.pump.thread  # The thread of this Trio run.
         self.wait_following = follower.enter
         return follower
 
@@ -275,9 +278,10 @@ class ClientAssembly:
         """
         timeout = self.config.connect_timeout
         deadline = trio.current_time() + timeout
-        # A long timeout means that the user wants to wait for the server, and the name of a container only resolves
-        # once it runs. So the lookup is repeated. With the default timeout, a mistyped name fails immediately. The
-        # timeout counts as long if it leaves time for a second handshake, which begins after SPARE_INTERVAL.
+        # Should a name that does not resolve be looked up again? A user who sets a long timeout wants to wait for the
+        # server, and the name of a container only resolves once it runs. With the default timeout, a mistyped name
+        # should fail immediately. The timeout counts as long if it exceeds SPARE_INTERVAL, after which a dial begins a
+        # second handshake.
         waits_for_names = is_required and timeout > SPARE_INTERVAL
         has_warned = False
         while True:
@@ -380,9 +384,11 @@ class ClientAssembly:
                 is_open = await port.wait_for_relay(deadline)
             failures = {url: str(error) for url, error in port.failures.items()}
             if is_open and not port.members:
+                # The tunnel is open, but useless. `repr(port)` names the relay that is in use.
                 failures[repr(port)] = f"it reaches no member called {wanted!r}" if wanted else "it reaches no member"
             if failures and is_required:
                 return [], [], failures
+            # A client that does not want one particular member follows the cluster.
             endpoint = self._endpoint(port, port.environment, security, follows_cluster=not wanted)
             on_failure.pop_all()
         port.on_reconnect = endpoint.on_new_path
@@ -400,7 +406,8 @@ class ClientAssembly:
         self, port: DatagramPort, environment: Environment, security: Security, *, follows_cluster: bool
     ) -> Endpoint:
         """Create the endpoint for a port, with its HELLO: the first message that it sends on each connection."""
-        # `knows_notes` also tells servers that this client can move its calls to other nodes, which needs a cluster.
+        # The field `knows_notes` has a second meaning: it tells servers that this client can move its calls to other
+        # nodes. Only a client that follows the cluster can do that.
         hello = attrs.evolve(
             hello_of(self.config), node_id=self._node_id, boot_id=self._boot_id, knows_notes=follows_cluster
         )

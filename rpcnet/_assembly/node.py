@@ -19,6 +19,8 @@ A node tells the cluster about itself through its *record*, which gossip spreads
 services, its *boot id* (a number that grows with each restart), and its tags. Besides the application's tags, there are
 internal tags, which :meth:`NodeAssembly._publish_tags` adds.
 
+A method with ``@periodic`` usually runs on only one node of the cluster. That node is said to have the *turn*.
+
 ``self.running`` and ``self.here`` both return ``self``, after a check. ``running`` raises if the port is not open yet,
 and ``here`` also raises outside of the node's Trio run.
 """
@@ -146,6 +148,7 @@ class NodeAssembly(ServerAssembly):
         self._has_left = False
         self._failures = FailureAnnouncer(lambda: self.table)
         """Maintains the tag that tells the cluster which methods keep failing on this node."""
+        # The table of handlers and the endpoint do not exist yet, so the built-in services get them through lambdas.
         builtin = [
             ClusterService(
                 self.followers, self.registry.nodes, self._reported_loads, self._demand, self._failures.on_avoided
@@ -206,7 +209,7 @@ class NodeAssembly(ServerAssembly):
 
     async def _assemble(self, environment: Environment, security: Security) -> None:
         """Choose the name, open the port, create the node's first record, and prepare the join."""
-        self.hub.thread = self.health.thread
+        self.hub.thread = self.health.thread  # The id of the thread in which the node runs.
         # During a partition, a node is *writable* if it is on the side that may continue. With StaticQuorum and
         # LeaseQuorum, it also needs a *proof* of that: recent answers from a quorum of nodes. A proof expires, so
         # code that reads `writable` needs the node's clock.
@@ -215,6 +218,7 @@ class NodeAssembly(ServerAssembly):
         self.registry._await_proof = functools.partial(await_proof, self.bus)  # noqa: SLF001 - private only for users
 
         # Choose the name, and check the settings that depend on it or on the credentials.
+        # Without a `name_prefix`, as with a shared secret, a caller can claim any name, including that of an admin.
         check_admins(self.config.admins, names_are_free=not security.name_prefix)
         self.name = self._default_name(environment, security) if self._given_name is None else self._given_name
         self._check_metadata(self.name, self.tags)
@@ -248,7 +252,8 @@ class NodeAssembly(ServerAssembly):
             is_ipv6=self.endpoint.address.startswith("["),
         )
         self._joiner = Joiner(self.bus, self.endpoint, self.local, self.config, joining_rng)
-        # Alone, a node with LeaseQuorum would be its own quorum. So it is not writable until it has joined.
+        # Alone, a node with LeaseQuorum would be its own quorum. So it is not writable until it has joined, when
+        # `_after_start` posts `is_pending=False`.
         if self._must_join and isinstance(self.config.partition.strategy, LeaseQuorum):
             self.bus.post(RequiredJoin(is_pending=True))
 
@@ -328,6 +333,7 @@ class NodeAssembly(ServerAssembly):
         """
         methods = [handler.definition for handler in self.table.periodic.values()]
         names = {method.full_name for method in methods if method.schedule and not method.schedule.on_each}
+        # `self._periodic` makes the periodic calls. It is None until the tasks start; the port may not be open then.
         if self._periodic is not None and self.endpoint.draining.is_set():
             # A draining node takes no more turns. It lists what it is still running, so that no other node starts that.
             return with_periodic(tags, names & self._periodic.running, RUNNING_TAG)
@@ -361,6 +367,7 @@ class NodeAssembly(ServerAssembly):
             return False  # The node is about to meet the others, and one of them may have the turn.
         if method.schedule is not None and method.schedule.on_each:
             return True
+        # Every node chooses among the nodes that serve this service, and with the same registry they all agree.
         chosen = chosen_node(snapshot.all_workers(method.service_name, Selector()), method.full_name)
         if chosen is None or chosen.id != self.local.id:
             return False
@@ -454,7 +461,7 @@ class NodeAssembly(ServerAssembly):
     async def _start_more(self, nursery: trio.Nursery) -> None:
         """Start the helper tasks, which are not supervised: for tags, seeds, the snapshot file and the dashboard."""
         book = self._book
-        # The book is true if it has any source of seeds.
+        # The book is true if it has any source of seeds. Only then does the node expect to meet other nodes.
         if book:
             self._joins_until = trio.current_time() + self.config.join_timeout
         await nursery.start(self._follow_readiness)
@@ -507,6 +514,8 @@ class NodeAssembly(ServerAssembly):
             await trio.lowlevel.checkpoint()
             return
         try:
+            # `rpcnet run` and `rpcnet agent` are patient: they try again after the timeout, as long as a configured
+            # seed is still starting or is not in DNS yet.
             await self._joiner.join(self._book, is_patient=self.is_command and bool(self._seeds))
         except JoinError as error:
             if self._seeds:
@@ -542,6 +551,7 @@ class NodeAssembly(ServerAssembly):
             return
         await super().leave()
         await self._stay_for_quorum()
+        # Gossip the departure, and wait until it has spread. RuntimeError means that the membership task has ended.
         with trio.move_on_after(self.config.leave_timeout), contextlib.suppress(RuntimeError):
             await self.bus.changes.request(Leave(at=trio.current_time()))
             await self.endpoint.membership.left.wait()
@@ -561,6 +571,7 @@ class NodeAssembly(ServerAssembly):
 
         if must_wait():
             log.info("%s stays for some seconds, because the quorum needs its vote", self.name)
+            # The shutdown has begun already, so `begin_stop` only returns the time at which it began.
             with trio.move_on_at(self.begin_stop() + self.config.drain_timeout):
                 while must_wait():  # noqa: ASYNC110 - the need for the vote can expire without an event
                     await trio.sleep(CHECK_INTERVAL)
@@ -575,7 +586,7 @@ class NodeAssembly(ServerAssembly):
     async def join(self, seeds: Sequence[str | SeedSource]) -> None:
         """Join the cluster of other nodes; see :meth:`Node.join`."""
         self._check_member()
-        await self._joiner.join(self._book.others(check_seeds(seeds)))
+        await self._joiner.join(self._book.others(check_seeds(seeds)))  # `others` makes a book with only these seeds.
         await await_first_proof(self.bus)
 
     async def set_tags(self, tags: dict[str, str]) -> None:
@@ -605,7 +616,8 @@ class NodeAssembly(ServerAssembly):
         except ConfigError as error:
             log.warning("%s cannot tell the cluster that it is not ready: %s", name, error)
             tags = self.tags
-        # A program may have copied an outdated tag about failing methods from `node.tags` into its own tags.
+        # A program may have copied an outdated tag about failing methods from `node.tags` into its own tags. Drop
+        # that copy, and add the current tag if any method is failing now.
         tags = {key: value for key, value in tags.items() if key != FAILING_TAG}
         if self._failures.tags:
             with contextlib.suppress(ConfigError):  # Without the tag, each client has to notice the failures itself.

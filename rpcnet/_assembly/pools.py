@@ -118,7 +118,8 @@ class ProcessPools:
                     about_node=about_node,
                     draining=draining,
                     on_described=self._add_methods,
-                    offer_slots=lambda: self._table.offer_slots(),  # noqa: PLW0108 - it is replaced when the node serves
+                    # The node replaces `table.offer_slots` when it begins to serve, so it is looked up at each call.
+                    offer_slots=lambda: self._table.offer_slots(),  # noqa: PLW0108 - see above
                     set_ready=self._health.set_ready,
                     is_ready_elsewhere=self._is_ready_elsewhere,
                 )
@@ -128,17 +129,19 @@ class ProcessPools:
                 listeners = pool._on_reload  # noqa: SLF001
                 listeners.append(reload)
                 stack.callback(listeners.remove, reload)
-                # The pool may want a log handler of the node to write through one of its worker processes.
+                # The pool may want a log handler of the node to write through one of its worker processes. While the
+                # pool runs, `NodeLog` diverts the records of that handler.
                 log_handler = pool._node_handler  # noqa: SLF001
                 if log_handler is not None:
                     stack.enter_context(NodeLog(log_handler, supervisor.running_processes).diverting())
-                await stack.enter_async_context(supervisor.running())
+                await stack.enter_async_context(supervisor.running())  # This waits until `_add_methods` has run.
             self._on_complete()
             yield
 
     def _add_methods(self, supervisor: PoolSupervisor, services: Sequence[Described]) -> None:
         """Add the methods that a worker process has described to the node's table, each with a forwarder."""
-        number = 0  # The number of the method in the table of the worker process.
+        # The node names a method to a worker process by a number. Both count the methods of all services in this order.
+        number = 0
         for described in services:
             definition = definition_from(described)
             forwarders = {}
@@ -206,6 +209,7 @@ class ProcessPools:
     def with_their_calls(self, own: ClientStatistics) -> ClientStatistics:
         """Return the counters of the node's own client, added to the counters of the worker processes' clients."""
         clients = [attrs.asdict(own), *(supervisor.client() for supervisor in self._supervisors)]
+        # The second argument is for the counters of processes that have ended. Each supervisor has added those already.
         counts = dict(total_client(clients, []))
         counts["per_node"] = {node_id: NodeCalls(**attempts) for node_id, attempts in counts["per_node"].items()}
         return ClientStatistics(**counts)

@@ -110,6 +110,7 @@ def main(arguments: Sequence[str]) -> int:
     # Serve. If a signal handler of the application calls `sys.exit`, that exit is postponed until the end.
     services: list[object] = []
     signal_exit = SignalExit()
+    # `_run_application` fills `services`. They are freed afterwards, so that they close their files.
     code = _run_application(app, settings, sock, other_descriptors, services, signal_exit=signal_exit)
     release(services)
     signal_exit.raise_if_requested()
@@ -155,7 +156,7 @@ def _run_application(
             if not is_executor:
                 stop = partial(trio.lowlevel.current_trio_token().run_sync_soon, scope.cancel)
                 homes.in_main_thread(partial(signal_exit.defer, stop))
-            await assembly.run(*descriptors[1:3])
+            await assembly.run(*descriptors[1:3])  # INSPECTION and PARTS
 
     try:
         # The "inheritance" is the state of the parent program that the application expects, such as `sys.argv`.
@@ -166,6 +167,7 @@ def _run_application(
         # loop runs code of the application too: middleware, or asyncio services.
         has_middleware = settings["middleware"] or settings["client_middleware"]
         if wants_main_thread(application) and not (has_middleware or needs_asyncio_loop(application, ())):
+            # The lambda ends the process if the loop is over, but an abandoned handler still occupies the main thread.
             homes.run_loop_aside(run_loop, lambda outcome: exit_without_main_thread(_exit_code_of(outcome, sock)))
         else:
             run_loop()
@@ -185,7 +187,10 @@ def _exit_code_of(outcome: Outcome[None], sock: ProcessSocket) -> int:
 
 
 def _report_failure(error: BaseException, sock: ProcessSocket) -> None:
-    """Send an error to the node, as ``(whether a setting is to blame, the reason or the traceback)``."""
+    """Send an error to the node, as ``(whether a setting is to blame, the reason or the traceback)``.
+
+    The node puts the name of this process in front of the text.
+    """
     if isinstance(error, (ApplicationConfigError, ConfigError)):
         sock.tell(Message.FAILED, (True, printable(error)))
     else:
@@ -262,6 +267,7 @@ def _receive_settings(sock: ProcessSocket) -> Mapping[str, Any] | None:
     So their credentials are wrapped in ``Hidden``, whose repr does not show its value.
     """
     while (frames := sock.receive(waits=True)) is not None:
+        # `frames` is empty as long as only a part of the message has arrived.
         if frames:
             settings: dict[str, Any] = message_of(frames[0])[1]  # A message is (kind, argument).
             # The oldest nodes send no version. Version 1 came with 0.4.0, which also added the setting `prefer_zone`.
@@ -286,6 +292,6 @@ def _take_inheritance(settings: dict[str, Any]) -> Inheritance:
 
 
 if __name__ == "__main__":
-    gc.freeze()
+    gc.freeze()  # The objects from the imports are permanent, so later collections can skip them.
     gc.enable()
     sys.exit(main(sys.argv[1:]))

@@ -6,7 +6,7 @@ again and again, and a loop may change one object for each child of a nursery.
 The rules of this file:
 
 * An ordinary call is encoded right away, and keeps the bytes. A call with *layers*, which are middleware and streams,
-  needs objects, so its arguments are copied instead.
+  needs objects, so its arguments are copied instead. *Hooks* are simpler middleware, and do not count as layers.
 * A nursery may have any number of waiting children, which may all share one huge array. So it only copies up to
   ``MAX_COPIED_BYTES``.
 * Arguments beyond that budget, and arguments that cannot be copied, are kept as they are, with a checksum. The call
@@ -76,9 +76,10 @@ def prepare_call(
         except Exception as error:
             if isinstance(error, Bulky) or not remote.caller.middleware:
                 raise
-            # The middleware consists of hooks, which run before and after a call. They must see the error, so the
-            # call fails inside them.
+            # The call has middleware but no layers, so the middleware consists of hooks, which run before and after a
+            # call. They must see the error, so the call is made, and fails inside them.
             return partial(_without_attempts, remote.caller.unencoded(remote.target, error, args, kwargs))
+    # The call has layers, and so needs objects. They are only copied now if they are an item that may change.
     if not item_may_change:
         return partial(_with_originals, remote, (args, kwargs))
     if not may_block:
@@ -118,13 +119,15 @@ def _snapshot(
     codec = remote.target.codec
 
     def for_middleware(arguments: Arguments) -> Arguments:
+        """Return copies if there is middleware, which may modify the arguments that it gets."""
         return copied_arguments(codec, *arguments) if remote.caller.middleware else arguments
 
     def with_fixed(copies: Arguments) -> Arguments:
+        """Return all arguments of the call. Each ``Arguments`` is a pair of (positional, keyword) arguments."""
         fixed_args, fixed_kwargs = for_middleware(fixed)
         return (*fixed_args, *copies[0]), {**fixed_kwargs, **copies[1]}
 
-    # Try the native copier first, and then `copy.deepcopy`.
+    # Try the native copier first, and then `copy.deepcopy`. `requests` is the argument that is a stream, if any.
     _, _, requests = codec.split_requests(args, kwargs)
     if requests is None and (native_copy := codec.copier.copy((args, kwargs))) is not NotImplemented:
         return partial(with_fixed, native_copy)
@@ -188,11 +191,14 @@ class ArgumentCopies:
             body = _encode(remote, arguments, may_block=not caller_waits)
         except Bulky:
             args, kwargs = OuterCopy().of(arguments)
+            # This only happens with `caller_waits`. The shallow copy does not count against the budget.
             return CapturedCall(partial(remote, *args, **kwargs))
         args, kwargs = arguments
         if all(type(value) in _IMMUTABLE for value in (*args, *kwargs.values())):
+            # Nothing can change, so nothing has to be captured.
             return CapturedCall(partial(remote, *args, **kwargs))
-        # Encoded calls share the bytes of a long argument that repeats, so those bytes do not count.
+        # A call without layers keeps only its encoding. Such calls share the bytes of a long argument that repeats, and
+        # `own_bytes` does not count these. A call with layers gets full copies, whose size is about that of `body`.
         size = len(body) if remote.has_layers else own_bytes(body)
         if self._size + size > MAX_COPIED_BYTES:  # over the budget, so keep only a checksum
             unchanged = partial(_if_unchanged, remote, arguments, _checksum(body))

@@ -3,6 +3,9 @@
 ``_types/custom_types.py`` uses ``TYPES``, at the end of this file. JSON has a readable form instead, with ``columns``
 and ``data``, and decoding accepts both forms. A *free value* takes no space in a message, as a null does in Arrow.
 
+Because free values cost a peer nothing, their number is limited. They are counted as a balance: the number of values,
+minus ``VALUES_PER_BYTE`` for each byte that they take. So the count is negative for ordinary data.
+
 The rules of this file:
 
 * A table from a peer only reaches Polars if it has types and metadata that Polars writes itself. Polars would expand
@@ -86,7 +89,7 @@ def _naming_columns(convert: Callable[[Any], Any], whole: Any, names: list[str],
 
     ``single`` takes the position of a column, and returns a frame or a table with only that column.
     """
-    try:
+    try:  # `naming` turns the errors of the libraries into a ValueError that says what has failed.
         with naming("its columns"):
             return convert(whole)
     except ValueError:
@@ -100,6 +103,7 @@ def _table(frame: Any) -> Any:
     """Return a frame as an Arrow table, or raise ``TypeError`` if Polars would not read the same dtypes back."""
     dtypes = frame.dtypes
     table = None if any(isinstance(dtype, pl.Object) for dtype in dtypes) else _exported(frame)
+    # Importing the table without its rows shows which dtypes the receiver would get.
     if table is None or _imported(table.slice(0, 0)).dtypes != dtypes:
         # The user only sees this error for a frame with one column. The full name of an enum would show its values.
         shown = dtypes[0].base_type() if "Enum" in str(dtypes[0]) else dtypes[0]
@@ -133,7 +137,8 @@ def _free_values(series: Any) -> int:
         array = series.to_arrow()
         size = array.get_total_buffer_size()
         check_sizes(array)
-    except (ValueError, pa.ArrowException):  # Looking inside the array could abort the process, so ask Polars.
+    except (ValueError, pa.ArrowException):
+        # The exported array is invalid, and looking inside it could abort the process. So let Polars count the values.
         return sum(map(len, _levels(series))) - VALUES_PER_BYTE * max(size, int(series.estimated_size()))
     return free_values(array)
 
@@ -156,7 +161,10 @@ def _has_text(dtype: Any) -> bool:
 
 
 def _least_bytes(value: Any) -> int:
-    """Return the size of all text and bytes in the rows. That can far exceed their memory, as after a join."""
+    """Return the size of all text and bytes in the rows, which the message will have at least.
+
+    That can far exceed the memory of the frame, because rows can share one string, as after a join.
+    """
     frame = value.to_frame() if isinstance(value, pl.Series) else value
     columns = [frame.to_series(position) for position, dtype in enumerate(frame.dtypes) if _has_text(dtype)]
     with contextlib.suppress(ValueError), naming("its text"):  # If a column is invalid, encoding it reports that.
@@ -167,15 +175,21 @@ def _least_bytes(value: Any) -> int:
 
 
 def _decode(stream: memoryview) -> Any:
-    """Return the frame in an Arrow stream from a peer. Its small columns are copied out of the message."""
+    """Return the frame in an Arrow stream from a peer.
+
+    A column normally points into the message, and so keeps the whole message in memory. Therefore the columns that are
+    small compared with the message are copied out of it.
+    """
     table = decode_table(stream).replace_schema_metadata()
     message_bytes = memory_bytes(stream)
-    is_shared = message_bytes == 0  # The stream is an argument that repeats, in memory that worker processes share.
+    # `memory_bytes` is 0 for memory that worker processes share. A frame arrives in such memory if it is an argument
+    # of many calls.
+    is_shared = message_bytes == 0
     if is_shared:
-        # Each call would pay for the copies again. With this made-up size, only the columns that are smaller than a
-        # quarter of the average column are copied.
+        # Each of these calls would copy the small columns again, so copy fewer of them. With this made-up size of the
+        # message, only the columns that are smaller than a quarter of the average column are copied.
         message_bytes = 2 * stream.nbytes // max(table.num_columns, 2)
-        # The first call has copied the columns, before the frame was known to repeat. Arrow would keep that memory.
+        # The first call got the frame in an ordinary message, and has made more copies. Arrow would keep their memory.
         pa.default_memory_pool().release_unused()
     if len(set(table.column_names)) < table.num_columns:
         raise ValueError("two columns have the same name")
@@ -244,7 +258,7 @@ def _encode_series(series: Any) -> PolarsSeries:
 def _decode_series(sent: PolarsSeries) -> Any:
     if "polars_series" not in sent:
         return _from_json(cells_of(sent), sent.get("name", ""))
-    (series,) = _decode(sent["polars_series"])
+    (series,) = _decode(sent["polars_series"])  # Iterating over a frame yields its columns; there must be exactly one.
     return series
 
 
@@ -267,7 +281,7 @@ def _spend_on(columns: Iterable[Any]) -> None:
                 array = _exported(series.to_frame()).column(0)
                 values += free_values(array)
                 repeated += repeated_bytes(array)
-        else:  # A null is a free value. Any other value is counted as if it took one byte.
+        else:  # A column of the dtype Null has only free values. In any other column, assume one byte for each value.
             values += len(series) * (1 if series.dtype == pl.Null else -VALUES_PER_BYTE)
     spend_on_json(values=values, repeated_bytes=repeated)
 

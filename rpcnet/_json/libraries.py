@@ -112,6 +112,7 @@ def _pieces(written: Any, seen: list[Any]) -> Iterator[Any]:
     seen.append(written)
     kind, metadata = outermost(written)
     yield from (typing.get_origin(kind) or kind, *metadata)
+    # A `Field(...)` keeps its constraints in metadata of its own. The arguments of a Literal are values, not types.
     yield from (inner for mark in metadata if is_field_info(mark) for inner in mark.metadata)
     if typing.get_origin(kind) is not typing.Literal:
         for argument in typing.get_args(kind):
@@ -141,6 +142,7 @@ def written_extra(described: Annotation) -> Any:
 
 def setting_of(written: Any, name: str) -> Any:
     """Return a setting from pydantic's ``Field`` on the outermost level of an annotation; None if it has none."""
+    # If there are several `Field` in the metadata, the last one that has the setting wins.
     settings = (getattr(item, name, None) for item in reversed(outermost(written)[1]) if is_field_info(item))
     return next((item for item in settings if item is not None), None)
 
@@ -172,7 +174,10 @@ def adapter_of(written: Any) -> Any:
 
 
 def whole_adapter(annotation: Any, written: Any) -> Any | None:
-    """Return an adapter if an annotation uses pydantic, and pydantic can convert all of it; otherwise None."""
+    """Return an adapter if an annotation uses pydantic, and pydantic can convert all of it; otherwise None.
+
+    ``annotation`` is the annotation as the codecs see it, and ``written`` is the same annotation with its metadata.
+    """
     # Only classes are cached. Other annotations may compare equal although they differ, as `A | B` and `B | A` do.
     is_class = annotation is written and isinstance(written, type)
     return _class_adapter(written) if is_class else _whole_adapter(annotation, written)
@@ -187,6 +192,9 @@ CACHE_CLEARERS.append(_class_adapter.cache_clear)
 
 
 def _whole_adapter(annotation: Any, written: Any) -> Any | None:
+    """Do what :func:`whole_adapter` does, without a cache."""
+    # Collect everything that occurs in the annotation, including the fields of its classes. `all_parts` has rpcnet's
+    # descriptions of the types, and `pieces` has the written types and their metadata.
     all_parts = list(parts(annotation))
     classes = [part for part in all_parts if part.form is Form.CLASS]
     hints = [written, *(hint for part in classes for hint in written_fields(part).values())]
@@ -206,10 +214,11 @@ def _whole_adapter(annotation: Any, written: Any) -> Any | None:
 
 def _is_beyond_pydantic(part: Annotation) -> bool:
     """Return whether pydantic cannot convert a type, or could not do so within rpcnet's limits."""
-    if part.form is Form.CUSTOM:
+    if part.form is Form.CUSTOM:  # A class with a converter that is registered in rpcnet.
         return not comes_from(part.type, "pydantic")
     if part.form is Form.CLASS:
-        # The length of such a field must be limited before pydantic hashes its items.
+        # pydantic may build a set or a dict from a *delegated* field (`_types/delegation.py`), which takes quadratic
+        # time for colliding numbers. So rpcnet must limit the length of such a field before pydantic sees it.
         is_limited = any(field.delegate and field.delegate.hashes for field in fields_of(part).values())
         return is_limited or is_beyond_pydantic_class(part.type)
     return part.form in (Form.ARRAY, Form.BUFFER) or (part.form is Form.LEAF and comes_from(part.type, *_GUARDED))
@@ -223,7 +232,8 @@ def is_beyond_pydantic_class(cls: type) -> bool:
 def needs_objects(written: Any) -> bool:
     """Return whether pydantic would not convert the JSON data of a field, or not check all of its constraints.
 
-    Such a field must be converted by rpcnet first. ``Meta`` is the class of msgspec's constraints.
+    Such a field must be converted by rpcnet first. ``Meta`` is the class of msgspec's constraints. ``SkipValidation``
+    is tested twice, because metadata may contain either an instance of it or the class itself.
     """
     return any(
         type(piece).__name__ in ("InstanceOf", "SkipValidation", "Meta")
@@ -257,12 +267,13 @@ def serializer_of(adapter: Any) -> Any:
     if not any(part["type"] == "generator" for part in schema_parts(schema)):
         return adapter.serializer
     try:
+        # Build a new serializer. `_use_prebuilt=False` makes the changed schemas apply inside inner models too.
         return importlib.import_module("pydantic_core").SchemaSerializer(
             _with_list_schemas(schema), _use_prebuilt=False
         )
     except TypeError:  # This version of pydantic always reuses the original serializers of inner models.
         if CoreSchema(schema).may_hide(schema):
-            raise TypeError(HIDES_NOTHING) from None
+            raise TypeError(HIDES_NOTHING) from None  # Refuse the type, instead of revealing hidden fields.
         return adapter.serializer
 
 
@@ -277,6 +288,7 @@ def _with_list_schemas(schema: Any) -> Any:
     changed = {key: inner if key in untouched else _with_list_schemas(inner) for key, inner in schema.items()}
     if changed.get("type") != "generator":
         return changed
+    # "generator" is pydantic's name for an Iterable. `_as_list` is only used if the schema has no serializer.
     return {"serialization": {"type": "function-wrap", "function": _as_list}, **changed, "type": "list"}
 
 

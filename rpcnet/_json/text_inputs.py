@@ -105,9 +105,11 @@ def read_in_both_forms(read: Callable[[Any], Any], data: Any) -> Any:
     all_objects = {text: text.value for objects in objects_by_type.values() for text in objects}
     needed: _Objects = {}  # The values that validators are known to need as objects. All later runs get them so.
     if objects_by_type:
+        # Validators may modify the objects in their input, so give each later run its own copies.
         read = isolated(read, filled(data, all_objects))
 
     def run(objects: _Objects) -> Any:
+        """Return the outcome of a run that gets these values and the ``needed`` ones as objects, and others as text."""
         return outcome(read, filled(data, needed | objects))
 
     # Try the text. If a validator cannot read it, find the types to blame: leave only one type as text at a time.
@@ -125,7 +127,7 @@ def read_in_both_forms(read: Callable[[Any], Any], data: Any) -> Any:
     if len(objects_by_type) > 1 and not differing_paths(result, run(all_objects)):
         return result
 
-    # Try the values of each remaining type as objects.
+    # Try the values of each remaining type as objects. If validators have a check for them, that run's outcome wins.
     for objects in objects_by_type.values():
         with_objects = run(objects)
         if _has_check_for_objects(result, with_objects, objects, run):
@@ -155,13 +157,13 @@ def check_inner_objects(read: Callable[[Any], Any], data: Any, objects: dict[str
         objects: the fields that contain inner models, by name, as the objects that a stub would send.
         with_dicts: the result of validating ``data``.
     """
-    is_root = is_root_model(type(with_dicts))
+    is_root = is_root_model(type(with_dicts))  # The input of a RootModel is the value of its only field, `root`.
 
     def run(fields: dict[str, Any]) -> Any:
         """Return the outcome for the data with some of its fields replaced."""
         return outcome(read_in_both_forms, read, fields.get("root", data) if is_root else data | fields)
 
-    # Do validators refuse the objects, although they have accepted the dicts?
+    # Do validators refuse the objects, although they have accepted the dicts? They get copies, which they may modify.
     with_objects = run(copied(objects, {}))
     if isinstance(with_objects, Exception):
         if isinstance(with_objects, Mismatch) and _refuses_values(with_objects, run, _unknown(objects)):
@@ -231,7 +233,9 @@ def _has_check_for_objects(
     if isinstance(with_objects, Exception):
         return _refuses_values(with_objects, run, dict.fromkeys(objects, object()))
 
-    # Find the values that came through unchanged as text, but not as objects. They are compared by their `str`.
+    # Find the values that came through unchanged as text, but not as objects. `differing` has each place at which the
+    # two results differ, with the value from the run with text. If that value is one of the objects that were sent, as
+    # compared by `str`, a validator has changed it only in the run with objects.
     differing = {place.path: str(place.first) for place in differences(with_text, with_objects)}
     if not differing:
         return False
@@ -239,8 +243,9 @@ def _has_check_for_objects(
     if not changed:
         return False
 
-    # The control run. A real check fails on a meaningless object, or passes it on for pydantic to refuse. A validator
-    # that does neither replaces everything except text.
+    # The control run gives meaningless objects in place of the changed values. A real check either fails on such an
+    # object, or passes it on, so that pydantic refuses it. If neither happens, the validator simply replaces everything
+    # that is not text, whatever its value. That is not a check, and so the result with text is kept.
     meaningless = {text: object() for text, value in objects.items() if str(value) in changed}
     error = _cause(run(meaningless))
     refused_ids = {id(detail["input"]) for detail in error_details(error)}
@@ -257,7 +262,8 @@ def _has_check_for_objects(
 def _refuses_values(error: Exception, run: Callable[[dict[Any, Any]], Any], meaningless: dict[Any, Any]) -> bool:
     """Return whether the error of a run with objects is about their values, and not only about their being objects.
 
-    The error is about the values if a control run, which gets the ``meaningless`` objects, does not give it too.
+    A control run gets the ``meaningless`` objects instead. If that run gives the same kinds of errors, the validator
+    refuses any object. The error is about the values only if it has a kind that the control run does not give.
     """
     if isinstance(_cause(error), LOOKUP_ERRORS):  # The validator has treated an object like JSON data.
         return False

@@ -59,6 +59,7 @@ _MAX_FAILED_JOBS = 4096
 _MAX_FAILURES_OF_A_JOB = 8
 _MAX_CALLERS = 1024
 _USUAL_ATTEMPTS = RetryPolicy().max_attempts
+"""After how many attempts a caller is assumed to give up. The node does not know the caller's own policy."""
 
 
 @attrs.frozen(eq=False)
@@ -118,7 +119,8 @@ class PoolJobs:
         since the last call.
         """
         takers = self._takers.of(route)
-        failing = self._histories[route.number].judge.failing
+        failing = self._histories[route.number].judge.failing  # The indexes of the processes with recent failures.
+        # Each taker with room has a *rank*: (jobs, calls, number of its last call, position). The lowest is best.
         if not failing and not retry:
             # The usual case is fast, because the takers are already sorted.
             if not takers.order:
@@ -141,9 +143,10 @@ class PoolJobs:
         of_method = takers.places
         of_service = takers.places_of_service
         if self._histories[route.number].judge.failing:
-            # The free slots of paused processes cannot be used.
+            # `takers.places` includes all free slots. Subtract the slots of paused processes, which cannot be used.
             usable = sum(self._free(takers, None).values())
             of_method += usable - sum(takers.free.values())
+        # Add the retries that wait for a method of this service.
         for queue in self._queues.values():
             oldest = next(iter(queue.retries))
             if oldest.route.service != route.service:
@@ -171,16 +174,17 @@ class PoolJobs:
             return free
         starts = self._starts(takers.route)
         if not starts:
-            return free
+            return free  # No process is worth waiting for, so any free slot will do.
         now = trio.current_time()
         running_jobs = [(index, start) for index in starts for start in starts[index]]
-        judge.review(starts, running_jobs, now)
+        judge.review(starts, running_jobs, now)  # This brings `judge.paused` up to date.
         if retry is None:
             # `judge.paused` limits a failing process to no job, or to one job that tests whether it has recovered.
             allowed = {process: judge.paused.get(process.index, slots) for process, slots in free.items()}
             return {process: slots for process, slots in allowed.items() if slots}
         # This attempt may be the last, because callers give up after a few, or because no other process is left.
         is_last = len(retry.failures) + 1 >= min(_USUAL_ATTEMPTS, len(starts))
+        # `chosen` has the indexes of the processes in which the retry may run now.
         chosen = judge.for_retry(
             list(starts), retry.tried, retry.arrived_at, now, is_last=is_last, is_busy=lambda index: bool(starts[index])
         )
@@ -190,7 +194,10 @@ class PoolJobs:
         }
 
     def _starts(self, route: Route) -> dict[int, list[float]]:
-        """Return the indexes of the processes that are worth waiting for, with the start times of a method's jobs."""
+        """Return the processes that are worth waiting for: those that are ready, and not stuck.
+
+        The result maps the index of each process to the times at which its running jobs of this method were sent.
+        """
         starts = {}
         for process in self._processes:
             live = [job for call_id, job in process.jobs.items() if call_id not in process.cancelled]
@@ -216,12 +223,12 @@ class PoolJobs:
         failures = history.jobs.get(checksum)
         if failures is None:
             return None
-        history.judge.repeats(failures[-1])
+        history.judge.repeats(failures[-1])  # The outcome of the retry will show whether that process is broken.
         return Retry(route, checksum, failures, now)
 
     @contextlib.asynccontextmanager
     async def turn_of(self, retry: Retry) -> AsyncGenerator[None, None]:
-        """Queue a retry, and enter the block when it is the oldest in its queue. It uses no slot until the end."""
+        """Queue a retry, and enter the block when it is the oldest in its queue. In the block, it waits for a slot."""
         key = (retry.route.number, retry.tried)
         queue = self._queues.setdefault(key, _Queue())
         queue.retries[retry] = None
@@ -241,15 +248,17 @@ class PoolJobs:
         call = job.call
         now = trio.current_time()
         history = self._histories[route.number]
+        # A job is late if it has used up nearly all of its timeout.
         is_late = call.timeout is not None and now >= call.deadline - (1 - _NEARLY_ALL) * call.timeout
         # A declared error, which has fields, shows that the process works, just as a result does.
         has_worked = error is None or error.wire_fields is not None
         if has_worked and not call.is_cancelled:
+            # If this job was a retry, its success proves that the processes of its `earlier` failures were to blame.
             earlier = history.jobs.pop(_checksum(route, call), ()) if history.jobs else ()
             history.judge.succeeded(process.index, job.sent_at, now, earlier)
             if history.callers:
                 history.callers.pop(call.session.peer_address, None)
-        elif is_late:
+        elif is_late:  # This counts even if the caller has cancelled the job. Without a checksum, it is not remembered.
             self._on_failure(process, job, None, now)
         elif error is not None and not call.is_cancelled and _is_failure(error):
             self._on_failure(process, job, _checksum(route, call), now)
@@ -265,7 +274,7 @@ class PoolJobs:
             failures = [*earlier, Failure(index, job.sent_at)]
             history.jobs.renew(checksum, failures[-_MAX_FAILURES_OF_A_JOB:])
         if not earlier and self._has_only_bad_requests(job, index, now):
-            return
+            return  # The caller is to blame, so the failure does not count against the process.
         failures_in_a_row = history.judge.failed(index, job.sent_at, now, earlier)
         if failures_in_a_row == _WARN_AFTER:
             text = "%s has failed %d jobs of %s in a row; it gets fewer if it is broken"
@@ -275,7 +284,8 @@ class PoolJobs:
         """Record a failure for the job's caller, and return whether the caller seems to send only bad inputs.
 
         That is the case if its jobs have failed in several processes, and none of its running jobs has already lasted
-        twice as long as the failed job.
+        twice as long as the failed job. A job that has lasted so long has not failed in the same way, and so suggests
+        that the caller has good inputs too.
         """
         callers = self._histories[job.route.number].callers
         address = job.call.session.peer_address
@@ -291,6 +301,7 @@ class PoolJobs:
 
 def _is_failure(error: StatusError) -> bool:
     """Return whether an error counts against a process: a handler has run there, and no nested call is the cause."""
+    # An error that has `hops`, or is passed on, comes from a call that the handler has made.
     return error.status in _FAILURES and not (error.never_ran or error.hops or error.is_passed_on)
 
 

@@ -41,7 +41,8 @@ from .claims import ClaimIssuer
 from .fork_server import find_pickler
 
 _MAIN = "rpcnet._assembly.run_worker"
-"""A running node still starts this module after an upgrade has replaced the files of rpcnet."""
+"""The module that a worker process runs. It must keep this name, because a node that is running during an upgrade of
+rpcnet starts it from the new files."""
 _FORK_SERVER = "rpcnet._assembly.run_fork_server"
 _THREAD_VARIABLES = ("OMP_NUM_THREADS", "VECLIB_MAXIMUM_THREADS")
 """OpenBLAS, MKL, BLIS, numexpr and PyTorch read the first, unless a variable of their own is set."""
@@ -105,12 +106,13 @@ class Child:
         command = [*launch.command, *map(str, descriptors)]
         environment = launch.environment
         if self.journal is not None:
+            # The journal's descriptor is inherited too, but is named in the environment instead of the command line.
             descriptors.append(self.journal.fileno())
             environment = environment | {journals.VARIABLE: str(descriptors[-1])}
         process: trio.Process | AdoptedProcess | None = None
         if launch.forker is not None:
             process = await launch.forker.fork(descriptors, environment, launch.directory)
-        if process is None:
+        if process is None:  # There is no fork server, or it could not fork the process.
             process = self.spawned = await spawn(
                 command, stdin=subprocess.DEVNULL, env=environment, cwd=launch.directory, pass_fds=descriptors
             )
@@ -146,6 +148,7 @@ class Launcher:
         self._link: tuple[Path, Path] | None = None
         """The symbolic link that is the working directory, and its target at the node's start; None without a link."""
         with contextlib.suppress(KeyError, OSError):
+            # `PWD` has the directory as the shell has named it, while `Path.cwd` resolves symbolic links.
             named = Path(os.environ["PWD"])
             real = Path.cwd()
             if named != real and named.is_absolute() and named.samefile(real):
@@ -180,11 +183,12 @@ class Launcher:
             link, _ = self._link
             directory = Path(os.path.realpath(link))
             path = [_moved(entry, self._link, directory) for entry in path]
+        # `-P` keeps the working directory out of `sys.path`. The process receives `path` later, with its settings.
         return Launch([sys.executable, *options, "-P", "-m", self._main, self._app], environment, directory, path)
 
     def _limit_threads(self, environment: dict[str, str]) -> None:
         """Set the variables that restrict libraries to a process's share of the CPUs, unless the user has set them."""
-        if self._threads < (os.cpu_count() or 1):
+        if self._threads < (os.cpu_count() or 1):  # Otherwise the share is all CPUs, which is the libraries' default.
             if not any(map(environment.get, _THREAD_VARIABLES)):
                 environment |= dict.fromkeys(_THREAD_VARIABLES, str(self._threads))
             for name in ("POLARS_MAX_THREADS", "NUMBA_NUM_THREADS"):
@@ -226,6 +230,7 @@ class EagerLauncher(Launcher):
         ]
         self._forker: forking.Forker | None = None
         if forking.is_available() and not any(map(variables, range(n_processes))):
+            # The fork server has the command line of a worker process, but runs another module.
             first = self._launches[0]
             command = [_FORK_SERVER if word == _MAIN else word for word in first.command]
             self._forker = forking.Forker([*command, find_pickler(first.path)], first.environment)
@@ -269,6 +274,7 @@ class EagerLauncher(Launcher):
 
     async def _spawn_all(self) -> None:
         with contextlib.suppress(OSError):  # the node tries again, and reports it
+            # Windows has no worker processes. The node reports that when it starts.
             for index, launch in enumerate(self._launches if sys.platform != "win32" else ()):
                 child = self._children[index] = Child(has_journal=launch.has_journal)
                 await child.start(launch)
@@ -283,11 +289,13 @@ async def spawn(command: Sequence[str], **options: Any) -> trio.Process:
 def _interpreter_options() -> list[str]:
     """Return the command-line options of this interpreter that a worker process gets too."""
     options: list[str] = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]  # noqa: SLF001
-    for name, value in sys._xoptions.items():  # noqa: SLF001 - documented; the function knows only some of them
+    # That function passes on only some of the `-X` options, so add all of them.
+    for name, value in sys._xoptions.items():  # noqa: SLF001 - documented, despite its underscore
         options += ["-X", name if value is True else f"{name}={value}"]
     if getattr(sys.__stdout__, "write_through", False):  # This interpreter is unbuffered.
         options.append("-u")
-    return [option for option in options if option != "-S"]  # rpcnet needs its dependencies before it gets the path
+    # `-S` would hide site-packages. The process must import rpcnet's dependencies before it gets the node's `sys.path`.
+    return [option for option in options if option != "-S"]
 
 
 def _prepend_to_python_path(environment: dict[str, str], directory: str) -> None:

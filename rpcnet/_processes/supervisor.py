@@ -362,7 +362,7 @@ class PoolSupervisor:
             raise self._error_of_start()
         self._on_described(self, self._services)
         self._json.provide(self.definitions)
-        self._ready = {service["name"]: True for service in self._services}
+        self._ready = {service["name"]: True for service in self._services}  # The node assumes this at first.
 
     def _error_of_start(self) -> RpcNetError:
         """Return the error with which the node ends because no process can start."""
@@ -400,7 +400,7 @@ class PoolSupervisor:
     def _limit(self, process: WorkerProcess) -> None:
         """Give a stopping process at most ``drain_timeout`` from now."""
         process.limit_life(self.config.drain_timeout)
-        self._idle.unpark()
+        self._idle.unpark()  # `_watch` enforces the limit.
 
     def _retire(self, process: WorkerProcess) -> None:
         """Give a process no more calls, and stop it when it has none."""
@@ -417,7 +417,7 @@ class PoolSupervisor:
 
     def _note_change(self) -> None:
         """Wake the tasks and calls that wait for a change of the pool, and update the readiness of the services."""
-        self._takers.reset()
+        self._takers.reset()  # The cached lists of the processes that take calls may be out of date.
         self._changes.unpark_all()
         self._room.unpark_all()
         if self._node is None or self._is_closing:
@@ -468,6 +468,7 @@ class PoolSupervisor:
         """Wait before the next start in a slot whose process has stopped serving, or could not start."""
         if process.needs_successor and not process.calls:  # Wait until its memory is free for the successor.
             await self._until(lambda: process not in self._processes)
+        # `lost` has the methods that were running when the process ended. Those with `concurrency` are jobs.
         had_job = bool(process.jobs) or any(route.method.concurrency for route in process.lost)
         if had_job or slot.was_recycled:
             slot.pause = 0.0  # The job's input is the likely reason, or the end was planned. So no backoff is needed.
@@ -488,8 +489,9 @@ class PoolSupervisor:
         slot.start_seconds = trio.current_time() - begun
         slot.finished_starts += 1
         node_drains = self._node is not None and self._draining.is_set()
+        # A start that was given up, for a newer reload or for the shutdown, does not count as a failed start.
         was_given_up = process.is_superseded or self._is_closing or node_drains
-        if process.ready_since is not None:
+        if process.ready_since is not None:  # The start has succeeded, even if the process has ended since.
             if slot.previous is not None:
                 self._limit(slot.previous)  # Its successor is being replaced too, so its time is up.
             slot.previous = slot.current
@@ -517,7 +519,7 @@ class PoolSupervisor:
             raise self._error_of_start()
 
     def _log_failed_start(self, process: WorkerProcess) -> None:
-        is_repeated = process.failure == self._logged_failure and "\n" in process.failure
+        is_repeated = process.failure == self._logged_failure and "\n" in process.failure  # Only tracebacks have lines.
         self._logged_failure = process.failure
         log.error("%s %s", process, "has failed with the same traceback" if is_repeated else process.failure)
 
@@ -579,14 +581,15 @@ class PoolSupervisor:
             process.note_health(argument)
         elif message is Message.WORN_OUT:
             self._ask_for_successor(process, *argument)
-        elif message is Message.ROOM:
+        elif message is Message.ROOM:  # For each `@loaded` method: the seconds for which its cache has had room.
             now = trio.current_time()
             self._room_since[process] = {name: now - idle for name, idle in argument.items() if idle is not None}
             return  # this is sent regularly, and nothing waits for it
-        elif message is Message.THRASHING:
+        elif message is Message.THRASHING:  # The `@loaded` value of a key is evicted and loaded again and again.
             self._move_key(process, *argument)
         elif process.state is State.STARTING:  # the only remaining message is READY
             services = process.become_ready(*argument)
+            # The contracts are the same, but a reload may have changed docstrings, aliases or constraints.
             for definition, described in zip(self.definitions, services, strict=False):
                 use_descriptions(definition, described)
             if process.code is not None:
@@ -709,7 +712,7 @@ class PoolSupervisor:
         earlier_starts = slot.starts
         old = slot.current
         self._changes.unpark_all()
-        await self._until(lambda: slot.finished_starts > earlier_starts)
+        await self._until(lambda: slot.finished_starts > earlier_starts)  # A start that began earlier does not count.
         if slot.current is old:
             return False
         with trio.move_on_after(self.config.drain_timeout):  # The next replacement needs the old process's memory.
@@ -727,6 +730,7 @@ class PoolSupervisor:
         # The node expects `concurrency` jobs in each process, and needs to know by how much the pool differs from that.
         extra = places - (method.concurrency or 0) * count
         extra_of_service = places_of_service - (method.service_concurrency or 0) * count
+        # If each call needs a process of its own: how many idle processes are left after the waiting calls.
         vacant = takers.vacant - self._waiting.total() if self._takers.is_exclusive else None
         return count, takers.threads, extra, extra_of_service, vacant
 
@@ -754,7 +758,7 @@ class PoolSupervisor:
     def choose_now(self, route: Route, call: IncomingCall) -> WorkerProcess | None:
         """Return the process for a call; None if no process can take the call now."""
         process = None
-        if call.affinity:
+        if call.affinity:  # The call has a key.
             process = self._owner(route.service, *call.affinity)
         if process is None:
             process = self._jobs.least_busy(route, self._jobs.retry_of(route, call))
@@ -898,7 +902,7 @@ class PoolSupervisor:
         running = [other for other in self._processes if other.state is State.READY and other.stalled_since is None]
         # A short stall is only worth leaving for a process without a backlog. Any process is better than a frozen one.
         if any(process.is_frozen or not other.has_backlog for other in running):
-            process.take_back()
+            process.take_back()  # The node takes the calls that have not started back, and chooses another process.
         elif seconds >= frozen_after + _GIVE_BACK_AFTER and not process.has_given_back:
             # This happens only once in a stall, because the callers of later calls have chosen this node although they
             # knew that it is not ready.
@@ -914,7 +918,7 @@ class PoolSupervisor:
     def _end_frozen(self, process: WorkerProcess) -> None:
         """Kill a process that has been frozen for ``kill_after``. If it is running calls, replace it gently instead."""
         reason = f"it has started no call for {self.settings.kill_after:g} s"
-        if not process.has_started_calls:
+        if not process.has_started_calls:  # All of its calls still wait, so they can run in other processes.
             process.take_back()
         if process.calls:
             self._ask_for_successor(process, reason, is_warning=True)
@@ -925,7 +929,7 @@ class PoolSupervisor:
     def _check_cancelled(self, process: WorkerProcess, now: float) -> None:
         """Replace a process in which a cancelled handler does not end. Kill it once no caller waits for its calls."""
         seconds = min(self.settings.kill_after, self.settings._kill_cancelled_after)  # noqa: SLF001 - as above
-        overdue = now - seconds
+        overdue = now - seconds  # A handler that was cancelled before this time should have ended.
         if not process.has_overdue_handler(overdue):
             return
         process.take_back()  # The cancelled call may not even have started, which is no reason to replace the process.

@@ -140,6 +140,7 @@ def import_named(spec: str) -> object:
         try:
             value = getattr(value, part)
         except AttributeError:
+            # A worker process runs the script under another name, so the code below its guard has not run.
             advice = f"; define it above {scripts.GUARD}" if origin == scripts.MAIN else ""
             raise ApplicationConfigError(f"{spec!r}: {origin} has no attribute {part!r}{advice}") from None
         origin = f"{origin}.{part}"
@@ -165,7 +166,7 @@ def check_not_importing() -> None:
 
     Each new process would import the same module, and start further processes, without end.
     """
-    if _imports and "RPCNET_WORKER_INDEX" in os.environ:
+    if _imports and "RPCNET_WORKER_INDEX" in os.environ:  # The variable is set in worker processes.
         raise ConfigError(
             f"a worker process imports {_imports[0]}, which starts worker processes again: "
             f"put the code that starts them below {scripts.GUARD}"
@@ -204,7 +205,11 @@ def _create_here(call: Callable[[], Any]) -> Any:
 
 
 def _create_with_arguments(maker: Callable[..., Any], arguments: Arguments, create: Create) -> Any:
-    """Call a class or a factory. The arguments are revealed only for that call, and are never in a local variable."""
+    """Call a class or a factory with the application's arguments.
+
+    The arguments may contain passwords, and error trackers record local variables. So the arguments are revealed only
+    for that call, and are never in a variable.
+    """
     return create(lambda: maker(**arguments.reveal()))
 
 
@@ -280,7 +285,7 @@ def _as_middleware(origin: str, found: object) -> object:
     if isinstance(found, type) and not _is_service(found) and _accepts(found):
         with _users_code():
             found = found()
-    if _is_function(found) and _accepts(found, "call", "proceed"):
+    if _is_function(found) and _accepts(found, "call", "proceed"):  # The two strings only stand for two arguments.
         return found
     raise ApplicationConfigError(
         f"{origin}: is not middleware: it must be an async function (call, proceed), a function with @rpcnet.hook, "

@@ -82,7 +82,8 @@ def around_of(service: object, definition: ServiceDefinition) -> AroundCalls:
     Raises:
         ConfigError: the service has methods with ``@around_calls``, and none of them would ever run.
     """
-    # Look the methods up by name, so that an override is called in place of the method that has the decorator.
+    # Find the names of the marked methods, with those of base classes first. Then look the methods up by name, so that
+    # an override is called in place of the method that has the decorator.
     bases = reversed(type(service).__mro__)
     marked = (name for base in bases for name, member in vars(base).copy().items() if _is_marked(member))
     methods: list[types.MethodType] = [getattr(service, name) for name in dict.fromkeys(marked)]
@@ -90,6 +91,7 @@ def around_of(service: object, definition: ServiceDefinition) -> AroundCalls:
     async_methods = [method for method in methods if _is_async(method)]
     if methods and not (plain_methods and async_methods):  # Only one sort of handlers is surrounded.
         _report_skipped_handlers(definition, methods[0].__name__, is_plain=bool(plain_methods))
+    # A plain method that is not a generator returns a context manager itself.
     blocks: list[Around] = [
         contextmanager(method) if inspect.isgeneratorfunction(method) else method for method in plain_methods
     ]
@@ -109,6 +111,7 @@ def _report_skipped_handlers(definition: ServiceDefinition, name: str, *, is_pla
         ConfigError: no handler is surrounded. If some handlers are, a warning is logged instead.
     """
     handlers = (*definition.methods.values(), *definition.periodic.values())
+    # Only the handlers that run in a thread are plain. The skipped handlers are those of the other sort.
     skipped = [handler.name for handler in handlers if (handler.kind is Kind.THREAD) != is_plain]
     if not skipped:
         return
@@ -135,7 +138,7 @@ def _async_block(method: types.MethodType) -> AbstractAsyncContextManager[object
     result = method()
     if isinstance(result, AbstractAsyncContextManager):
         return result  # The method is already decorated with @asynccontextmanager.
-    return asynccontextmanager(lambda: result)()
+    return asynccontextmanager(lambda: result)()  # `result` is an async generator that has not started yet.
 
 
 def _is_marked(member: object) -> bool:
@@ -173,8 +176,9 @@ async def run_inside(blocks: AsyncAround, function: Callable[[], Awaitable[T]]) 
             except Exception as error:
                 raised.append(error)
                 raise
-        # The context manager has suppressed an error or a cancellation, so there is no result. An error is raised
-        # again. A cancellation must not be raised again outside of the scope that has caught it.
+        # This line is only reached if the context manager has suppressed an error or a cancellation, so there is no
+        # result. An error is raised again. A cancellation, as from a `move_on_after` around the method's `yield`, must
+        # not be raised again outside of the scope that has caught it, so it becomes `CallCancelled`.
         raise raised[0] if raised else CallCancelled("a method with @around_calls has cancelled the handler")
     finally:
         raised.clear()  # The traceback of the error refers to this frame.

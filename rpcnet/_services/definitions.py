@@ -180,7 +180,10 @@ class MethodDefinition:
 
     @property
     def least_arguments(self) -> int:
-        """How many arguments every call sends: all arguments up to the last required one."""
+        """How many arguments every call sends: all arguments up to the last required one.
+
+        Arguments are sent by position, and a required keyword-only parameter may follow an optional parameter.
+        """
         required = (number for number, parameter in enumerate(self.parameters, 1) if parameter.is_required)
         return max(required, default=0)
 

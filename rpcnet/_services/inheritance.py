@@ -40,6 +40,7 @@ class WarningFilter(NamedTuple):
     """
 
     action: Any
+    """What to do with a matching warning, such as ``"ignore"`` or ``"error"``."""
     message: str
     """A regular expression for the message."""
     category: str
@@ -47,13 +48,14 @@ class WarningFilter(NamedTuple):
     module: str
     """A regular expression for the name of the module that causes the warning."""
     line: int
+    """The line number at which the warning must occur; 0 for any line."""
 
     def install(self) -> None:
         """Make this the first filter of the current process."""
         module, _, name = self.category.partition(":")
         category: Any = getattr(sys.modules.get(module), name, None)
         if not (isinstance(category, type) and issubclass(category, Warning)):
-            category = _NamedCategory(name, (Warning,), {"__module__": module})
+            category = _NamedCategory(name, (Warning,), {"__module__": module})  # The class is not imported here.
         pattern = self.module
         if pattern and re.match(pattern, MAIN):
             pattern += rf"|{MAIN_IN_WORKER}\Z"  # The script has this other name in a worker process.
@@ -138,7 +140,7 @@ class Inheritance:
     @contextmanager
     def applied(self) -> Iterator[None]:
         """Give this process the inherited state. The body of the ``with`` block imports the application."""
-        sys.argv[:] = [os.fsdecode(argument) for argument in self.argv] or sys.argv[:1]
+        sys.argv[:] = [os.fsdecode(argument) for argument in self.argv] or sys.argv[:1]  # `argv` must not be empty.
         if self.layout:
             install_layout(self.layout)
         if self.authkey is not None:
@@ -155,11 +157,11 @@ class Inheritance:
 
             multiprocessing.set_start_method(self.start_method, force=True)
         if self.warning_filters:
-            # New filters are at the front of the list. A filter that the import has added only in this process keeps
-            # its precedence over the inherited filters.
+            # A new filter goes to the front of the list, so the filters that the import has added come before all older
+            # ones. If the program does not have such a filter too, it keeps its precedence over the inherited filters.
             added_by_import = takewhile(lambda entry: entry not in filters_before_import, _current_filters())
             only_here = [entry for entry in added_by_import if entry not in self.warning_filters]
-            # Each filter is installed at the front, so the last one comes first.
+            # `install` puts each filter at the front, so the filters are installed in reverse order.
             for entry in reversed([*only_here, *self.warning_filters]):
                 entry.install()
 

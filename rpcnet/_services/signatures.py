@@ -171,6 +171,7 @@ def _key(function: Callable[..., Any], parameters: Sequence[Parameter], mark: Ma
         # make that process load the same model too.
         default_threshold = min(max(DEFAULT_SPILL_OVER, batching.max_size), MAX_SPILL_OVER)
     threshold = threshold_of(default_threshold if mark.spill_over is None else mark.spill_over, where)
+    # The key may be any parameter, or a field of one. `choices` has the annotation and the default of each parameter.
     choices = {
         parameter.name: (parameter.annotation, None if parameter.is_required else parameter.default)
         for parameter in parameters
@@ -324,6 +325,7 @@ def _kind(function: Callable[..., Any], shape: Shape, mark: Mark, where: str) ->
         if shape is not Shape.UNARY or not inspect.iscoroutinefunction(function):
             raise ConfigError(f"{where}: asyncio=True is for an async def that takes and returns values, no streams")
         return Kind.ASYNCIO
+    # A function that streams its results runs in Trio, unless it is a plain generator or returns a plain iterator.
     if inspect.iscoroutinefunction(function) or (shape.streams_results and not streams_from_thread(function)):
         return Kind.ASYNC
     return Kind.THREAD
@@ -418,7 +420,8 @@ def _check_errors(errors: Iterable[type[ApplicationError]], where: str) -> None:
         location = f"{where}: raises {error.__name__}"
         try:
             fields = class_fields(error)
-            # Without a custom __init__, or if the fields are its arguments, these fields are what is sent.
+            # `fields` is what is sent for an error without a custom __init__, or whose __init__ takes these fields.
+            # `field.argument` is the name under which __init__ takes a field.
             has_custom_init = error.__init__ is not ApplicationError.__init__
             if has_custom_init and not any(field.argument for field in fields.values()):
                 # The attributes that the custom __init__ sets are the error's only data, so all of them must be sent.
@@ -458,12 +461,13 @@ def check_override(cls: type, contract: type, method: MethodDefinition, marks: S
     batching_of(function)  # This raises if there is a decorator between @rpc and @batched, which would be skipped.
     # Check that the override can be called as the contract says.
     _check_result_shape(function, method, f"as in {contract.__name__}", where, is_wrapped=member is not function)
-    name = misplaced(function, method)
+    name = misplaced(function, method)  # A parameter whose position differs from the contract, or None.
     if name is not None:
         order = ", ".join(method.names)
         raise ConfigError(
             f"{_location(where, name)} is at another position than in {contract.__name__}, which has {order}"
         )
+    # The override's own options decide where it runs. Without any @rpc, it keeps the contract's choice of asyncio.
     mark = marks[0] if marks else Mark(asyncio=method.kind is Kind.ASYNCIO)
     _check_promises(mark, method, contract.__name__, where)
     kind = _kind(function, method.shape, mark, where)
@@ -514,6 +518,7 @@ def _check_result_shape(
     """
     streams = answers_with_stream(function)  # None if the annotation cannot be read.
     if method.shape.streams_results:
+        # An override without an annotation of its result is accepted.
         if "return" in own_annotations(function) and streams is False:
             raise ConfigError(f"{where}: must be a generator or return an iterator, {like}")
         return

@@ -114,6 +114,7 @@ def _uses_trio(generator: Any) -> bool:
     variables = _used_by(generator)
     if "from_thread" in names:
         return False  # The generator calls `trio.from_thread`, so it is written for a thread.
+    # The bytecode does not say which name belongs to which variable, so look up every name on every variable.
     attributes = [
         inspect.getattr_static(value, name, None) for value in variables if value is not None for name in names
     ]
@@ -243,7 +244,7 @@ async def values_from_thread(
                 block_error = error
             values.leave()
             nursery.cancel_scope.cancel("the stream was left")
-    except trio.Cancelled as cancelled:
+    except trio.Cancelled as cancelled:  # An outer scope was cancelled. An error of the block takes precedence.
         block_error = block_error or cancelled
     except BaseException:
         del block_error  # its traceback refers to this frame
@@ -252,7 +253,7 @@ async def values_from_thread(
         if block_error is not None:
             raise block_error
     finally:
-        del block_error
+        del block_error  # Its traceback refers to this frame, which would be a reference cycle.
         values.raise_error()  # The generator may have failed while it was closed.
 
 
@@ -261,6 +262,10 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
 
     There is no lock. A deque is thread-safe, each counter is changed by only one side, and the thread uses the Trio
     events only through its portal.
+
+    Each side waits for its own event, and replaces that event before it waits. The reader waits for ``_news``, which
+    the thread has set after adding values. The thread waits for ``_request``, which the reader sets when it has no
+    value left or, with ``encode``, when the thread is no longer far ahead.
     """
 
     def __init__(
@@ -346,7 +351,7 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
     ) -> None:
         """Run the function until it ends or is cancelled."""
         try:
-            if may_abandon and has_real_threads():
+            if may_abandon and has_real_threads():  # In a simulation, the threads are not real.
                 await self._run_abandonable(start)
             else:
                 await run_with_portal(lambda portal: self._produce(portal, start), limiter=limiter)
@@ -366,7 +371,7 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
             await run_abandonable(lambda portal: self._produce_and_report(portal, start))
         except trio.Cancelled:
             self._is_abandoned = True
-            self._request.set()
+            self._request.set()  # The thread may be waiting for the reader.
             # First the iterator must return from computing its next value. If it does, it gets time to close itself.
             with trio.move_on_after(_NEXT_VALUE_TIMEOUT, shield=True):
                 await self._closing.wait()
@@ -384,6 +389,7 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
         except Exception as error:  # noqa: BLE001 - an abandoned thread has no other way to report it
             self.error = error
         finally:
+            # `_produce` has not reported the closing if it has failed before it had an iterator.
             _report(portal, self._closing.set)
             _report(portal, self._ended.set)
 
@@ -456,7 +462,9 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
     def _is_ahead(self) -> bool:
         """Return whether the thread has to wait for the reader."""
         if self._encode is None:
+            # The thread may only continue when the reader has taken all values, and is waiting for the next one.
             return bool(self._values) or not self._is_waiting
+        # The thread stops at AHEAD_BYTES, but only continues at half of that, so that it is not woken for every value.
         return self._added_bytes - self._taken_bytes > AHEAD_BYTES // 2
 
 

@@ -75,7 +75,7 @@ def without_opaque(annotation: Any, is_opaque: Callable[[Any], bool], aliases: t
     Args:
         annotation: the annotation.
         is_opaque: says which types are removed. Some callers remove other types than the opaque ones.
-        aliases: the aliases inside whose values the annotation is.
+        aliases: the type aliases that enclose the annotation. They end the recursion if an alias contains itself.
     """
     origin = typing.get_origin(annotation)
     arguments = typing.get_args(annotation)
@@ -84,9 +84,10 @@ def without_opaque(annotation: Any, is_opaque: Callable[[Any], bool], aliases: t
     if is_alias(annotation):
         value = without_alias(annotation)
         rest = without_opaque(value, is_opaque, (*aliases, annotation))
-        return annotation if rest is value else rest
+        return annotation if rest is value else rest  # Keep the alias itself unless something was removed.
     if origin is Annotated:
-        # With a serializer, pydantic can write the type, whatever it is.
+        # With a serializer, pydantic can write the type, whatever it is, so there is nothing to search. Otherwise only
+        # the first argument is searched, because the other arguments are metadata.
         arguments = () if has_serializer(arguments[1:]) else arguments[:1]
     elif origin is not types.UnionType and is_opaque(annotation):
         return OPAQUE
@@ -105,6 +106,7 @@ def without_opaque(annotation: Any, is_opaque: Callable[[Any], bool], aliases: t
         return OPAQUE
     if origin is Annotated:
         return Annotated[kept[0], *annotation.__metadata__]
+    # A qualifier, such as `Required[...]`, is dropped. Any other generic type gets the new arguments.
     return kept[0] if getattr(origin, "_name", None) in QUALIFIERS else origin[kept]
 
 
@@ -186,9 +188,9 @@ def delegated(cls: Any, field: Field) -> Field:
     if not parts or any(map(_is_guarded, parts)):
         return field
 
-    by_alias = getattr(cls, "__pydantic_custom_init__", False)  # Such a class only validates by alias.
-    # A `@field_serializer` only runs when the serializer of the whole class does. That returns a dict of fields,
-    # except for a RootModel.
+    by_alias = getattr(cls, "__pydantic_custom_init__", False)  # A class with its own `__init__` only reads aliases.
+    # Usually the adapter writes the field's value alone. But a `@field_serializer` only runs when the serializer of the
+    # whole class does (`by_class`). That serializer returns a dict of fields, except for a RootModel (`is_in_dict`).
     by_class = _has_field_serializer(cls, name)
     is_in_dict = by_class and not is_root_model(cls)
     read = field_reader(cls)
@@ -196,6 +198,7 @@ def delegated(cls: Any, field: Field) -> Field:
     is_custom = serializes_field(cls, name) or CoreSchema(adapter.core_schema).may_hide(adapter.core_schema)
 
     def dump(owner: Any, *, exclude_unset: bool) -> Any:
+        """At the sender, return the JSON data for this field of the object ``owner``."""
         value = read(owner, name)
         if has_raw_iterator(value, has_serializer=is_custom):
             raise ValueError("it has a generator or another iterator; assign a list")
@@ -212,6 +215,7 @@ def delegated(cls: Any, field: Field) -> Field:
         return data[name] if is_in_dict else data
 
     def parse(data: Any) -> Any:
+        """Return the field's value for its JSON data, without running the validators of the class."""
         return adapter.validator.validate_json(to_json(data), by_name=True)
 
     delegate = Delegate(
@@ -229,7 +233,10 @@ def has_costly_extra(cls: Any) -> bool:
 
 
 def _is_guarded(part: Mapping[str, Any]) -> bool:
-    """Return whether a part of a core schema is one of the ``_GUARDED`` conversions."""
+    """Return whether a part of a core schema is one of the ``_GUARDED`` conversions.
+
+    pydantic implements a conversion either as one of its functions, or as a type of part, so both names are checked.
+    """
     function = part.get("function")
     is_pydantics = (getattr(function, "__module__", None) or "").startswith("pydantic.")
     name = getattr(function, "__name__", "") if is_pydantics else part["type"]
@@ -240,6 +247,7 @@ def _hashes(part: Mapping[str, Any]) -> bool:
     """Return whether a part of a core schema builds a set or dict whose hashes a peer could make collide."""
     if part["type"] in ("set", "frozenset"):
         return part.get("items_schema", {}).get("type") not in ("str", "enum", "literal")
+    # The keys in JSON data are strings, so they are harmless unless a schema converts them to something else.
     return part.get("keys_schema", {}).get("type", "any") not in ("any", "str", "enum", "literal")
 
 
@@ -263,6 +271,7 @@ def with_delegates(model: Model, fields: Mapping[str, Field]) -> Model:
     A ``Model`` is rpcnet's description of a class, and its ``build`` creates an object from a dict of its fields.
     """
     build = functools.partial(_build, model.build, fields)
+    # `has_code`: building an object may change its fields. `can_restore=False`: the receiver must not undo that.
     return attrs.evolve(model, fields=fields, build=build, has_code=True, can_restore=False)
 
 
@@ -287,7 +296,7 @@ def _build(build: Callable[[dict[str, Any]], Any], fields: Mapping[str, Field], 
         try:
             parsed = {name: delegates[name].parse(data) for name, data in values.items() if name in delegates}
         except Exception:  # noqa: BLE001 - code of the application
-            raise error from None
+            raise error from None  # Parsing has not helped, so report the first error.
     return build(values | parsed)
 
 

@@ -76,6 +76,7 @@ class InputKeys:
         parses_text = any(part["type"] == "json" for part in schema_parts(schema.root))
         self._kinds = {dict, list, tuple, *((str, bytes) if parses_text else ())}
         """The types of values that can contain keys. Text only can if the schema has a ``Json[...]``."""
+        # The next three facts are only collected here. `spellings.py` reads them to choose how it validates.
         self.takes_names = any(part.get("config", {}).get("validate_by_name") for part in schema_parts(schema.root))
         """Whether any class in the schema is configured to accept the names of its fields."""
         self.has_custom_init = any(part.get("custom_init") for part in schema_parts(schema.root))
@@ -134,6 +135,7 @@ class InputKeys:
             watch: takes a key that the data has already and the names of its fields, and returns the key to use.
             adds_aliases: whether the added keys are the aliases or the names.
         """
+        # First replace the existing keys by watched keys. Then add each value again, under its other key.
         replace = functools.partial(_Shape.watched, watch=watch, names=adds_aliases)
         to_aliases: Any = functools.partial(_Shape.rename, is_by_name=False, keeps_names=False)
         watched = self.with_keys(data, replace)
@@ -158,7 +160,8 @@ class InputKeys:
                 shapes = _best(shapes, value)
                 if not shapes:
                     return value
-                # Rename inside the values first, and then the keys of this dict.
+                # Rename inside the values first, and then the keys of this dict. If several shapes fit equally well,
+                # all of them are considered for the values, but the first shape renames the keys.
                 visited = {
                     key: visit(inner, _at(shapes, key, is_by_name=is_by_name))
                     for key, inner in value.items()
@@ -167,7 +170,8 @@ class InputKeys:
                 renamed = rename(shapes[0], value | visited)
                 return value | renamed if adds else renamed
             if kind in (list, tuple) and not kinds.isdisjoint(map(type, value)):
-                # Each shape has a row of schemas for the items. The last schema also applies to all further items.
+                # Each shape has a row of schemas for the items, such as two schemas for `tuple[A, B]`. The last schema
+                # also applies to all further items, so `list[A]` has only one.
                 rows = [shape.items for shape in shapes if shape.items]
                 return kind(
                     [visit(item, [row[min(at, len(row) - 1)] for row in rows]) for at, item in enumerate(value)]
@@ -194,7 +198,8 @@ class InputKeys:
     def _ends(self, schema: Schema, owner: Schema, seen: set[int]) -> Iterator[tuple[Schema, Schema]]:
         """Follow wrappers and unions, and yield the schemas that finally read a value.
 
-        Each comes with its ``owner``, the schema of the enclosing class, which has the settings.
+        Each is yielded as (schema, owner). The *owner* is the schema of the enclosing class, which has the settings.
+        ``seen`` holds the ids of the visited schemas, because a schema may contain itself.
         """
         if id(schema) in seen:
             return
@@ -203,6 +208,7 @@ class InputKeys:
             owner = schema
         # A `Json[...]` does not pass the value itself on, but the data in its text.
         wrapped = None if schema.get("type") == "json" else wrapped_schema(schema, self._schema.named)
+        # A validator with `mode="plain"` replaces the schema of its type, but probably passes the value on to it.
         wrapped = wrapped or replaced_schema(schema)
         receivers = [wrapped] if wrapped else member_schemas(schema)
         for receiver in receivers:
@@ -215,11 +221,16 @@ class _Shape:
     """The keys or items that one schema reads, and the renaming of a single dict for that schema.
 
     A *path* is a list of keys and indices at which pydantic looks for a field, such as ``["Size"]`` or ``["at", 0]``.
+
+    For the two fields at the top of this file, ``_targets`` is ``{"size": ["Size"], "x": ["at", 0]}``, ``_aliases`` is
+    ``{"Size", "at"}``, and ``_accepted`` is ``{"size", "x"}``.
     """
 
     def __init__(self, schema: Schema, owner: Schema) -> None:
         self.fields = field_schemas(schema)
+        """The schema of each field, by name; empty if the schema has no fields."""
         self.items = item_schemas(schema)
+        """The schemas of the items, if the schema reads a list or a tuple."""
         self.others = schema.get("values_schema") or schema.get("extras_schema")
         """The schema for the values under keys that belong to no field; None if there is none."""
         self.in_text = schema.get("schema") if schema["type"] == "json" else None
@@ -252,7 +263,8 @@ class _Shape:
         """Adjust the renaming for a class that does not read aliases, or that has its own ``__init__``."""
         config = owner.get("config", {})
         if config.get("validate_by_alias") is False:
-            # The class only reads names, so the direction is reversed: each plain alias moves to its name.
+            # The class only reads names, so the direction is reversed: each plain alias moves to its name. An alias
+            # that is also the name of a field stays, and so does a path of several steps.
             self._targets = {
                 key: [name]
                 for name, paths in self._paths.items()
@@ -279,6 +291,7 @@ class _Shape:
             takes_any_value = self.others and self.others["type"] == "any"
             return True, len(data) if takes_any_value else 0, len(data)
         may_be_valid = all(_allows(field, self._keys[name], data) for name, field in self.fields.items())
+        # The keys that need no renaming are the keys that are not in `_targets`.
         return may_be_valid, len(self._known.intersection(data)), len(data.keys() - self._targets.keys())
 
     def watched(self, data: dict[Any, Any], *, watch: Callable[..., str], names: bool) -> dict[Any, Any]:
@@ -309,6 +322,8 @@ class _Shape:
         # Take all values out first, because the target of one value may be the old key of another.
         moved = {}
         for key in self._targets:
+            # A key may be both the name of this field and the alias of another. Unless `is_by_name`, it counts as that
+            # alias, and so is already where it belongs.
             is_alias = not is_by_name and key in self._aliases
             may_stay = keeps_names and key in self._accepted
             if key in data and not is_alias and not may_stay:
@@ -399,10 +414,13 @@ def _with_value(place: Any, path: Sequence[Any], value: Any) -> Any:
         items = [] if place is gap else place.copy()
         items += [gap] * (max(step + 1, -step) - len(items))  # Make the index valid.
         if step < 0 and not rest and items[step] not in (gap, value):
-            items += [gap] * -step  # Another field has this position. Extend the list, so that the index moves on.
+            # The position, counted from the end, holds the value of another field. Extend the list, so that the
+            # negative index points to a new gap.
+            items += [gap] * -step
         items[step] = _with_value(items[step], rest, value)
         return items
     if place is gap or type(place) is dict:
         entries = {} if place is gap else place
         return entries | {step: _with_value(entries.get(step, gap), rest, value)}
-    return place  # It is the value of another field, inside which pydantic finds this field.
+    # The path leads into an object that is the value of another field. pydantic finds this field inside that object.
+    return place

@@ -69,10 +69,11 @@ class Output:
         self._descriptor = descriptor
         self._send, self._receive = trio.open_memory_channel[tuple[bytes, bool]](math.inf)
         self._room = trio.Semaphore(_WAITING)
-        """Limits how many lines from :meth:`tell` are queued. Each item in the channel is a line, and whether the line
-        holds a token of this semaphore.
+        """Limits how many lines from :meth:`tell` are queued. The channel itself has no limit, so that :meth:`say`
+        never has to wait. Each item in the channel is a line, and whether the line holds a token of this semaphore.
         """
         self._written = trio.Event()
+        """Set when :meth:`run` has written the last line, after :meth:`finish`."""
 
     def say(self, text: str, data: Mapping[str, Any]) -> None:
         """Queue a line without waiting. This is for the few messages about the process itself.
@@ -177,6 +178,7 @@ class InputLines:
     def __init__(self) -> None:
         self._decoder = LineDecoder()
         self._lines: Iterator[str] = iter(())
+        """The remaining lines of the latest block."""
         self._has_ended = False
 
     def __aiter__(self) -> Self:
@@ -192,7 +194,7 @@ class InputLines:
             if self._has_ended:
                 raise StopAsyncIteration
             block = await trio.to_thread.run_sync(_read, abandon_on_cancel=True)
-            self._lines = self._decoder.feed(block)
+            self._lines = self._decoder.feed(block)  # An empty block is the end, and yields an unfinished last line.
             self._has_ended = not block
         return line
 

@@ -131,6 +131,7 @@ class NetworkFaults(ClusterState):
             raise TypeError("set_latency: takes a distribution or numbers, not both")
         else:
             latency = Latency.between(latency, high)
+        # `latency` is passed twice: as the value that the trace shows, and as the field of `LinkSettings`.
         self._change("latency", source, destination, latency, both_ways=both_ways, latency=latency)
 
     def set_bandwidth(
@@ -249,7 +250,7 @@ class NetworkFaults(ClusterState):
             ConfigError: a host or a value is invalid; nothing has changed.
         """
         LinkSettings(**changes)  # This validates the values.
-        operation = what if value is None else f"set_{what}"
+        operation = what if value is None else f"set_{what}"  # The name of the public method, for error messages.
         sources = self._hosts(source, operation)
         destinations = self._hosts(destination, operation)
         arrow = "<->" if both_ways else "->"
@@ -261,6 +262,7 @@ class NetworkFaults(ClusterState):
             self._network.change(*pair, **changes)
 
     def _hosts(self, hosts: Hosts, what: str) -> tuple[Host | None, ...]:
+        """Validate an argument of the method ``what``, and return its hosts. For every host, the result has None."""
         return hosts_of(hosts, self.nodes, self._network, what)
 
     # --- names
@@ -302,6 +304,7 @@ def _name(host: Host | None) -> str:
 
 
 def _ip(host: Host | None) -> str | None:
+    """Return the IP address of a host. A string is an IP address already, and None stays None."""
     return host.host if isinstance(host, SimulatedNode) else host
 
 

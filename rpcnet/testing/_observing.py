@@ -66,7 +66,7 @@ def shortened(text: str, most: int = _MAX_TEXT) -> str:
 
 def described(error: BaseException) -> str:
     """Return the class and the message of an error, as one line."""
-    with suppress(Exception):
+    with suppress(Exception):  # The `__str__` of an application's error may fail.
         return shortened(f"{type(error).__name__}: {error}".removesuffix(": "))
     return type(error).__name__
 
@@ -103,7 +103,7 @@ class Calls:
         self.latest: BoundedDict[Hashable, _Call] = BoundedDict(_MAX_MATCHED)
         """The latest call under each identifier. A call is stored under up to three, the most precise first:
 
-        1. its ``order``, the number that says where it stands in the caller's queue, if it has waited there;
+        1. its ``order``, a unique number that the client has given to the call, if the call has had to wait for a slot;
         2. its key together with its deadline;
         3. its key alone.
         """
@@ -147,7 +147,9 @@ class CallRecorder:
         # Find the call that a retry belongs to, by the most precise identifier that is known.
         key = _key(self._name, method, attempt.body)
         key_and_deadline = (key, attempt.deadline)
-        order = (attempt.request or attempt).order  # This identifies a call that has waited in the caller's queue.
+        # `attempt.request` is what all attempts of a call share, if there may be several. Its `order` stays the same
+        # while the call waits in the caller's queue.
+        order = (attempt.request or attempt).order
         earlier = None
         if not is_first:
             earlier = calls.latest.pop(order, None) or calls.latest.get(key_and_deadline) or calls.latest.get(key)
@@ -156,6 +158,7 @@ class CallRecorder:
         calls.latest[key_and_deadline] = call
 
         if attempt.peer is None or count_end is None:
+            # Nothing was sent. Store the call under its order too, so that its next attempt finds it.
             calls.latest[order] = call
             self._note(f"finds no free worker for {call.text}", call.number)
             return
@@ -184,10 +187,14 @@ class CallRecorder:
             self._note(text, call.number)
             count_end(peer, error)
 
-        attempt.count_end = end
+        attempt.count_end = end  # The client calls this when the attempt ends.
 
     def add_expiry(self, at: float, expire: Callable[[], None]) -> Expiry:
-        """Set the timer that calls ``expire`` at the deadline of a call."""
+        """Set the timer that calls ``expire`` at the deadline of a call, or when it is time to hedge the call.
+
+        This records nothing. The client sets its timers through the recorder so that the simulation can choose which
+        process they belong to.
+        """
         # The test itself may call through a node that is paused, and whose timers stand still. That call must time out
         # nevertheless, so it uses a timer of the calling process.
         caller = current_process() or self._process
@@ -213,7 +220,7 @@ class CallRecorder:
     def on_error(self, call: IncomingCall, error: BaseException) -> None:
         """At the server, report an exception that a handler has raised without declaring it."""
         if (served := self._serving.get(call)) is not None:
-            self._report(error, served.text.partition("(")[0], served.number)
+            self._report(error, served.text.partition("(")[0], served.number)  # The method, without the arguments.
 
     def on_end(self, call: IncomingCall, answer: bytes | Exception | None) -> None:
         """At the server, record the end of a handler. ``answer`` is its serialized result, its error, or None.

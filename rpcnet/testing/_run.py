@@ -90,7 +90,8 @@ class Reproduction:
         if self.directory is not None:
             for number, recorder in enumerate(recorders, 1):
                 error.add_note(self._save(self.directory, recorder, f"-run{number}" if len(recorders) > 1 else ""))
-        # Show the faults of each schedule as code that the user can paste, without an argument that has its default.
+        # `schedules` has the faults that the scenario has injected through a fault schedule. Show each fault as code
+        # that the user can paste. `order=()` is the default of that argument, so it is left out.
         faults = [f"Fault: {fault}".replace(", order=()", "") for fault in recorders[0].schedules]
         if lines := [*faults, *summary(recorders[0].without_messages, described(sole_error(error)))]:
             error.add_note("\n".join(["What happened:", *lines]))
@@ -232,6 +233,7 @@ class _Options:
 
 
 def _check(scenario: object, seed: object, max_trace_entries: int) -> None:
+    """Validate the arguments of :func:`run` that are not part of ``_Options``."""
     if inspect.iscoroutine(scenario):
         scenario.close()  # Avoid the warning that the coroutine was never awaited.
     if not callable(scenario):
@@ -244,6 +246,7 @@ def _run_once(scenario: ScenarioFunction, seed: int, options: _Options, recorder
     """Run a scenario in a new Trio run, and return the error with which it has failed, if any."""
     clock = MockClock(autojump_threshold=0)
     watchdog = Watchdog(clock, max_turns=options.max_turns, stuck_after=options.stuck_after)
+    # The cluster shares this object: it reports a failing process there, and registers the globals that it replaces.
     supervision = Supervision(seed, options.is_strict, options.allowed)
     main = partial(_main, scenario, supervision, options, recorder, watchdog)
     try:
@@ -256,8 +259,9 @@ def _run_once(scenario: ScenarioFunction, seed: int, options: _Options, recorder
         ):
             error = trio.run(main, clock=clock, instruments=[watchdog])
     except BaseException as raised:
+        # The watchdog ends stuck code with an interruption too, but then it has set `watchdog.error`.
         if watchdog.error is None and not isinstance(raised, Exception):
-            raise  # For example, a real Ctrl-C. The watchdog interrupts stuck code in the same way.
+            raise  # A real interruption, such as Ctrl-C.
         error = raised
     if error is not None and not options.is_strict:
         _hint_at_security(sole_error(error))
@@ -287,7 +291,7 @@ async def _main(
     environment = SimulatedEnvironment(network, seed)
     environment.starts_at = options.starts_at
     set_environment(environment)
-    set_portal_runner(environment.run_with_portal)
+    set_portal_runner(environment.run_with_portal)  # Simulate the threads that call back into Trio through a portal.
     # Run the scenario, and then end all nodes.
     error: BaseException | None = None
     try:
@@ -296,12 +300,13 @@ async def _main(
             cluster = SimulatedCluster(nursery, network, recorder)
             cluster._supervise(supervision)  # noqa: SLF001 - not for scenarios
             try:
-                with supervision.scope:
+                with supervision.scope:  # A process that fails the run cancels this scope.
                     error = await _error_of(scenario, cluster, seed, options.limit, watchdog)
                 recorder.ended_at = network.clock()
                 await cluster.end()
             except BaseException as interruption:
-                # GeneratorExit means that the watchdog has abandoned the run, so no task can unwind any more.
+                # The run is interrupted, so abort the cluster instead of ending it. GeneratorExit is the exception: it
+                # means that the watchdog has abandoned the run, and no task can unwind any more.
                 if not isinstance(interruption, GeneratorExit):
                     cluster._abort()  # noqa: SLF001 - as above
                 raise
@@ -318,11 +323,11 @@ async def _error_of(
     __tracebackhide__ = True
     try:
         with trio.move_on_after(limit) as scope:
-            watchdog.bind(scope)
+            watchdog.bind(scope)  # The watchdog notes where the scenario is at the limit, and can cancel it if stuck.
             await _called(scenario, cluster)
     except (trio.Cancelled, KeyboardInterrupt, SystemExit, GeneratorExit):
         raise
-    except BaseException as error:
+    except BaseException as error:  # Not only `Exception`, from which the errors of `pytest.fail` do not derive.
         if isinstance(error, BaseExceptionGroup) and not isinstance(error, Exception):
             raise  # The group contains an interruption, such as one of those above.
         return error

@@ -101,7 +101,8 @@ class ByCandidates(Generic[_V]):
 
     def __init__(self, make: Callable[[tuple[NodeInfo, ...]], _V], most: int = _MAX_SETS) -> None:
         self._make = make
-        # Each entry is (nodes, value). Holding the tuple keeps its id, and the ids of its nodes, from being reused.
+        # `_tuples` is keyed by the id of a tuple, and `_sets` by the ids of its nodes. Each entry is (nodes, value).
+        # Holding the tuple keeps its id, and the ids of its nodes, from being reused for other objects.
         self._tuples: BoundedDict[int, tuple[tuple[NodeInfo, ...], _V]] = BoundedDict(most)
         self._sets: BoundedDict[tuple[int, ...], tuple[tuple[NodeInfo, ...], _V]] = BoundedDict(most)
 
@@ -149,7 +150,7 @@ class Random:
 _FEW = 32
 """Up to this many workers, all are compared."""
 _TRIES = 16
-"""How many are sampled if there are more."""
+"""How many workers are sampled if there are more than ``_FEW``."""
 
 
 def _ids(nodes: tuple[NodeInfo, ...]) -> tuple[str, ...]:
@@ -174,7 +175,7 @@ class LeastConnections:
             return self._select_exactly(workers)
         nodes = workers.nodes
         active = workers.active
-        others = workers.loads.others
+        others = workers.loads.others  # The calls of other clients, by node id.
         random = workers.rng.random
         best = nodes[0]
         fewest = math.inf
@@ -187,7 +188,8 @@ class LeastConnections:
                 best = node
                 fewest = count
         if len(active) < len(nodes) and not others:
-            # An idle worker must exist. Take the first one after a random position, wrapping around at the end.
+            # `active` only lists busy workers, and no other client has calls, so an idle worker must exist. Start at a
+            # random position, skip the busy workers that follow, and wrap around at the end.
             ids = self._ids.of(nodes)
             start = int(random() * len(nodes))
             busy = list(takewhile(active.__contains__, ids[start:] + ids[:start]))
@@ -212,6 +214,8 @@ class LeastConnections:
 
 @attrs.define(eq=False)
 class _Rotation:
+    """The position of :class:`RoundRobin` in one set of candidates."""
+
     turn: int
     """The index of the next worker; negative before the first call."""
 
@@ -225,7 +229,9 @@ class RoundRobin:
 
     def __init__(self) -> None:
         self._rotations: BoundedDict[tuple[str, ...], _Rotation] = BoundedDict(_MAX_SETS)
+        """The rotations by node ids. So a rotation continues when a node gets a new ``NodeInfo``, as for a new tag."""
         self._known = ByCandidates(self._find)
+        """A faster cache in front of ``_rotations``, which goes by the identity of the objects."""
 
     def select(self, workers: WorkerView) -> NodeInfo:
         """Return one of ``workers.nodes``."""

@@ -104,7 +104,7 @@ def _packer(
     is_validated = model.is_validated  # True for the classes of pydantic and msgspec.
     has_content = is_dict or is_validated  # Whether the fields are read with `model.content`, and not with getattr.
     not_set = KeyError if has_content else AttributeError  # What reading a field raises if the field has no value.
-    arguments = [
+    arguments = [  # The fields that the constructor takes, apart from the delegated fields, which `finish` adds.
         (field.name, field.may_be_absent, conversion.exact, conversion.pack)
         for field, conversion in members
         if field.argument is not None and not field.delegate
@@ -117,6 +117,7 @@ def _packer(
         if is_dict:
             value = _plain_dict(cls, value)
         elif type(value) is not cls and type(value) not in same and cls not in same_classes(type(value)):
+            # Both directions are tried, so that `Page` is accepted for `Page[int]`, and `Page[int]` for `Page`.
             raise Mismatch.of_class(cls, value)
         content: Any = _guarded(cls, model.content, value) if has_content else None
         # `content` has the declared fields by name. The extra fields are in a dict of their own, under EXTRA_KEY.
@@ -136,7 +137,8 @@ def _packer(
                 except not_set:
                     raise Mismatch("is not set", f".{name}") from None
 
-        # The class computes the other fields. If such a value does not match, the receiver's class is left to set it.
+        # The class computes the `derived` fields. If such a value is missing or does not match its annotation, it is
+        # not sent, and the receiver's class is left to set it.
         for name, pack_field in derived:
             with contextlib.suppress(Mismatch, AttributeError, KeyError):
                 packed[name] = pack_field(content[name] if has_content else getattr(value, name))
@@ -148,7 +150,7 @@ def _packer(
             if model.knows_unset and UNSET_KEY in content:
                 packed[UNSET_KEY] = content[UNSET_KEY]
             _guarded(cls, finish, value, content, packed)
-            if model.knows_unset and not lists_unset:
+            if model.knows_unset and not lists_unset:  # The names were only added for the check in `finish`.
                 packed.pop(UNSET_KEY, None)
         return packed
 
@@ -185,6 +187,7 @@ def _finisher(members: _Members, rebuilder: Rebuilder) -> Callable[[Any, dict[st
     """Return the function that adds the delegated fields to a packed object, and checks that it will arrive equal.
 
     That function takes the object, the dict of its fields, and the dict of the packed fields, which it modifies.
+    A class without delegated fields only needs the check.
     """
     delegated = [(field.name, field.delegate.dump, conversion.pack) for field, conversion in members if field.delegate]
     order = [*(field.name for field, _ in members), UNSET_KEY]
@@ -208,7 +211,8 @@ def _finisher(members: _Members, rebuilder: Rebuilder) -> Callable[[Any, dict[st
         try:
             attempt(value, content, packed, exclude_unset=True)
         except (Mismatch, ValueError):
-            # An unset field of an inner model may be needed: it may be the tag of a union, or come from a factory.
+            # The first attempt has left out the unset fields of inner models. But such a field may be needed: it may be
+            # the tag of a union, or come from a factory that would give the receiver another value.
             attempt(value, content, packed, exclude_unset=False)
         # Restore the declared order, which is the only order that the native codec reads.
         for name in order:
@@ -244,7 +248,7 @@ def _unpacker(
         if type(value) is not dict:
             raise Mismatch.of(cls.__name__, value)
         fields = {}
-        name = ""
+        name = ""  # The field that is being unpacked, for the error messages below.
         try:
             for name, is_optional, exact, unpack_field in steps:
                 if not is_optional or name in value:
@@ -254,7 +258,7 @@ def _unpacker(
             raise mismatch.inside(f".{name}") from None
         except KeyError:
             raise Mismatch("missing", f".{name}") from None
-        if extra is not None and len(value) > len(fields):
+        if extra is not None and len(value) > len(fields):  # An open class has received keys that it does not declare.
             undeclared = {key: inner for key, inner in value.items() if key not in fields and key != UNSET_KEY}
             fields[EXTRA_KEY] = extra.unpack(undeclared, None)
         try:
@@ -276,7 +280,7 @@ def _guarded(cls: type, function: Callable[..., Any], *arguments: Any) -> Any:
     """Call a function that may run code of the class, and turn the errors of that code into a ``Mismatch``."""
     try:
         return function(*arguments)
-    except (Bulky, TooLarge):
+    except (Bulky, TooLarge):  # These come from the codec itself: the value needs a thread, or exceeds the limit.
         raise
     except Exception as error:  # noqa: BLE001 - code of the application
         raise _refusal(cls, error) from None

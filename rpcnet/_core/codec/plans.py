@@ -94,6 +94,7 @@ class Datetime(Plan):
     """A datetime. The codec itself writes the text and the time zone; see ``zones.py``."""
 
     leaf: Leaf
+    """The general conversion of a datetime to text and back."""
     key_of: Function
     """Returns the name of a ``tzinfo``, such as ``Europe/Paris``; None if it has none."""
     read_zoned: Callable[[str, tuple[str, int]], dt.datetime]
@@ -200,6 +201,7 @@ class Field:
     name: str
     plan: Plan
     default: Any
+    """The value for ``if_missing="use default"``, and with which the sender compares a field that may be absent."""
     is_optional: bool
     """Whether a message without this field is valid."""
     may_be_absent: bool
@@ -210,7 +212,11 @@ class Field:
 
 @attrs.frozen
 class Attributes:
-    """The fields are attributes of the object."""
+    """The ``storage`` of a class whose fields are attributes of its objects, such as a dataclass.
+
+    The receiver has up to three ways to create an object: ``blank``, ``constructor`` and ``build``. The first two are
+    shortcuts for ``build``.
+    """
 
     can_read: bool
     """Whether reading the attributes runs no code, so that the codec can send the objects."""
@@ -226,7 +232,7 @@ class Attributes:
 
 @attrs.frozen
 class Items:
-    """The fields are the items of a typed dict."""
+    """The ``storage`` of a typed dict, whose fields are its items."""
 
 
 @attrs.frozen
@@ -242,7 +248,7 @@ class Direct:
 
 @attrs.frozen
 class Model:
-    """The fields are those of a pydantic model, which knows which of them were set."""
+    """The ``storage`` of a pydantic model, which knows which of its fields were set."""
 
     validate: Function
     """Creates an object from a dict of fields. The sender does so too, and declines unless it gets the same fields."""
@@ -272,7 +278,7 @@ class Search:
     def __init__(self, is_wanted: Callable[[Any], bool]) -> None:
         self._is_wanted = is_wanted
         self._without: dict[int, object] = {}
-        """The parts that are known to contain no wanted part, by their ids."""
+        """The parts that are known to contain no wanted part, by their ids. Holding a part keeps its id unique."""
 
     def __call__(self, plan: Plan) -> bool:
         """Return whether a plan has such a part."""
@@ -288,6 +294,7 @@ class Search:
                     return True
                 seen[id(part)] = part
                 waiting += attrs.astuple(part, recurse=False)  # type: ignore[arg-type]
+        # Only a search that has found nothing has looked into all of the parts that it has seen.
         self._without |= seen
         return False
 
@@ -312,13 +319,15 @@ def stops_decoding(part: object) -> bool:
 
 @attrs.frozen
 class Layout:
-    """Where the objects of a class keep their data. Reading and setting these attributes runs no code."""
+    """Where the objects of a class keep their data, for :class:`Copying`. Using these attributes runs no code."""
 
     cls: type
     names: list[str]
     """The fields that are sent."""
     slots: list[str]
+    """The names of the objects' slots."""
     has_dict: bool
+    """Whether the objects have a ``__dict__``."""
     is_in_dict: bool
     """Whether each field is in the ``__dict__`` of an object, unless it is missing or has an immutable default."""
     new: Function

@@ -158,6 +158,8 @@ def without_state(kind: type, value: Any) -> Any:
     Raises:
         Mismatch: the value has attributes of its own, which would be lost.
     """
+    # The default `__getstate__` returns the attributes of an object, or None if it has none. Every member of an enum
+    # has attributes, such as its name, so enums are exempt.
     if type(value) is not kind and not isinstance(value, enum.Enum) and value.__getstate__():
         raise Mismatch(f"expected {kind.__name__}, got {type(value).__name__}, whose own attributes would be lost")
     return value
@@ -198,6 +200,8 @@ def _plain(kind: type) -> Conversion:
 
 
 def _int() -> Conversion:
+    """Return the conversion of ``int``. It rejects a bool, although ``bool`` is a subclass of ``int``."""
+
     def pack(value: Any) -> Any:
         value = python_number(value)
         if isinstance(value, int) and not isinstance(value, bool):
@@ -208,6 +212,8 @@ def _int() -> Conversion:
 
 
 def _float() -> Conversion:
+    """Return the conversion of ``float``, which also accepts an int. One function both packs and unpacks."""
+
     def convert(value: Any, _: Any = None) -> Any:
         if isinstance(value, float):
             return without_state(float, value)
@@ -223,6 +229,7 @@ def _float() -> Conversion:
 
 
 def _bytes() -> Conversion:
+    """Return the conversion of ``bytes``, which also accepts buffers. The receiver always gets ``bytes``."""
     conversion = _plain(bytes)
 
     def pack(value: Any) -> Any:
@@ -301,10 +308,12 @@ def _leaf(kind: type, name: str, wire: type, pack: Pack, read: Callable[[Any], A
     """
 
     def checked_pack(value: Any) -> Any:
+        # `datetime` is a subclass of `date`, so it has to be rejected explicitly.
         if not isinstance(value, kind) or (kind is dt.date and isinstance(value, dt.datetime)):
             raise Mismatch.of(kind.__name__, value)
         packed = pack(value)
-        # An object of a subclass is accepted if nothing is lost, as the nanoseconds of a pandas Timestamp would be.
+        # An object of a subclass is only accepted if it is still equal after a round trip. For example, a pandas
+        # Timestamp with nanoseconds is rejected, because a datetime cannot hold them.
         if type(value) is not kind and _comparable(read(packed), value) != value:
             raise Mismatch(f"expected {kind.__name__}, got {type(value).__name__}, which is more precise")
         return packed
@@ -315,6 +324,7 @@ def _leaf(kind: type, name: str, wire: type, pack: Pack, read: Callable[[Any], A
                 return read(value)
             if type(value) is not ZonedText or wire is not str:
                 raise Mismatch.of(name, value)
+            # The sender had a datetime with a named zone. Only a datetime keeps the zone; other classes read the text.
             return read_zoned(value, value.zone) if kind is dt.datetime else read(str(value))
         except (ValueError, ArithmeticError):
             raise Mismatch(f"expected {name}, got another {wire.__name__}") from None
@@ -343,6 +353,7 @@ SCALARS: dict[type, Conversion] = {
     float: _float(),
     bytes: _bytes(),
     bytearray: _buffer(bytearray, bytearray),
+    # A memoryview of `bytes` would be read-only, so bytes that arrive are first copied into a bytearray.
     memoryview: _buffer(memoryview, lambda value: memoryview(bytearray(value) if type(value) is bytes else value)),
     dt.datetime: _leaf(dt.datetime, "datetime in ISO 8601", str, datetime_text, dt.datetime.fromisoformat),
     dt.date: _leaf(dt.date, "date in ISO 8601", str, lambda value: value.isoformat(), dt.date.fromisoformat),
@@ -372,8 +383,10 @@ def text_conversion(kind: type) -> Conversion:
         except ValueError as error:
             if type(value) in text.classes:
                 raise Mismatch(f"the {name} cannot be sent: {error}") from None
+        # The value is of a subclass, and it either has changed in the round trip, or could not make the round trip.
         raise Mismatch(f"expected {name}, got {type(value).__name__}, which is more precise")
 
+    # Only the unpacking is borrowed from `_leaf`. It expects `bytes`, but long bytes may arrive as a memoryview.
     read = _leaf(kind, f"{name} as {'text' if text.wire is str else 'bytes'}", text.wire, pack, text.read).unpack
     return Conversion(frozenset(), pack, lambda value, _: read(bytes(value) if type(value) is memoryview else value, _))
 
@@ -417,7 +430,9 @@ def any_conversion(max_depth: int, sizer: MessageSizer, *, is_forwarded: bool) -
         sizer: counts and measures the message that is being packed.
         is_forwarded: whether the value is only passed on to a worker process, so that its arrays do not need numpy.
     """
-    other = functools.partial(_other, make_or_keep_array if is_forwarded else functools.partial(make_array, None))
+    convert_other = functools.partial(
+        _other, make_or_keep_array if is_forwarded else functools.partial(make_array, None)
+    )
 
     def check(value: Any, depth: int, *, is_sent: bool) -> Any:
         """Pack (``is_sent``) or unpack a value, in which ``depth`` more levels are allowed."""
@@ -426,15 +441,20 @@ def any_conversion(max_depth: int, sizer: MessageSizer, *, is_forwarded: bool) -
             return value
         if kind not in (list, tuple, dict):
             is_subclass = isinstance(value, _BUILTINS)
-            return check(_as_builtin(value), depth, is_sent=is_sent) if is_subclass else other(value, is_sent=is_sent)
+            return (
+                check(_as_builtin(value), depth, is_sent=is_sent)
+                if is_subclass
+                else convert_other(value, is_sent=is_sent)
+            )
         if depth == 0:
             raise Mismatch(f"nests deeper than {max_depth} levels, the limit of max_depth")
 
-        # The value is a container. Count its elements, and check its keys.
+        # The value is a container. The sender adds its elements to `tally`, the count of values in the whole message.
         if is_sent:
             sizer.tally.count += len(value)
             if sizer.tally.count > sizer.max_count or sizer.is_for_bulky or len(value) > _LONG:
                 value = _large_plain(value, sizer)
+        # Keys must be plain scalars. `paced` lets other threads run while the keys of a long dict are checked.
         if kind is dict and not _PLAIN.issuperset(map(type, value if len(value) <= _LONG else paced(value))):
             value = _with_plain_keys(value)
         if not is_sent and kind is dict and UNSET_KEY in value:
@@ -468,9 +488,9 @@ def _large_plain(value: Any, sizer: MessageSizer) -> Any:
     A *bulky* message has so many elements that it is packed in a thread; see ``bulky.py``.
     """
     if sizer.tally.count > sizer.max_count:
-        raise Bulky
-    if sizer.is_for_bulky:
-        value = copy.copy(value)  # Other tasks may change the original.
+        raise Bulky  # Packing is taking too long for the event loop, and will start again in a thread.
+    if sizer.is_for_bulky:  # This code is running in that thread.
+        value = copy.copy(value)  # Tasks in the event loop may change the original meanwhile.
     if len(value) > _LONG:
         sizer.check_plain(value)
     return value
@@ -502,8 +522,8 @@ def _other(make: Callable[[TypedArray], Any], value: Any, *, is_sent: bool) -> A
     if type(value) in (bytearray, memoryview):
         return _read_buffer(value)
     if not is_array(value) and type(value) is not EncodedArray:
-        return _scalar(value, None, "plain data")
-    return value
+        return _scalar(value, None, "plain data")  # This converts a number of numpy, and rejects unknown classes.
+    return value  # An array, or the `EncodedArray` that stands in for an array on a node without numpy.
 
 
 def _as_builtin(value: Any) -> Any:
@@ -539,7 +559,8 @@ def _with_plain_keys(value: dict[Any, Any]) -> dict[Any, Any]:
 def is_closed_flag(cls: type[enum.Enum]) -> bool:
     """Return whether a class is an ``enum.Flag`` that rejects bits without a member.
 
-    That is the default, but the first releases of Python 3.11 drop such bits by default.
+    An ordinary ``Flag`` counts too. By default it rejects such bits, except in the first releases of Python 3.11, where
+    it drops them silently. That is why the class's setting is also compared with the default of ``Flag``.
     """
     return issubclass(cls, enum.Flag) and cls._boundary_ in (enum.STRICT, enum.Flag._boundary_)  # type: ignore[attr-defined]
 
@@ -586,7 +607,8 @@ def enum_conversion(cls: type[enum.Enum]) -> Conversion:
 
 def literal_conversion(described: Annotation) -> Conversion:
     """Return the conversion of a ``Literal``. A member of an enum in it is sent as its value."""
-    # The keys of both tables include the type, because `True == 1`.
+    # `sent` maps each allowed value to what is sent for it, and `read` is the reverse. The keys of both tables are
+    # (type, value), because `True == 1` would otherwise make the two values one key.
     sent = {(type(value), value): sent_literal(value) for value in described.arguments}
     read = {(type(plain), plain): value for (_, value), plain in sent.items()}
 

@@ -49,8 +49,8 @@ _MAX_REFRESHES = 512
 _REFRESHES_PER_DATAGRAM = 16
 _LEAVE_HASTE = 4  # a leaving node waits until its departure has spread, so it gossips four times as fast
 _PAUSE_IF_LATE = 4.0  # A late round postpones the next round by this many times its lateness.
-_FEW_PEERS = 32
-_MAX_PAUSES = 10.0  # That delay is at most this many intervals.
+_FEW_PEERS = 32  # With up to this many peers, a round avoids the receivers of the last rounds.
+_MAX_PAUSES = 10.0  # A round is postponed by at most this many intervals.
 
 
 def transmit_limit(multiplier: int, n_members: int) -> int:
@@ -64,6 +64,8 @@ def transmit_limit(multiplier: int, n_members: int) -> int:
 
 class GossipRounds:
     """When gossip is sent, and to which nodes.
+
+    The membership machine calls ``begin``, ``choose`` and ``end`` for each round, in this order.
 
     Args:
         interval: seconds between rounds.
@@ -102,6 +104,7 @@ class GossipRounds:
             return rng.sample(peers, min(fanout, len(peers)))
         # In a small cluster, avoid the receivers of the last rounds. With independent choices, one update in forty
         # misses one of ten nodes when 30 % loss has just begun.
+        # At most `n_others` peers are avoided, so that `fanout` peers remain to choose from.
         avoided = self._latest[-min(n_others, _MIN_TRANSMISSIONS) :]
         chosen = rng.sample([peer for peer in peers if peer not in avoided], fanout)
         self._latest = avoided + chosen
@@ -148,6 +151,7 @@ class TransmitQueue(Generic[K, V]):
         self._sent[key] = sent
 
     def _drop_most_sent(self) -> None:
+        """Make room by dropping the oldest of the entries that were sent most often."""
         most_sent = next(level for level in reversed(self._levels) if level)
         self.discard(next(iter(most_sent)))
 
@@ -165,8 +169,9 @@ class GossipQueue(TransmitQueue[str, tuple[bytes, float]]):
         self._multiplier = multiplier
         self._max_subjects = max_subjects
         self.loss = 0.0
-        """The probability that a datagram is lost, at most 0.5."""
+        """The probability that a datagram is lost, at most 0.5. The membership machine keeps it up to date."""
         self._latest_limit = 0
+        """The transmit limit in the previous call of :meth:`take`, to notice when the limit has fallen."""
         self._deaths: dict[str, None] = {}
         """The subjects whose update is a failure or a departure."""
         self._arrivals: dict[str, None] = {}
@@ -198,7 +203,8 @@ class GossipQueue(TransmitQueue[str, tuple[bytes, float]]):
         self._deaths.pop(key, None)
         self._arrivals.pop(key, None)
         update = super().discard(key)
-        if update is not None and not self._sent:  # an empty dict keeps the memory of its largest size
+        if update is not None and not self._sent:
+            # The queue has just become empty. An empty dict keeps the memory of its largest size, so replace the dicts.
             self._sent = {}
             self._levels = [{}]
             self._deaths = {}
@@ -240,6 +246,7 @@ class GossipQueue(TransmitQueue[str, tuple[bytes, float]]):
         if limit < self._latest_limit:
             self._drop_spent(limit)  # The cluster has shrunk or the loss has fallen.
         self._latest_limit = limit
+        # `_pick` fills both lists in step: `chosen` gets the subjects, and `taken` gets their encoded updates.
         chosen: list[str] = []
         taken: list[bytes] = []
         if first_about is not None and first_about in self._sent and first_about not in without:
@@ -274,6 +281,7 @@ class GossipQueue(TransmitQueue[str, tuple[bytes, float]]):
                     self.discard(subject)
 
     def _limit_of(self, subject: str, limit: int) -> int:
+        """Return how often the update about a subject is sent, if ordinary updates are sent ``limit`` times."""
         return limit * DEATH_FACTOR if subject in self._deaths else limit
 
 
@@ -374,8 +382,9 @@ class DisseminationTime:
         if not 0.0 <= age < math.inf:
             return
         tau = time_constant(self._interval, self._fanout, one_way_loss)
-        # How much later than usual the news came. A node that was away for an hour hears news that is an hour old, so
-        # this is capped at what one sample in a hundred exceeds, according to the measurements so far.
+        # `surprise` is how much later than usual the news came, in units of tau. A node that was away for an hour hears
+        # news that is an hour old, and one such sample must not ruin the estimate. So the surprise is capped at the
+        # value that only one sample in a hundred exceeds, according to the measurements so far.
         surprise = age / tau - math.log(n_members + 1) - self._shift
         surprise = min(surprise, _MAX_SURPRISE * math.sqrt(self._variance) / _DEVIATIONS)
         # Update the exponentially weighted mean and variance.
@@ -388,6 +397,7 @@ class DisseminationTime:
         """Return D: the seconds after which all but one node in 100 are informed."""
         tau = time_constant(self._interval, self._fanout, one_way_loss)
         formula = tau * (math.log(n_members + 1) + _MOST)
+        # `tail` is the measured spread of the ages, relative to the spread that the formula predicts.
         tail = math.sqrt(self._variance) / _DEVIATIONS
         measured = tau * (math.log(n_members + 1) + self._shift + tail * _MOST)
         return min(max(measured, _LEAST_PART * formula), _MOST_PART * formula)

@@ -6,6 +6,9 @@ on every record would overload a cluster in which hundreds of nodes start at onc
 
 A node counts as *new* for half a minute after it has joined. Every node regularly sends a *refresh*, a short sign of
 life. A node's *lease* has expired if nothing has shown for three refresh intervals that the node is alive.
+A member is *present* if it is alive or suspect. A record's *vitals* are what a node reports about its own condition,
+such as the *stalls* of its event loop. Tags and services that are too large for gossip are replaced by their *digest*.
+
 
 The ordinary path is :meth:`RecordIntake.receive`: gossip says that a node has joined, the record is merged into the
 member table (the *roster*), and is queued for gossip in turn.
@@ -48,16 +51,24 @@ from .unverified_records import UnverifiedRecords
 
 _LEASE = 3.0  # In refresh intervals.
 _FRESH_LOSS = 0.3  # The loss rate that is assumed when judging whether gossip is fresh.
-_MAX_CHECKS_IF_NEW = 4
+_MAX_CHECKS_IF_NEW = 4  # A new node verifies no further gossiped record while this many records wait to be verified.
 
 
 class RecordIntake:
     """Processes received records of other nodes.
 
     Args:
+        roster: the member table.
+        queue: the news that waits to be gossiped.
+        refreshes: the refreshes that wait to be passed on.
+        store: fetches and keeps the tags and services of which records only have the digest.
         checks: the records that wait to be verified.
+        own: this node's own record. It handles what other nodes say about this node.
+        origins: creates the ``Origin`` of a change, which has the current time (``at``) and the age of the news.
+        config: the settings of gossip.
         syncs: the schedule of exchanges. It is told about signs that gossip has missed something, and about nodes
-            that have joined, recovered, restarted or failed.
+            that have joined, recovered, restarted or failed. Much of such *turnover* makes the next exchange come
+            sooner.
     """
 
     def __init__(
@@ -105,9 +116,9 @@ class RecordIntake:
         if record.id == self._roster.local.id:
             return self._own.receive(record, origin.at)
         member = self._roster.get(record.id)
-        # *Present* means alive or suspect. An *arrival* is a record that would make a node present here.
+        # An *arrival* is a record that would make a node present here: the node has joined, or has come back.
         is_arrival = record.is_present and (member is None or not member.record.is_present)
-        # The accuser of an unknown suspect may have been away, and only now notice that a forgotten node is silent.
+        # An unknown suspect may be long forgotten: an accuser that has been away only now notices that it is silent.
         is_unknown_suspect = member is None and record.state is NodeState.SUSPECT
         is_old_arrival = is_arrival and origin.age and origin.age > self._fresh_for
         if is_unknown_suspect or is_old_arrival:
@@ -121,7 +132,7 @@ class RecordIntake:
                 self._checks.add(record, origin.at)
             return []
 
-        # Merge the record.
+        # Merge the record. `apply` returns None if it has nothing new. The values from before show what has changed.
         n_failed = self._roster.n_failed
         old = None if member is None else member.record
         old_digest = b"" if old is None else old.digest
@@ -136,12 +147,12 @@ class RecordIntake:
         if not is_quiet and (is_arrival or record.boot_id > old_boot or self._roster.n_failed > n_failed):
             self._syncs.count_turnover(origin.at)
         if old is None and self._roster.n_present == MUCH_NEWS + 1 and self._syncs.is_new(origin.at):
-            # This new node has just found out that the cluster is large. See ``_can_skip`` for the reason.
+            # This new node has just learned that the cluster is large, so it stops gossiping arrivals (`_can_skip`).
             self._queue.drop_arrivals(more_than=0)
         member = self._roster[record.id]
         self._store.update(record.id, old_digest, member.record.digest, origin.at)
 
-        # Pass the news on.
+        # Pass the news on. It is only encoded again if the merge has changed the record, or accusations must be added.
         if not (is_quiet or self._can_skip(record, old, origin.at, is_gossiped_arrival=is_arrival and bool(encoded))):
             is_as_received = encoded and member.record is record and not member.accusations
             update = encoded if is_as_received else encode_update(member.record, member.accusation_list())
@@ -163,7 +174,11 @@ class RecordIntake:
         return len(self._queue) > MUCH_NEWS and self._is_minor(record, old)
 
     def _is_minor(self, record: MemberRecord, old: MemberRecord | None) -> bool:
-        """Return whether all that is new in a record is a stall or coordinates."""
+        """Return whether all that is new in a record is a stall or coordinates.
+
+        ``is_news`` covers the state, the tags and the services. Among the vitals, only a *halt* is important: the node
+        has stopped writing because of a partition, or has resumed.
+        """
         if old is None or record.state is not NodeState.ALIVE or is_news(record, old):
             return False
         new = record.vitals
@@ -195,8 +210,10 @@ class RecordIntake:
     def receive_refresh(self, refresh: Refresh, now: float) -> list[Effect]:
         """Apply a refresh of a present member, and pass it on if it is new."""
         member = self._roster.by_key(refresh.key)
+        # A refresh has only the lowest 16 bits of the boot id, the number that changes with each restart of its node.
         if member is None or member.record.boot_id & 0xFFFF != refresh.boot or not member.record.is_present:
             return []
+        # The member is alive, so try again to fetch its large tags and services, if that has been given up.
         self._store.want(member.record.digest, now)
         origin = self._origins(now, refresh.age)
         halt = (refresh.is_halted, refresh.is_following)
@@ -219,6 +236,7 @@ class RecordIntake:
         forgettable = min(self._config.dead_reap_after, MAX_AGE) / 2  # Half the time for which gone nodes are kept.
         lease = self.lease
         for item in heard:
+            # Skip the records that cannot change anything here.
             member = self._roster.get(item.record.id)
             if member is not None and member.record is item.record:
                 continue
@@ -230,16 +248,18 @@ class RecordIntake:
             if is_history and item.age >= forgettable and member is None:
                 # The other nodes are about to forget this node. The last node that remembers it must not bring it back.
                 continue
+            # Merge the record, and decide whether to gossip it.
             age = 0.0 if item.age <= lease else item.age  # Within its lease, a record counts as fresh.
             origin = self._origins(now, age, heard_at=now - item.age)
             is_newer = is_news(record, None if member is None else member.record)
-            # A node that was alone passes nothing on: all other nodes know these records already.
+            # A node that was alone passes nothing on, because all other nodes know these records already. Nor is it
+            # worth gossiping a node that is gone for both sides, or a record in which only the vitals are newer.
             is_quiet = was_alone or is_history or not is_newer or (is_spread and member is None)
             record_effects = self.receive(record, origin, (), is_quiet=is_quiet)
             has_gap = has_gap or bool(record_effects and is_newer)
             effects += record_effects
         if was_alone and self._roster.peers():
-            self._own.publish(now)
+            self._own.publish(now)  # This node has just joined, so it announces itself by gossip.
         if has_gap:
             self._syncs.hasten(now)
         return effects
@@ -268,11 +288,14 @@ class RecordIntake:
 
 
 def _as_reported(record: MemberRecord, member: Member) -> MemberRecord:
-    """Turn a failure reported by an exchange into a suspicion if the node counts as alive here in that incarnation.
+    """Return a record from an exchange as this node should merge it: a reported failure may become a mere suspicion.
 
-    If a member is already accused here and has not refuted it, it has failed, as if gossip had reported it. A
-    suspicion without accusers does not count: it may stem from the same outdated record, received a moment ago from
-    another node beyond a partition.
+    The other node's table may be outdated. For example, it lists a member as failed because a partition has separated
+    the two, while this node can reach that member. As a suspect, the member gets the chance to refute the report.
+
+    The failure is accepted as it is if the member is already accused here in the same incarnation, and has not refuted
+    that. A suspicion without accusers does not count: it may stem from the same outdated record, received a moment ago
+    from another node beyond the partition.
     """
     if record.state is not NodeState.FAILED or not member.record.is_present:
         return record

@@ -95,12 +95,17 @@ class Generation:
     def has_quorum(self, strategy: QuorumStrategy | None, missing: Collection[str]) -> bool:
         """Return whether the voters without the ``missing`` ones are a quorum of this generation."""
         if isinstance(strategy, KeepMajority) and 2 * len(missing) < len(self.boots):
-            return True  # a fast path: during a partition, each of many events asks each of many generations
+            # A fast path: even if all missing nodes are voters, a majority remains. During a partition, this method is
+            # called for each generation at each of many events.
+            return True
         lost = self.boots.keys() & missing
-        return not lost or bool(decide(strategy, Side(self.boots, lost)))
+        return not lost or bool(decide(strategy, Side(self.boots, lost)))  # `decide` is true if this side may continue.
 
     def answered(self, answers: Mapping[tuple[str, int], float], since: float) -> set[str]:
-        """Return the voters whose processes have answered at or after ``since``."""
+        """Return the voters whose processes have answered at or after ``since``.
+
+        ``answers`` has the time of the latest answer of each process, by (node id, boot id).
+        """
         return {node_id for (node_id, boot), at in answers.items() if at >= since and self.boots.get(node_id) == boot}
 
     def is_confirmed(self, strategy: QuorumStrategy | None, answered: set[str], nodes: Mapping[str, NodeInfo]) -> bool:
@@ -108,7 +113,8 @@ class Generation:
         if all(node_id in answered or has_ended(node_id, boot, nodes) for node_id, boot in self.boots.items()):
             return True
         if isinstance(strategy, KeepMajority) and 2 * len(answered) != len(self.boots):
-            return 2 * len(answered) > len(self.boots)  # a fast path, which does not visit the silent ones
+            # A fast path, which does not visit the silent voters. Only a tie has to be decided by the strategy.
+            return 2 * len(answered) > len(self.boots)
         return self.has_quorum(strategy, self.boots.keys() - answered)
 
 
@@ -130,6 +136,7 @@ class _Union:
             self._boots = {}
         if added := generations[len(self._generations) :]:
             boots: dict[str, int] = {}
+            # Later updates overwrite earlier ones, so going backwards leaves the boot id of the earliest generation.
             for generation in reversed(added):
                 boots.update(generation.boots)
             self._generations = generations
@@ -146,6 +153,7 @@ class Generations:
     away: Mapping[str, int] = attrs.field(factory=dict)
     """The boot ids of the voters that may have continued without this node, by node id."""
     _unconfirmed: _Union = attrs.field(factory=_Union, eq=False, repr=False)
+    """A mutable cache for :meth:`_voters_since`. The values that are derived from this value share it."""
 
     @classmethod
     def of(cls, boots: Mapping[str, int], now: float) -> Generations:
@@ -165,6 +173,7 @@ class Generations:
         """Return the generations with a new one of these voters added, unless the newest already has these voters."""
         if boots == self.newest:
             return self
+        # At the limit, the slice drops the newest generation. The older generations must stay until they expire.
         return attrs.evolve(self, live=(*self.live[: MAX_GENERATIONS - 1], Generation(boots, now)))
 
     def confirmed_until(
@@ -208,10 +217,11 @@ class Generations:
     def with_unconfirmed_away(self, confirmed_until: float) -> Generations:
         """Return the generations with the voters of every unconfirmed generation marked as away.
 
-        A voter that has restarted is marked with the boot id of its earliest process.
+        ``confirmed_until`` is the result of :meth:`confirmed_until`. A voter that has restarted is marked with the boot
+        id of its earliest process.
         """
         away = self._voters_since(confirmed_until)
-        if away is self.away or away.keys() <= self.away.keys():
+        if away is self.away or away.keys() <= self.away.keys():  # The first test is only a shortcut for the second.
             return self
         return attrs.evolve(self, away={**away, **self.away})
 
@@ -229,6 +239,7 @@ class Generations:
         if away is self.away:
             return self
         kept = attrs.evolve(self, away=away)
+        # `without` skips the voters that are still away.
         return kept.without([node_id for node_id in self.away if node_id not in nodes])
 
     def without(self, ended: Iterable[str]) -> Generations:

@@ -24,8 +24,15 @@ The rules of this file:
 * A node *knocks* at lost witnesses: it sends them empty datagrams. If a host reports that the port is closed, the
   witness is dead, and its answer is no longer needed.
 
-The base class keeps the time of the latest proof (``_proven_at``), the end of the presumption (``_presumed_at``), and
-the seconds for which a proof is valid (``_duration``, 20 by default).
+The base class has these attributes, which this file uses:
+
+* ``_duration``: the seconds for which a proof is valid, 20 by default.
+* ``_proven_at``: the time of the latest proof.
+* ``_presumed_at``: infinite while the node needs no proof, because it is alone, or because a witness runs an older
+  release that cannot answer. Afterwards, it is the time at which the node began to need a proof, and counts like a
+  proof from that time. An answer of a node that does not presume sets it to ``NEVER``, so that it no longer counts.
+
+``NEVER`` is minus infinity, and so earlier than every real time.
 """
 
 from __future__ import annotations
@@ -59,6 +66,7 @@ class _Claim:
     """One request for the lease."""
 
     expires_at: float
+    """The Trio time at which the grant ends, if the request succeeds."""
     owners: list[str]
     """Each node that was the owner during the request; the application may have named any of them."""
 
@@ -89,13 +97,15 @@ class LeaseProver(Prover):
         self._owners: dict[str, float] = {}
         """The time of the latest answer of the current owner, and of the owners in the two claims above, by id."""
         self._asked_around_at = NEVER
+        """When :meth:`_ask_around` last asked a member."""
         self._knocked_at: dict[str, float] = {}
         """When this node last knocked at each lost witness, by id."""
         self._knocks: list[str] = []
+        """The addresses at which to knock, until :meth:`take_knocks` collects them."""
         self.leased_until = NEVER
         """The Trio time until which the lease counts."""
         self.wants_lease = False
-        """Whether the answers of the witnesses will soon be too old, or already are."""
+        """Whether to request the lease: the proof is getting old, and the owner is known to be reachable."""
 
     @property
     def valid_until(self) -> float:
@@ -117,6 +127,7 @@ class LeaseProver(Prover):
         if not answer.has_same_strategy:
             return answer
         if question.digest != self._witnesses.digest():
+            # The asker has another set of witnesses, so name some witnesses that it may not know.
             answer = attrs.evolve(answer, named=self._witnesses.name_some(now))
         owner = self._owner()
         return attrs.evolve(answer, owner=owner, owner_age=max(0.0, now - self._heard_at(owner)))
@@ -126,6 +137,8 @@ class LeaseProver(Prover):
         super()._accept(answer, now)
         self._witnesses.learn(answer.named, now)
         if answer.owner in self._owners:
+            # The sender heard the owner `owner_age` seconds before it answered. The time of the answer is not known,
+            # so the age is counted back from the time of the question, which errs on the early side.
             self._owners[answer.owner] = max(self._owners[answer.owner], answer.asked_at - answer.owner_age)
         if self._needs_proof and not answer.is_presuming:
             # The sender needs a real proof, so this node has joined a cluster, and may no longer presume a quorum.
@@ -156,14 +169,15 @@ class LeaseProver(Prover):
 
     def _knock(self, now: float) -> None:
         """Knock at the lost witnesses, with exponential backoff, so that the host of a dead one reports its port."""
-        knocked_at = {}
+        knocked_at = {}  # This replaces `_knocked_at`, which thereby loses the witnesses that are no longer lost.
         for node_id, lost in self._witnesses.lost.items():
             member = self._roster().get(node_id)
             if member is None:
                 continue
             last = self._knocked_at.get(node_id, NEVER)
             knocked_at[node_id] = last
-            # Waiting as long as the witness had been lost at the last knock doubles the pause each time.
+            # Wait for as long as the witness had been lost at the last knock. That doubles the pause each time: a knock
+            # 2 s after the loss is followed by knocks after 4 s and 8 s. The first knock is immediate.
             pause = max(last - lost.since, _OFTEN * self._duration)
             if now >= last + min(pause, _LONGEST_KNOCK_PAUSE * self._duration):
                 knocked_at[node_id] = now
@@ -185,6 +199,7 @@ class LeaseProver(Prover):
 
     def _owner(self) -> str:
         """Return the id for which this side requests the lease: the lowest id that is listed as alive."""
+        # The roster yields its records in the order of their ids.
         roster = self._roster()
         return next((record.id for record in roster.records() if record.state is NodeState.ALIVE), roster.local.id)
 
@@ -195,15 +210,18 @@ class LeaseProver(Prover):
     def _follow_owners(self, now: float) -> None:
         """Decide whether the lease is wanted, and keep asking the owners on whose answers a grant depends."""
         owner = self._owner()
+        # A running request or a grant may name earlier owners, whose answers it still depends on.
         claimed = [node_id for claim in (self._requested, self._granted) if claim for node_id in claim.owners]
         self._owners = {node_id: self._heard_at(node_id) for node_id in [owner, *claimed]}
 
-        # The lease is wanted when the proof is getting old, but only if the owner has answered since then.
+        # The lease is wanted when the proof is getting old, but only if the owner has answered since it became old.
+        # Otherwise the owner may be beyond the cut, and the lease would be requested for the other side.
         stale_at = max(self._proven_at, self._presumed_at) + _STALE * self._duration
         is_stale = now >= stale_at
         self.wants_lease = is_stale and self._heard_at(owner) > stale_at
         if not (self._needs_proof and (is_stale or claimed)):
             return
+        # The lease is, or will soon be, in use. Keep the answers of all these owners fresh.
 
         self.next_step_at = min(self.next_step_at, now + _OFTEN * self._duration)
         self._renew_answers(list(self._owners), now)
@@ -226,13 +244,16 @@ class LeaseProver(Prover):
             self._granted = None
             self.leased_until = NEVER
         self._requested = None
-        self._hasten(now)
+        self._hasten(now)  # Take the next step as soon as possible.
 
     def _extend_lease(self, now: float) -> None:
         """Move ``leased_until`` forward, as far as both the grant and the answers of its owners allow."""
         if self._granted is None or now >= self._granted.expires_at:
             self._granted = None
             return
+        # The grant counts for the duration of a proof after the owner's latest answer. With several owners, the owner
+        # that has been silent for the longest time decides.
         answered_at = min(map(self._heard_at, self._granted.owners))
-        answered_at = max(answered_at, self._presumed_at)  # An owner of an older version cannot answer.
+        # An owner that runs an older release never answers, so a presumption counts in place of its answer.
+        answered_at = max(answered_at, self._presumed_at)
         self.leased_until = max(self.leased_until, min(self._granted.expires_at, answered_at + self._duration))

@@ -78,10 +78,14 @@ def _hash_of(method: MethodSchema) -> str:
 
 
 class _Canonicalizer:
-    """Converts a description to the form that is hashed, which has only what matters for compatibility."""
+    """Converts a description to the form that is hashed, which has only what matters for compatibility.
+
+    A type becomes a list that starts with its kind. For example, ``list[int]`` becomes ``["list", ["int"]]``.
+    """
 
     def __init__(self, method: MethodSchema) -> None:
         self._side = Side("", method)
+        """Looks up the classes and enums of the description. Its name is empty, because it is only for messages."""
         self._numbers: dict[str, int] = {}
         """The number of each class that has appeared so far, by its name."""
 
@@ -106,6 +110,7 @@ class _Canonicalizer:
     def _type(self, schema: TypeSchema) -> Any:
         match schema.type:
             case "class":
+                # A class is written out where it first appears, and referred to by its number afterwards.
                 if schema.name in self._numbers:
                     return ["class", self._numbers[schema.name]]
                 self._numbers[schema.name] = len(self._numbers)
@@ -117,22 +122,27 @@ class _Canonicalizer:
             case "literal":
                 values = self._side.finite(schema) or ()
                 return ["one of", sorted({f"{VALUE_KINDS[type(value)]} {value!r}" for value in values})]
-            case "union" if schema.tags:  # The order of the members does not matter, so they are sorted.
+            # The order of a union's members does not matter, so both cases sort them. A union has tags if CBOR cannot
+            # tell its members apart. Each value is then sent with the name of its member, so these names count.
+            case "union" if schema.tags:
                 members = sorted(zip(schema.tags, schema.items, strict=True), key=lambda pair: pair[0])
                 return ["named", [[tag, self._type(member)] for tag, member in members]]
             case "union":
                 members_by_kind = sorted(schema.items, key=lambda member: sorted(self._side.kinds(member)))
                 return ["union", list(map(self._type, members_by_kind))]
-            case "str" if schema.exact_type == "array":
+            case "str" if schema.exact_type == "array":  # An array is described as a `str` with the format "array".
                 return ["array", sorted(schema.elements), schema.shape]
-            case "bytes" if schema.message:
+            case "bytes" if schema.message:  # A protobuf message.
                 return ["message", schema.message]
         return [schema.exact_type, *map(self._type, schema.items)]
 
 
 @attrs.define(eq=False)
 class Contract:
-    """Everything that is derived from one service definition."""
+    """Everything that is derived from one service definition.
+
+    Other modules also keep their caches for the service here, in the public fields after ``definition``.
+    """
 
     definition: ServiceDefinition
     """The service as declared by its class."""
@@ -145,8 +155,9 @@ class Contract:
     reflected: dict[str, dict[str, Any]] = attrs.field(factory=dict, init=False)
     """A cache of the descriptions that peers have asked for, by the name of the service or method."""
     is_replaced: bool = attrs.field(default=False, init=False)
-    """Whether :func:`use_contract` has chosen another contract for new stubs."""
+    """Whether :func:`use_contract` has replaced this contract, so that a client must not use it for new stubs."""
     _codecs: dict[tuple[int, int, Engine | None], Mapping[str, MethodCodec]] = attrs.field(factory=dict)
+    """A cache of the results of :meth:`codecs`, by its arguments."""
     _described: Mapping[str, Mapping[str, Any]] | None = None
     """The descriptions of the methods, if a server has provided them; otherwise they come from ``definition``."""
     asks_for_json: ClassVar[bool] = False
@@ -236,6 +247,8 @@ def described_service(description: Mapping[str, Any]) -> type:
         requests_index=method.requests_index,
         key=method.key,
     )
+    # Build what `@service` would produce: a class that carries its definition. Here `contract` is that class, as in
+    # `ServiceDefinition.contract`, and not a `Contract`. The number 1 is the version of the service.
     contract = type("Described", (), {"__doc__": f"The service {method.service}, as a server has described it."})
     service = ServiceDefinition(method.service, 1, types.MappingProxyType({method.name: definition}), contract)
     contract.__rpcnet_service__ = service  # type: ignore[attr-defined]
@@ -268,7 +281,7 @@ def _error(name: str, described: ErrorSchema) -> type[ApplicationError] | None:
     body = {"__annotations__": dict.fromkeys(names, Any), "status": Status[described.status], **optional}
     try:
         return type(name, (ApplicationError,), body)
-    except ConfigError:
+    except ConfigError:  # `ApplicationError` checks each of its subclasses, and has rejected this one.
         return None
 
 

@@ -83,7 +83,7 @@ class _Allowance:
 
 @attrs.define(eq=False)
 class _Origin:
-    """The connections of one address."""
+    """The connections of one address. For IPv6, "address" means a whole /64; see :func:`block_of`."""
 
     proved: _Allowance
     """Limits the rate of the handshakes for which the address was proved."""
@@ -100,6 +100,7 @@ class Slot:
     """One accepted connection, as it counts towards the limits."""
 
     origin: _Origin
+    """The counters of the address from which the connection has started."""
     is_proved: bool
     """Whether the address was proved before the handshake started."""
     is_handshaking: bool = True
@@ -129,13 +130,16 @@ class Admission:
         rate = config.max_handshakes_per_second
         self._unproved = 0
         """The number of handshakes in progress whose address is not proved."""
+        # Each bucket starts full: its arguments are the rate, the tokens that are left, and the time.
         self._unproved_rate = _Allowance(rate, rate, 0.0)
+        """Limits the rate of the handshakes of all unproved addresses together."""
         self._answers = _Allowance(rate, rate, 0.0)  # Limits how often rejections are answered.
         self._delayed_since: BoundedDict[bytes, float] = BoundedDict(_MAX_DELAYED)
         """When the first packet with each connection id was first dropped by the rate limit."""
         self._verified = 0
+        """The connections of verified peers that count towards ``max_connections``."""
         self.reserved: dict[str, int] = {}
-        """How many more connections the peers with a name may have beyond the limits."""
+        """How many more connections the peers with a name may have beyond the limits. The endpoint fills this in."""
         self.reason = ""
         """The limit that caused the last rejection."""
         self.accepted = 0
@@ -156,7 +160,7 @@ class Admission:
             return self._refuse(f"RpcConfig.max_unauthenticated = {config.max_unauthenticated} is reached")
         origin = self._origins.get(block_of(source[0]))
         if is_proved:
-            if origin is None:
+            if origin is None:  # Nothing is counted against this address yet.
                 return Verdict.ADMIT
             if origin.handshakes >= self._share:
                 limit = f"RpcConfig.max_unauthenticated = {config.max_unauthenticated}"
@@ -166,13 +170,15 @@ class Admission:
                 self._refuse(f"{limit} is reached by this address")  # Only records the reason.
                 return Verdict.DELAY
             return Verdict.ADMIT
-        # The address may be forged, so it is never refused. At any limit, it has to prove itself first.
+        # The address may be forged, so the limits of an address never lead to a refusal. At such a limit, the client
+        # has to prove its address first.
         if self._unproved >= self._share or not self._unproved_rate.has_room(now):
             return Verdict.RETRY
         is_full = origin is not None and origin.slots >= config.max_connections_per_address
         return Verdict.RETRY if is_full else Verdict.ADMIT
 
     def _refuse(self, reason: str) -> Verdict:
+        """Record the reason of a rejection in :attr:`reason`, and return the verdict REFUSE."""
         self.reason = reason
         return Verdict.REFUSE
 
@@ -190,7 +196,7 @@ class Admission:
         return has_room
 
     def begin(self, source: Address, now: float, *, is_proved: bool) -> Slot:
-        """Count a connection that was admitted."""
+        """Count a connection that was admitted. Its token is taken here, because :meth:`judge` only checks for one."""
         origin = self._origin(block_of(source[0]), now)
         origin.slots += 1
         if is_proved:
@@ -226,7 +232,7 @@ class Admission:
         authenticated.
         """
         self._end_handshake(slot)
-        if self.reserved.get(name):
+        if self.reserved.get(name):  # `name` is the peer's verified name. `end` gives the reserved connection back.
             self.reserved[name] -= 1
             slot.reserved_for = name
             return True

@@ -94,7 +94,7 @@ class ReceivedValues(Generic[T]):
         self._bulky: bytes | None = None
         """A bulky value that has been taken from the stream, and still has to be decoded in a thread."""
         self._left = CHUNK
-        """How many more values may be read before the next checkpoint."""
+        """How many more values may be read before the next checkpoint. Setting it to 0 forces the slow path."""
         self._thread = get_ident()
 
     def __aiter__(self) -> Self:
@@ -108,7 +108,8 @@ class ReceivedValues(Generic[T]):
         if get_ident() != self._thread:
             check_thread(self._thread)
         if self._left > 0:
-            # The fast path: a value has arrived, and can be decoded right here.
+            # The fast path: a value has arrived, and can be decoded right here. Only a long value can be bulky. If it
+            # is, `_defer` keeps it in `_bulky`, where the slow path finds it.
             body = self._stream.receive_nowait()
             if body is not None and (len(body) <= BULKY_BYTES or not self._defer(body)):
                 self._left -= 1 + len(body) // SMALL_BYTES
@@ -139,6 +140,7 @@ class ReceivedValues(Generic[T]):
     def is_exhausted(self) -> bool:
         """Whether the sender has ended the values without an error, and all have been read."""
         stream = self._stream
+        # `has_ended` is about the sender. `is_over` means that this end has stopped reading, so values may be lost.
         is_complete = stream.has_ended and stream.error is None and not stream.is_over
         return is_complete and self._bulky is None and not stream.unread_bytes
 
@@ -221,7 +223,7 @@ async def send_values(stream: CallStream, values: AsyncIterable[T] | Iterable[T]
         await _send_all(stream, values, converting_at_source(values, encode, _sender_without_waiting(stream)))
     elif is_in_memory(values):
         await _send_all(stream, each_of(values), encode)
-    else:
+    else:  # The thread encodes the values. It may be abandoned, because the iterator may block forever.
         async with values_from_thread(lambda _: values, encode, may_abandon=True) as bodies:
             await _send_all(stream, bodies, _unchanged)
 
@@ -261,6 +263,7 @@ async def _send_all(stream: CallStream, values: AsyncIterable[T], encode: Encode
             except Bulky:
                 body = await encode_in_thread(encode, value)
             if not stream.send_nowait(body) and not await stream.send(body):
+                # `send` has waited for room, but the other side accepts no more values.
                 return
             if clock() > flush_at:  # A generator that never awaits would keep the event loop from sending the values.
                 flush_at = stream.flush(clock())
@@ -273,7 +276,8 @@ async def _send_all(stream: CallStream, values: AsyncIterable[T], encode: Encode
 def _sender_without_waiting(stream: CallStream) -> Callable[[bytes], bool]:
     """Return a function that tries to send a value, and returns whether it has.
 
-    The function does not send if it would have to wait, or if a checkpoint is due.
+    The function does not send if it would have to wait, or if a checkpoint is due. The value then goes to the Trio task
+    in :func:`_send_all`, which can do both.
     """
     left = CHUNK
 
@@ -316,6 +320,7 @@ def converting_at_source(
         return convert
 
     def on_yield(value: object) -> object:
+        """Run in the producing task, and return what the iteration yields instead of the value."""
         try:
             outcome = convert(value, may_block=False)
         except Bulky:
@@ -354,7 +359,9 @@ async def iterating(values: AsyncIterable[T]) -> AsyncGenerator[AsyncIterator[T]
                 scope.shield = True
                 scope.deadline = trio.current_time() + CLOSE_TIMEOUT
                 await close_iterator(iterator)
-        if failures:  # closing has timed out, which must not hide that the values are incomplete
+        # An error of the block only gets here if closing has timed out: the cancellation has then replaced the error,
+        # and the scope has caught it. Raise the error again, so that the values do not seem to be complete.
+        if failures:
             raise failures[0]
     finally:
         failures.clear()  # the traceback refers to this frame

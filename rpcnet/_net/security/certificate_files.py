@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 _CHECK_INTERVAL = 1.0
 _MAX_CHAIN_BYTES = 12 << 10
 """The room for certificates in the first flight of a handshake, next to its other messages."""
-_NEVER = float("inf")
+_NEVER = float("inf")  # A time that never comes. Its negative is a time that has always passed.
 _DAY = 86400.0
 _WARN_PART = 0.2
 _MAX_WARN_SECONDS = 30 * _DAY
@@ -79,6 +79,7 @@ class _Watched(Generic[T]):
 
     @classmethod
     def of(cls, paths: tuple[Path, ...], read: Callable[[], T]) -> _Watched[T]:
+        """Read the value for the first time. The stamp is taken first, so a change during the read is noticed later."""
         return cls(paths, read, _stamp(paths), read())
 
     def reload(self) -> bool:
@@ -92,7 +93,7 @@ class _Watched(Generic[T]):
             if self.reported != (stamp, str(error)):
                 self.reported = stamp, str(error)
                 log.warning("%s; the previous content stays in force", error)
-            return False
+            return False  # The old stamp stays, so the next check tries the files again.
         self.stamp = stamp
         self.reported = None
         return True
@@ -138,7 +139,7 @@ class CertificateFiles:
         self._warn_at = -_NEVER
         """The wall-clock time before which the expiry is not logged again."""
         self.generation = 0
-        """How often the content of a file has been replaced."""
+        """How often the content of a file has been replaced. Users compare it to know when their caches are stale."""
         self.identity = self._identity = identity_in(self.credentials.certificate, self._what)
         """The node that the certificate identifies; never changes."""
         self._expiring = self.trusted.first_to_expire(self.credentials.certificate, self.credentials.chain)
@@ -173,9 +174,10 @@ class CertificateFiles:
         """Read changed files again, unless the last check was less than a second ago; return :attr:`generation`.
 
         Args:
-            now: the time of any clock, in seconds.
+            now: the time of any clock, in seconds. It only spaces the checks.
             wall_now: seconds since 1970.
         """
+        # A negative difference means that the clock has changed, and then the files are checked.
         was_just_checked = 0.0 <= now - self._checked_at < _CHECK_INTERVAL
         if not was_just_checked:
             self._checked_at = now
@@ -192,8 +194,8 @@ class CertificateFiles:
                 replaced += 1
         if replaced:
             self._expiring = self.trusted.first_to_expire(self.credentials.certificate, self.credentials.chain)
-            self._warn_at = -_NEVER
-            try:
+            self._warn_at = -_NEVER  # The new certificate gets its own warning about its expiry.
+            try:  # Unlike at the start, a failure is only logged, because the new files must take effect anyway.
                 self._check_issuer()
             except SecurityError as error:
                 log.warning("%s; nodes with the same file of authorities will refuse this one", error)
@@ -207,6 +209,7 @@ class CertificateFiles:
         Issuers such as cert-manager renew with a third of the life left, so a renewal that works causes no warning.
         """
         begins, expires = validity_of(self._expiring)
+        # The next warning is never scheduled more than a day ahead, so a later time shows that the clock was changed.
         was_clock_set_back = self._warn_at > now + _DAY
         if was_clock_set_back:
             self._warn_at = now + _DAY
@@ -247,6 +250,7 @@ class CertificateFiles:
             raise SecurityError(
                 f"certificate file {cert}: now belongs to {identity.uri}, not to {was}; restart the node"
             )
+        # `_NEVER` is the time to renew these credentials: they are only replaced when their files change.
         return Credentials(certificate, private_key, _NEVER, tuple(chain))
 
 
@@ -305,6 +309,7 @@ def read_key(path: Path) -> PrivateKey:
 
 @hides_variables
 def _read_keys(path: Path) -> tuple[GossipKey, ...]:
+    """Return the gossip keys in a file, in the order of its lines."""
     keys: dict[int, GossipKey] = {}
     for where, text in read_key_lines(path):
         key = _gossip_key(text, where)

@@ -59,7 +59,11 @@ _UPPER = frozenset(string.ascii_uppercase)
 _BASE64 = _DIGITS | _LOWER | _UPPER | frozenset("+/-_=")
 _OTHER_CHARACTERS = 33  # The printable ASCII characters that are neither letters nor digits.
 _KEY_TEXT = re.compile(r"-----BEGIN|LS0tLS1CRUdJT|[A-Za-z0-9+/]{38,}=(?![\w/.])")
-"""Matches a key: PEM, PEM encoded as base64, or a gossip key, which is shorter if ``Path`` has merged its slashes."""
+"""Matches a key: PEM, PEM encoded as base64, or a gossip key.
+
+A gossip key has 43 characters before its ``=``. Fewer are accepted, because ``Path`` merges slashes that follow each
+other.
+"""
 
 
 def check_strength(secret: str | bytes, what: str) -> bytes:
@@ -85,7 +89,10 @@ def check_strength(secret: str | bytes, what: str) -> bytes:
 
 
 def checked_secret(secret: Hidden[str | bytes], what: str) -> bytes:
-    """Do what :func:`check_strength` does, and warn of characters that were probably added by accident."""
+    """Do what :func:`check_strength` does, and warn of characters that were probably added by accident.
+
+    The secret stays in a ``Hidden``, whose repr does not show it, because error trackers record local variables.
+    """
     material = Hidden(check_strength(secret.reveal(), what))
     if mistake := mistake_in_secret(material.reveal(), what):
         log.warning("%s", mistake)
@@ -153,7 +160,7 @@ def _alphabet_size(used: set[str]) -> int:
 def secret_path() -> Path:
     """Return the path of the user's file."""
     directory = Path(os.environ.get("XDG_DATA_HOME", ""))
-    if not directory.is_absolute():
+    if not directory.is_absolute():  # The variable is not set, or has a relative path, which XDG says to ignore.
         if sys.platform == "win32":
             directory = Path(os.environ.get("LOCALAPPDATA") or Path.home() / "AppData" / "Local")
         else:
@@ -187,7 +194,9 @@ def _create(location: Path) -> None:
             file.flush()
             os.fsync(file.fileno())
         try:
-            if sys.platform == "win32":  # renaming never replaces a file there, and an open link cannot be removed
+            # Neither call replaces an existing file. Windows needs `rename`, because it could not remove the draft's
+            # link while another process has the file open.
+            if sys.platform == "win32":
                 draft.rename(location)
             else:
                 os.link(draft, location)
@@ -201,6 +210,7 @@ def _read(location: Path) -> bytes:
     """Return the secret in the user's file."""
     if sys.platform == "win32" and location.is_symlink():
         raise SecurityError(f"secret file {location}: must be a regular file")
+    # Without O_NONBLOCK, opening a named pipe would wait for a writer, before `_read_checked` can reject it.
     descriptor = os.open(location, os.O_RDONLY | _O_NOFOLLOW | _O_NONBLOCK)
     forbidden = stat.S_IRWXG | stat.S_IRWXO
     content = _read_checked(descriptor, f"secret file {location}", location, forbidden, allows_root=False)
@@ -239,6 +249,7 @@ def read_key_lines(path: Path) -> Iterator[tuple[str, str]]:
     except ValueError as error:
         raise SecurityError(f"{what}: {error}") from None
     for number, line in enumerate(lines, 1):
+        # A line may have a comment, and its key may be in quotes.
         if text := unquoted(line.partition("#")[0]):
             yield f"{what}, line {number}", text
 

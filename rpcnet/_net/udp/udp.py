@@ -118,9 +118,9 @@ class UdpPort:
         self._sent_bytes = 0
         self._refused = 0  # Datagrams that the local kernel did not accept.
         self._refusals = 0  # Reports from the network that nothing listens at a port.
-        self._network_errors = 0
-        self._overflowed = 0
-        self._overflowed_before = 0  # On the sockets before the last `rebind`.
+        self._network_errors = 0  # All other reports in the error queue.
+        self._overflowed = 0  # Datagrams that the kernel has dropped, because the receive buffer was full.
+        self._overflowed_before = 0  # The same count for the sockets before the last `rebind`.
         self._refused_at: dict[Address, None] = {}
         """The addresses that the next call of :meth:`refused` returns."""
         if self._is_ipv4:  # The level and the number of the socket option that controls IP fragmentation.
@@ -130,17 +130,20 @@ class UdpPort:
         self._user: SocketUser | None = None
         """The engine to which the socket is lent."""
         self._lent_traffic: SocketTraffic | None = None
+        """The engine's counters as they were last read, for the times when :meth:`statistics` cannot read them."""
         self.on_close: Callable[[], object] = bool  # `bool()` does nothing.
-        """Called before the socket is closed."""
+        """Called before the socket is closed or replaced, so that an event loop can stop watching it."""
 
     def _take_socket(self, sock: socket.socket) -> None:
         """Start to use a bound socket: the first socket, or the new socket of :meth:`rebind`."""
         self._socket = sock
         self._local_addresses = LocalAddresses.of(sock)
+        """Remembers to which local address each peer has written; None unless the socket is bound to all addresses."""
         self._local_address = format_address(from_socket(sock.getsockname()))
         self._has_error_queue = _enable_error_queue(sock)
         self._received_when_woken = -1
-        """The count of received datagrams at the last wake-up. If no datagram follows, an error was the cause."""
+        """The value of ``_received`` when the reader was last woken. If it is unchanged when the socket turns out to
+        be empty, no datagram has woken the reader, and so an entry in the error queue must have."""
 
     def rebind(self) -> None:
         """Replace the socket with a socket on another port number; keep the old socket if that is impossible.
@@ -207,7 +210,7 @@ class UdpPort:
                 if self._received == self._received_when_woken:  # an error woke the reader, not a datagram
                     self._read_errors()
                 return None
-            except OSError:  # the error of an earlier datagram; the next one is still unread
+            except OSError:  # The kernel reports the error of a datagram that was sent earlier. Read again.
                 self._read_errors()
                 if self._closed:
                     return None
@@ -234,7 +237,8 @@ class UdpPort:
         Raises:
             trio.ClosedResourceError: the port is closed, before or during the wait.
         """
-        self._received_when_woken = self._received  # nobody reads meanwhile
+        # This does what `on_woken` does. It can be done in advance, because nobody reads during the wait.
+        self._received_when_woken = self._received
         if self._closed:
             return _fail_closed()
         return trio.lowlevel.wait_readable(self._socket)  # noqa: ASYNC105 - awaited by the caller, which saves a frame
@@ -270,7 +274,7 @@ class UdpPort:
             if size := send_run(self._socket, run):
                 self._sent += len(run)
                 self._sent_bytes += size
-            else:
+            else:  # The run has only one datagram, or could not be sent in one system call.
                 self.send(run)
 
     def _send_again(self, sendto: Callable[[bytes, Any], int], data: bytes, address: Address, error: OSError) -> int:
@@ -282,8 +286,8 @@ class UdpPort:
         if self._user is None:
             return sendto(data, to_socket(address))
         with self._fragmenting(_FRAGMENT_IF_NEEDED):
-            # The kernel checks the size first. So the error of an earlier datagram may still come, which takes one
-            # more attempt.
+            # The kernel checks the size of a datagram before it reports the error of an earlier one. So after
+            # EMSGSIZE, such an error may still be pending, and would use up one more attempt.
             if error.errno == errno.EMSGSIZE:
                 with contextlib.suppress(OSError):
                     return sendto(data, to_socket(address))
@@ -352,7 +356,9 @@ class UdpPort:
             network_errors=self._network_errors,
         )
         if self._user is not None:
-            with contextlib.suppress(RuntimeError):  # from another thread, while the engine waits for a signature
+            # The engine raises if it is in use: another thread may ask for statistics while the engine waits for the
+            # signature of a handshake. The previous counters are used then.
+            with contextlib.suppress(RuntimeError):
                 self._lent_traffic = self._user.traffic()
         lent = self._lent_traffic
         if lent is None:
@@ -381,8 +387,9 @@ class UdpPort:
             return
         for _ in range(_MAX_ERRORS_AT_ONCE):
             try:
+                # `destination` is the address to which the undelivered datagram was sent.
                 _, ancillary, _, destination = self._socket.recvmsg(0, _ANCILLARY_BYTES, socket.MSG_ERRQUEUE)
-            except OSError:
+            except OSError:  # The queue is empty.
                 return
             if not any(_is_refusal(data, destination[0]) for _, kind, data in ancillary if kind in _ERRORS):
                 self._network_errors += 1
@@ -567,6 +574,7 @@ def _is_refusal(data: bytes, host: str) -> bool:
     code, origin = _EXTENDED_ERROR.unpack_from(data)
     if code != errno.ECONNREFUSED or origin not in _ORIGINS_OF_NETWORK:
         return False
+    # Compare the address of the host that has sent the report with `host`, without the zone of an IPv6 address.
     family, position = (socket.AF_INET6, _OFFENDERS_IPV6) if ":" in host else (socket.AF_INET, _OFFENDERS_IPV4)
     return data[position] == socket.inet_pton(family, host.partition("%")[0])
 

@@ -64,6 +64,7 @@ class Bottleneck:
         """Queue a payload of this size, and return the seconds until it is sent; None if the queue is full."""
         if self._free_at - now > self.queue:
             return None
+        # The datagram waits until the line is free, and then occupies the line for as long as its bits take.
         self._free_at = max(self._free_at, now) + 8 * (size + _HEADER_BYTES) / self.bits_per_second
         return self._free_at - now
 
@@ -179,7 +180,7 @@ class LinkTable(Generic[T]):
     def __init__(self, default: LinkSettings) -> None:
         self._default = default
         self._rules: dict[tuple[str | None, str | None, tuple[str, ...]], dict[str, Any]] = {}
-        """The changes for every host, oldest first, by (source, destination, names of the changed fields)."""
+        """The rules, oldest first, by (source, destination, names of the changed fields). Each has the new values."""
         self._links: dict[tuple[str, str], LinkState[T]] = {}
 
     def find(self, source: str, destination: str) -> LinkState[T]:
@@ -187,7 +188,7 @@ class LinkTable(Generic[T]):
         link = self._links.get((source, destination))
         if link is None:
             link = self._links[source, destination] = LinkState(self._default)
-            link.set(self._settings_of(source, destination))
+            link.set(self._settings_of(source, destination))  # This also computes `fixed` and `is_plain`.
         return link
 
     def change(self, source: str | None, destination: str | None, **changes: Any) -> list[LinkState[T]]:
@@ -220,7 +221,8 @@ class LinkTable(Generic[T]):
     def clear(self, **changes: Any) -> list[LinkState[T]]:
         """Change settings of all links, present and future, and return the existing links.
 
-        Rules for the same fields are discarded, because they would override the change in future links.
+        Unlike ``change(None, None)``, this adds no rule, but changes the default. So the rules for the same fields are
+        discarded, because they would override the new default in future links.
         """
         for source, destination, fields in list(self._rules):
             if any(field in changes for field in fields):

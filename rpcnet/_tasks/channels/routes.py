@@ -93,6 +93,7 @@ def membership_routes(machine: SwimMachine) -> dict[type[ClusterEvent], Callable
         machine.seeds_resolved(event.addresses)
         return ()
 
+    # Most methods of the machine have the right signature already. The three functions above adapt the others.
     return {
         ProbeDue: machine.probe_due,
         Suspicion: machine.suspicion,
@@ -125,7 +126,10 @@ def renews_voters(machine: SwimMachine, node_id: str) -> bool:
 def make_prover(
     roster: Callable[[], Roster], config: NodeConfig, now: float, last: Proof | None = None
 ) -> Prover | None:
-    """Return the prover of a node, or None if its strategy needs no proof. After a restart, ``last`` is its proof."""
+    """Return the prover of a node, or None if its strategy needs no proof.
+
+    If the prover replaces an earlier prover, because its task was restarted, ``last`` is the earlier prover's proof.
+    """
     strategy = config.partition.strategy
     duration = proof_duration(config.detector.pause_tolerance)
     last = last or Proof()
@@ -147,7 +151,7 @@ def route_proof_message(
     # A node without a prover answers too, because nodes have different strategies while a rollout changes them.
     answer = bare_answer(machine.local, message) if prover is None else prover.answer(message, now)
     # The answer goes to the source of the datagram. The asker may not be a member here yet, or its advertised address
-    # may be unreachable.
+    # may be unreachable. A *bare* datagram carries no gossip.
     return machine.send_bare(source, encode_proof_message(answer))
 
 
@@ -167,9 +171,11 @@ def announce_halt(
     """
     effects: list[Effect] = []
     reported = machine.local.vitals
+    # `is_following` means that the node is only halted because other nodes are.
     if (reported.is_halted, reported.is_following) != (seen.is_halted, seen.is_following):
         effects += machine.halted(now, is_halted=seen.is_halted, is_following=seen.is_following)
     for node_id, message in partition.take_messages():
+        # Standings travel as user data of the membership protocol. None means that there is no fallback address.
         effects += machine.send_user(node_id, None, [_encode_for(machine, node_id, message)], now)
     if partition.prover is not None:
         effects += prover_datagrams(machine, partition.prover)
@@ -190,5 +196,6 @@ def _encode_for(machine: SwimMachine, node_id: str, message: AskStanding | Stand
     """Encode a message about standings, without the parts that a receiver with an older release would reject."""
     member = machine.roster.get(node_id)
     if isinstance(message, AskStanding) and (member is None or member.record.vitals.epoch < TALLYING_EPOCH):
+        # Leave out `generations`, with which a question also asks which members have answered the receiver.
         message = AskStanding(message.sender, message.asked_at)
     return encode_standing(message)

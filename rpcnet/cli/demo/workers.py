@@ -106,7 +106,7 @@ class Workers:
                 process.kill()
 
     def start(self, name: str, seed: str) -> int:
-        """Make a worker join a node, and return its process id."""
+        """Send a worker its orders, so that it joins the node at the address ``seed``. Return its process id."""
         process = self._processes[name]
         orders = json.dumps([name, seed, str(self._root), self.secret])
         if process.stdin is not None:
@@ -126,6 +126,7 @@ class Workers:
         """Ask all workers to leave, and wait for them for a limited time. Cannot be cancelled."""
         for process in self._processes.values():
             if process.stdin is not None:
+                # The worker takes the end of its standard input as the request to leave.
                 process.stdin.close()
         with trio.CancelScope(shield=True, deadline=trio.current_time() + GOODBYE_SECONDS):
             for process in self._processes.values():
@@ -141,7 +142,7 @@ def _spawn() -> subprocess.Popen[bytes]:
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,
-        start_new_session=True,
+        start_new_session=True,  # Ctrl-C in the terminal then does not reach the worker.
         creationflags=getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0),  # This is the equivalent on Windows.
     )
 
@@ -154,9 +155,10 @@ def _reason(process: subprocess.Popen[bytes]) -> str:
 
 def work() -> None:
     """Be a worker: wait for the address of the coordinator, join, and serve until standard input closes."""
-    # Creating a node imports the networking code now, while the worker is waiting anyway.
+    # This node is never started. Creating it imports the networking code now, while the worker is waiting anyway.
     rpcnet.Node(security=security(secrets.token_urlsafe(32)))
-    # On Windows, loading a library can hang while another thread reads standard input, so the pipe is moved away.
+    # On Windows, loading a library can hang while another thread reads standard input. So the pipe gets another
+    # descriptor, and standard input becomes the null device.
     pipe = open(os.dup(0), "rb", buffering=0)  # noqa: PTH123, SIM115 - a thread may read it until the process ends
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     if orders := pipe.readline():  # The line is empty if the demo has ended before it needed this worker.
@@ -174,6 +176,7 @@ async def _serve(name: str, seed: str, root: Path, secret: str, pipe: BinaryIO) 
     async with trio.open_nursery() as nursery:
 
         async def end_with_demo() -> None:
+            # The coordinator writes nothing after the orders, so this read only returns when the pipe is closed.
             await trio.to_thread.run_sync(pipe.read, 1, abandon_on_cancel=True)
             nursery.cancel_scope.cancel()
 

@@ -136,7 +136,8 @@ class Group:
         self.failures = Failures()
         """Counts the failed tasks, for a warning if the script never reads their results."""
         self.pickling_seconds = 0.0
-        """The time that the script has spent on pickling the function. The first reply resets it to 0."""
+        """The time that the script has spent on pickling the function. The dispatcher counts this time towards the
+        first reply, for the warning that copying takes longer than the tasks, and then resets it to 0."""
         self.waiting: list[Task] = []
         """The tasks that are still to be sent, as a heap."""
         self.refused_by: frozenset[str] = frozenset()
@@ -146,11 +147,12 @@ class Group:
         self.is_queued = False
         """Whether the group is in the dispatcher's queue."""
         self.is_cancelled = False
+        """Whether the waiting tasks are no longer to be sent."""
         self._chunksize = chunksize
-        # Measurements for one task, from the latest chunk:
+        # Measurements for one task, from the latest chunk. The initial values lead to a first chunk of one task.
         self._task_seconds = math.inf
         self._result_bytes = 1.0
-        self._copied_bytes = 0
+        self._copied_bytes = 0  # The size of the function's arrays that the worker copies; see `_MAX_COPIED_BYTES`.
 
     def limits(self, workers: int) -> Limits:
         """Return the time and the size of results after which a worker must return the rest of a chunk."""
@@ -159,7 +161,13 @@ class Group:
         return Limits(_OVERRUN * chunk_seconds(workers), 2 * _CHUNK_BYTES)
 
     def take(self, workers: int, before: float = math.inf) -> list[Task]:
-        """Remove and return the tasks of the next chunk: the first task, and others submitted before ``before``."""
+        """Remove and return the tasks of the next chunk. There must be a waiting task.
+
+        Args:
+            workers: the number of worker processes.
+            before: a limit for ``Task.submitted_at``. With ``mirror=``, later tasks need files that have not been
+                sent yet. The caller has checked this for the first task, which is always taken.
+        """
         count = self._count(workers)
         room = _CHUNK_BYTES if self._chunksize is None else _MAX_CHUNK_BYTES
         first = heapq.heappop(self.waiting)
@@ -222,7 +230,7 @@ class Submission(Group):
     """The group of a ``submit``, which has a single task, and sets its future."""
 
     def __init__(self, future: Future[Any]) -> None:
-        super().__init__(CALL, Contents(), 1)
+        super().__init__(CALL, Contents(), 1)  # The chunk size is 1.
         self.repeats: Repeats | None = None
         """The values in the task's long pickle. If the next task has them too, both pickles can share memory. This is
         reset to None when the next task has been pickled, or when this task has ended."""
@@ -243,13 +251,15 @@ class Submission(Group):
         return 0 if self._future.cancelled() else super().count_waiting()
 
     def start(self) -> bool:
+        # This is called again if the task is sent again, and from `finish`. A future may only be set to running once.
         return self._future.running() or self._future.set_running_or_notify_cancel()
 
     def finish(self, outcomes: dict[int, Outcome]) -> None:
         self.repeats = None
+        # The future must be running before it gets its outcome. `start` returns False if the user has cancelled it.
         if not outcomes or not self.start():
             return
-        if not isinstance(outcome := outcomes[0], Pickle):
+        if not isinstance(outcome := outcomes[0], Pickle):  # The only task has the position 0.
             self._future.set_exception(outcome())
             return
         try:
@@ -260,6 +270,7 @@ class Submission(Group):
             self._future.set_result(value)
 
     def cancel(self, tasks: list[Task]) -> None:
+        # `cancel` has no effect on a running future. The base class then gives that future a `CancelledError`.
         if tasks:
             self._future.cancel()
         super().cancel(tasks)

@@ -151,7 +151,7 @@ def declared_error(error: StatusError, service: str, fields: Mapping[str, Any]) 
 
 
 def public_error(error: Exception, path: str) -> HttpError:
-    """Return what a client may know of an error, and log the rest."""
+    """Return what a client may know of an error, and log the rest. ``path`` is the request's path, for the log."""
     match error:
         case HttpError():
             return error
@@ -169,6 +169,7 @@ def public_error(error: Exception, path: str) -> HttpError:
             status = Status.INTERNAL
     # The message is private. Log it, and give the client a fixed text.
     level = logging.WARNING if HTTP_STATUS[status] >= 500 else logging.INFO
+    # An error of rpcnet is an expected outcome of a call. Any other exception is a bug, so its traceback is logged.
     traceback = None if isinstance(error, RpcNetError) else error
     log.log(level, "%r failed with %s: %r", path, type(error).__name__, str(error), exc_info=traceback)
     text = _TEXTS.get(status, status.name.lower().replace("_", " "))
@@ -178,6 +179,8 @@ def public_error(error: Exception, path: str) -> HttpError:
 
 def is_own_error(error: StatusError) -> bool:
     """Return whether the called service has raised an error itself, and not passed it on from a call of its own."""
+    # `hops` lists the nodes through which the error has passed. If the service's own call was rejected before it could
+    # run, that call adds no hop, and `is_passed_on` is set instead.
     return len(error.hops) <= 1 and not error.is_passed_on
 
 
@@ -190,7 +193,10 @@ def _is_about_size(error: ResourceExhausted) -> bool:
 
 
 def _too_large(error: ResourceExhausted, path: str) -> HttpError:
-    """Return the error for an oversized message. It must not have status 429, which would ask the client to retry."""
+    """Return the error for an oversized message. It must not have status 429, which would ask the client to retry.
+
+    Oversized headers (431) and requests (413) are the client's fault. An oversized result (500) is the service's.
+    """
     log.warning("%r failed with %s: %r", path, type(error).__name__, str(error))
     if "max_metadata_bytes" in error.message:
         return HttpError(error.status, "the forwarded headers are larger than the limit max_metadata_bytes", 431)

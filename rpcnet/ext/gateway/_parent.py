@@ -63,6 +63,7 @@ class _State(enum.Enum):
     WAITING = enum.auto()
     """It serves HTTP, but has not reached the cluster yet."""
     JOINED = enum.auto()
+    """It serves HTTP, and knows the cluster."""
     ENDING = enum.auto()
     """It drains or has exited, and takes no further connections."""
 
@@ -79,6 +80,7 @@ class _Child:
         self.last_line = ""
         """The child's last report of what it is waiting for."""
         self.metrics: list[Family] = []
+        """The metrics that the child has last sent."""
         self.metrics_arrived = trio.Event()
         """Not set while a request for the metrics is unanswered."""
         self.metrics_arrived.set()
@@ -103,7 +105,7 @@ class _Child:
         self.process = await spawn(
             command, stdin=subprocess.DEVNULL, env=launch.environment, cwd=launch.directory, pass_fds=descriptors
         )
-        self._their_messages.close()
+        self._their_messages.close()  # The child has its own copy now.
         # Register the child with the reaper before it gets its settings. Until then, an orphan exits by itself.
         reap(self.process.pid)
         tell(self.messages, Message.START, (launch.path, self._untaken.getsockname(), settings))
@@ -114,13 +116,13 @@ class _Child:
         if sys.platform == "win32":
             raise NotImplementedError
         try:
-            socket.send_fds(self._connections, [b"c"], [connection.fileno()])
+            socket.send_fds(self._connections, [b"c"], [connection.fileno()])  # A descriptor needs a byte to carry it.
         except OSError:
             return False
         return True
 
     def take_back(self) -> Iterator[socket.socket]:
-        """Yield the connections that the process has not taken."""
+        """Yield the connections that the process has not taken, by reading them from the child's end of the socket."""
         with contextlib.suppress(OSError):  # none is left
             while True:
                 yield self._untaken.accept()[0]
@@ -173,6 +175,7 @@ class GatewayParent:
         self._ended_metrics: list[Family] = []
         """The sum of the final metrics of the children that have ended."""
         self._has_started = False
+        """Whether ``started`` has been called."""
         self._stopping = trio.Event()
         self._exit_code = 0
 
@@ -193,13 +196,14 @@ class GatewayParent:
                 async with trio.open_nursery() as slots:
                     for index in range(self._count):
                         slots.start_soon(self._keep_running, index, reap)
-                self._tasks.cancel_scope.cancel()
+                self._tasks.cancel_scope.cancel()  # This also ends the countdown in `_serve_and_drain`.
         return self._exit_code
 
     async def metrics(self) -> list[Family]:
         """Return the merged metrics of all children. For a child that answers too late, its previous metrics count."""
         asked = [child for child in self._children if child.state is not _State.STARTING]
         for child in asked:
+            # A child that has not answered an earlier request yet is not asked again.
             if child.metrics_arrived.is_set():
                 child.metrics_arrived = trio.Event()
                 tell(child.messages, Message.METRICS)
@@ -214,9 +218,10 @@ class GatewayParent:
     # --- the shutdown
 
     async def _follow_signals(self, signals: AsyncIterator[int]) -> None:
+        """Start the drain at the first signal. A later SIGINT, as from a second Ctrl-C, cuts the drain short."""
         async for number in signals:
             if number == signal.SIGINT:
-                self._exit_code = self._exit_code or 128 + number
+                self._exit_code = self._exit_code or 128 + number  # 130, as shells report an end by Ctrl-C.
                 if self._stopping.is_set():
                     self._end_drain()
             self._stopping.set()
@@ -238,6 +243,7 @@ class GatewayParent:
         self._listener.close()
         for child in self._children:
             child.send_signal(signal.SIGTERM)
+        # If all children end in time, `run` cancels this task during the sleep.
         await trio.sleep(self._drain_timeout + _EXIT_TIMEOUT)
         for child in self._children:
             log.warning("gateway process %d has not ended after the drain, and is killed", child.index)
@@ -246,6 +252,7 @@ class GatewayParent:
     # --- connections
 
     async def _accept(self) -> None:
+        """Accept connections and pass them on, until cancelled. A burst is taken without a checkpoint for each."""
         self._listener.setblocking(False)  # noqa: FBT003 - it takes no keywords
         while True:
             await trio.lowlevel.wait_readable(self._listener)
@@ -302,6 +309,7 @@ class GatewayParent:
                 self._note_exit(code)
                 return
             has_failed_to_start = code > 0 and serving_since is None
+            # A negative code means that a signal has killed the child, which says nothing about the other children.
             if has_failed_to_start and not any(other.is_serving for other in self._children):
                 log.error("gateway process %d %s; no other one serves, so the gateway ends", index, cause)
                 self._exit_code = code
@@ -350,7 +358,7 @@ class GatewayParent:
         child.messages.receive_rest(take)
         self._retire(child)
         self._ended_metrics = merged([(None, self._ended_metrics), (None, child.metrics)])
-        child.metrics_arrived.set()
+        child.metrics_arrived.set()  # `metrics` may be waiting for this child.
         return code
 
     def _on_message(self, child: _Child, frame: Frame) -> None:
@@ -370,6 +378,7 @@ class GatewayParent:
         if child.state is _State.STARTING:
             child.state = _State.WAITING
             child.serving_since = trio.current_time()
+        # An empty line only says that the child has begun to serve.
         if not line:
             return
         is_news = all(other.last_line != line for other in self._children)

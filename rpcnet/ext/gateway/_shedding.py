@@ -71,9 +71,11 @@ class Shedder:
         self._shortest_stay = math.inf
         """A client that waits for longer than this counts as a stay."""
         self._patience = math.inf
+        """The median of ``_waits``; infinite while the patience is unknown."""
         self._forget_at = -math.inf
         """When the patience expires, unless another client leaves."""
         self._short_calls = 0
+        """Counts the short calls, so that one in ``_ONE_IN`` is recorded."""
         self._moments = 0
         """At how many separate moments clients have left, since the patience last expired."""
         self._moment_at = -math.inf
@@ -81,6 +83,7 @@ class Shedder:
         self._moment_wait = 0.0
         """The seconds that the client of that disconnect had waited."""
         self._probed_at = -math.inf
+        """When the last probe began."""
         self._refusals = 0
         """The refusals since the last probe."""
 
@@ -88,13 +91,18 @@ class Shedder:
         """Return whether a new request without a deadline would be answered too late."""
         if now > self._forget_at or self._patience == math.inf:
             return False
-        # If both a disconnect and a probe are recent, clients leave in spite of refusals; see `_RECOVERY_SHARE`.
+        # Probes only happen while requests are refused. So if both a disconnect and a probe were within the last two
+        # patiences, clients leave in spite of refusals; see `_RECOVERY_SHARE`.
         is_recovering = now < min(self._moment_at, self._probed_at) + 2 * self._patience
         allowed_seconds = self._patience * _RECOVERY_SHARE if is_recovering else self._patience
         return self._limit.refusal(allowed_seconds, now) is not None
 
     def start_probe(self, now: float) -> float:
-        """Return the seconds that a refused request has to wait as a probe, or 0 if no probe is due."""
+        """Decide whether a request that :meth:`refuses` has rejected becomes a probe.
+
+        Returns:
+            The seconds for which the request has to wait before :meth:`end_probe`; 0 to refuse it immediately.
+        """
         self._refusals += 1
         interval = _MOMENT if self._refusals >= _REFUSALS_PER_PROBE else self._patience + _PROBE_AFTER
         if now < self._probed_at + interval:
@@ -127,6 +135,7 @@ class Shedder:
             self._short_calls += 1
             if self._short_calls % _ONE_IN != 1:
                 return
+        # The limit learns from such samples how long a call takes with so many calls ahead of it.
         self._limit.record(ahead, seconds, now, work=seconds)
         self._answers.append(seconds)
         self._note_stay(seconds, now)
@@ -141,7 +150,8 @@ class Shedder:
             self._moment_at = now
             self._moment_wait = seconds
             self._moments += 1
-        # Within one moment, only the disconnects after about the same wait as the first one count.
+        # Within one moment, only the disconnects after about the same wait as the first one count. Equal waits point
+        # to a timeout of the clients, and different waits to a client that has crashed.
         is_same_wait = max(seconds, self._moment_wait) <= _CLEARLY_LONGER * min(seconds, self._moment_wait)
         if is_same_wait:
             self._add_wait(seconds)
@@ -151,7 +161,7 @@ class Shedder:
         return seconds < min(self._answers, default=0.0)
 
     def _note_stay(self, seconds: float, now: float) -> None:
-        """Record a client that has not left, if it has waited long enough for that to mean something."""
+        """Record a client that has not left as a stay, if it has waited clearly longer than the clients that left."""
         if seconds > self._shortest_stay and now <= self._forget_at:
             self._add_wait(math.inf)
 

@@ -9,6 +9,10 @@
 
 A *ticket* is a TLS session ticket from an earlier connection. *Early data* (0-RTT) is sent with a ticket, before the
 handshake is complete.
+A *Retry* packet asks a client to repeat its first packet with a token, which proves the client's address. With a
+*stateless reset*, a restarted process ends a connection that its predecessor has left behind (RFC 9000, 10.3). The
+*link* is the object of rpcnet that owns an engine. ``self._table`` holds the streams (``fast_streams.py``).
+
 
 The rules of this file:
 
@@ -146,6 +150,7 @@ class Engine(FastConnection):
             session_ticket_handler=keep_ticket,
         )
         self._takes_early = takes_early
+        """Whether the tickets of this server allow early data. The property ``takes_early`` is about this handshake."""
         self.ended: Ended | None = None
         """How the connection ended. Set once, when nothing more can be sent or received."""
         self.allows_streams: bool = False
@@ -181,6 +186,7 @@ class Engine(FastConnection):
     @property
     def takes_early(self) -> bool:
         """Whether a server accepts the client's early data."""
+        # During the first flight, a server has not processed the client's first packet yet, and has not set up `tls`.
         return self._state is not QuicConnectionState.FIRSTFLIGHT and self.tls.early_data_accepted
 
     @property
@@ -279,7 +285,8 @@ class Engine(FastConnection):
         for space in self._spaces.values():
             self._lose(space)
         super()._initialize(peer_cid)
-        self._handshake_deadline = None  # `connect_timeout` applies instead.
+        self._handshake_deadline = None  # rpcnet's `connect_timeout` applies instead of aioquic's own limit.
+        # A server asks for the client's certificate. `_update_traffic_key` withdraws this if a ticket is accepted.
         self.tls._request_client_certificate = not self._is_client
         self.tls._supported_groups = [tls.Group.X25519]  # otherwise, every dial generates four key pairs
         if not self._takes_early:
@@ -293,7 +300,10 @@ class Engine(FastConnection):
     def _update_traffic_key(
         self, direction: tls.Direction, epoch: tls.Epoch, cipher_suite: tls.CipherSuite, secret: bytes
     ) -> None:
-        """Install a new key, and act on two decisions of TLS, each of which directly precedes a certain key."""
+        """Install a new key, and react to two decisions of TLS: about early data, and about the ticket.
+
+        This method serves as a hook for both decisions, because TLS installs a certain key directly after each.
+        """
         if self._is_client and direction is tls.Direction.ENCRYPT and epoch is tls.Epoch.ONE_RTT:
             # Now the client knows whether the server has accepted its early data.
             self.lost_early = self.can_send_early and not self.tls.early_data_accepted
@@ -306,7 +316,7 @@ class Engine(FastConnection):
 
     def _forget_streams(self) -> None:
         """Return to the state before any stream was opened, because the server has rejected the early data."""
-        self._lose(self._spaces[tls.Epoch.ONE_RTT])
+        self._lose(self._spaces[tls.Epoch.ONE_RTT])  # Early data shares its packet number space with 1-RTT data.
         self._renew_streams()
         self._streams_blocked_bidi.clear()
         self._streams_blocked_uni.clear()
@@ -338,6 +348,7 @@ class Engine(FastConnection):
 
     def _handle_crypto_frame(self, context: QuicReceiveContext, frame_type: int, buf: Buffer) -> None:
         """Limit the size of the handshake, before aioquic buffers the frame."""
+        # Peek at the header of the frame, and rewind afterwards, so that aioquic can parse the whole frame.
         start = buf.tell()
         offset = buf.pull_uint_var()
         length = buf.pull_uint_var()
@@ -364,6 +375,7 @@ class Engine(FastConnection):
 
     def idle_time_left(self, now: float) -> float:
         """Return the seconds until the idle timeout expires if the peer stays silent."""
+        # aioquic's `_close_at` is the time of the idle timeout. It is None before the connection has begun.
         return (self._close_at or now) - now
 
     def is_idle(self, now: float) -> bool:
@@ -371,9 +383,13 @@ class Engine(FastConnection):
         return self._close_event is None and self._close_at is not None and now >= self._close_at
 
     def end_idle(self, now: float) -> list[tuple[bytes, NetworkAddress]]:
-        """End an idle connection silently. Return the datagrams of a close, to keep for a peer that still sends."""
+        """End an idle connection silently, and return the datagrams of a close without sending them.
+
+        The caller keeps these datagrams, as the answer to a peer that sends on this connection later.
+        """
         self.close(reason_phrase=IDLE_MESSAGE)
         close_packets = self.datagrams_to_send(now)
+        # Producing the datagrams has recorded an ordinary close. Replace that record, because the peer is not told.
         self.ended = Ended(
             QuicErrorCode.INTERNAL_ERROR, is_application=False, message=IDLE_MESSAGE, by_peer=False, is_silent=True
         )

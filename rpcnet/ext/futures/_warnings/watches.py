@@ -122,7 +122,8 @@ def is_generator(kind: type) -> bool:
 def serial_of(generator: object) -> int:
     """Return the serial of a generator, which no other generator has."""
     with _lock:
-        # Removing the entry and adding it again keeps the least recently used generator first.
+        # Removing the entry and adding it again keeps the least recently used generator first. The new serial is only
+        # used if the generator has no entry.
         entry = _serials[id(generator)] = _serials.pop(id(generator), (next(_next_serial), generator))
         if len(_serials) > _MAX_SERIALS:
             del _serials[next(iter(_serials))]
@@ -158,13 +159,14 @@ class Watch:
         # Record the state of the first few generators and shared arrays, from the initializer and from the task.
         values = list(itertools.islice((scopes.initial.watched | self._scope.watched).items(), _MAX_VALUES))
         if any(serial <= SHARED_ARRAY for serial, _ in values) and next(_array_checks) >= _CHECKED_ARRAY_TASKS:
+            # This worker has checked arrays often enough.
             values = [(serial, value) for serial, value in values if serial > SHARED_ARRAY]  # Only the generators.
         self._values = [(serial, value, _state(serial, value)) for serial, value in values]
         """For each watched value: its serial, the value itself, and its state before the task."""
         self._begun = time.perf_counter()
 
     def reports(self) -> list[Report]:
-        """Return what the task has done."""
+        """Return what the task has done, and the settings that the script has changed but the task has not seen."""
         changes: list[Report] = [setting for setting in self._settings if has_default(setting)]
         for serial, value, before in self._values:
             if (after := _state(serial, value)) != before:
@@ -176,6 +178,7 @@ class Watch:
     def _was_loaded_lazily(self, name: str) -> bool:
         """Return whether the task has filled a global with the idiom ``if model is None: model = load()``."""
         if self._globals.get(name) is None:
+            # The global was None before the task, and still is.
             return False
         functions = [value for value in self._scope.named.values() if type(value) is FunctionType]
         uses = [_global_uses(function.__code__) for function in functions]
@@ -186,7 +189,7 @@ class Watch:
 
 def has_default(setting: Setting) -> bool:
     """Return whether a variable has the value that its module gives it, in this process."""
-    with suppress(Exception):
+    with suppress(Exception):  # The module may not be imported here, or the comparison may fail.
         value = vars(sys.modules[setting.module])[setting.name]
         return type(value) is type(setting.default) and bool(value == setting.default)
     return False
@@ -195,6 +198,7 @@ def has_default(setting: Setting) -> bool:
 def _state(serial: int, value: Any) -> bytes:
     """Return the digest of an array or the pickle of a generator; empty if that fails."""
     with suppress(Exception):  # a generator may have parts that only cloudpickle accepts
+        # `ravel("K").view("B")` gives the bytes of an array in the order in which they are in memory.
         return xxhash.xxh3_64_digest(value.ravel("K").view("B")) if serial <= SHARED_ARRAY else pickle.dumps(value)
     return b""
 
@@ -203,6 +207,7 @@ class _GlobalUses(NamedTuple):
     tested: set[str]
     """The globals in conditions like ``if model is None``."""
     assigned: list[str]
+    """The name of the global for each assignment, so a global that is assigned twice is listed twice."""
 
 
 @lru_cache(maxsize=256)
