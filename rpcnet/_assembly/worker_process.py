@@ -217,6 +217,7 @@ class WorkerProcessAssembly:
         self._node_runs = trio.Event()
         self._health = HealthState(lambda: self._draining)
         self._node = ParentNode(self._health)
+        # What the client needs to act in the node's name: its addresses, ids and credentials; see `_open_client`.
         self._about_node: Mapping[str, Any] = settings["node"]
         self._services_of_node: list[str] = []
         """The names of all services of the node. The list is filled in place later, because the client holds it."""
@@ -227,6 +228,7 @@ class WorkerProcessAssembly:
         self._host = host
         middleware = homes.in_main_thread(lambda: import_middleware(settings["middleware"]))
         validator_home = home_of_validators(services, homes.home_of)  # The thread for the arguments' validators.
+        # The table is not "complete": the node may have further services, which `method_limits` may also name.
         self._table = HandlerTable(
             services, config, host, middleware, is_complete=False, home_of=homes.home_of, validator_home=validator_home
         )
@@ -242,6 +244,7 @@ class WorkerProcessAssembly:
         self._serving = trio.CancelScope()
         """Cancelling this scope stops the process."""
         self._crash: Exception | None = None
+        """The error that a service has raised after its start. :meth:`run` raises it at the end."""
 
     async def run(self, inspection: int, parts: int | None = None) -> None:
         """Enter the services, serve until the node says stop or is gone, and leave the services.
@@ -253,14 +256,15 @@ class WorkerProcessAssembly:
         """
         # Set the context that the services and their handlers inherit. It includes all context variables that the
         # application has set while it was imported.
-        self._health.thread = enter_run()
+        self._health.thread = enter_run()  # Only this thread may set the health.
         logged_as.set(self._name)
         inherited_context = AppContext(takes_all=True)
         app_context.set(inherited_context)
         inherited_context.note()
         own_node.set(self._node)
         lifetimes = ServiceLifetimes(self._services, self._table)
-        # The last argument runs while the services are entered. A node answers health checks there.
+        # The last argument runs while the services are being entered. A node answers health checks in that time, but
+        # this process has nothing to do.
         entered = lifetimes.entered(self._on_crash, lambda: self._exit_timeout, trio.sleep_forever)
         # If the application has chosen a stack size for threads, handlers in the main thread get that size too.
         self._homes.widen_main_stack()
@@ -327,6 +331,7 @@ class WorkerProcessAssembly:
         self._draining.set()
         if not argument:
             return  # This process is only being replaced, so it finishes all of its calls.
+        # `elsewhere` is None if no waiting call of another node may stay. `seconds` is a list of at most one number.
         if argument is True:
             elsewhere = None
             seconds = []
@@ -393,4 +398,5 @@ class WorkerProcessAssembly:
         while True:
             await self._health.wait_not_ready_changed(reported)
             reported = self._health.not_ready()
+            # `ALL_SERVICES` means all services of this process. The node may have others, so send the names instead.
             self._socket.tell(Message.HEALTH, self._table.service_names if ALL_SERVICES in reported else reported)

@@ -102,12 +102,13 @@ class LocalCalls:
         states |= dict.fromkeys(map(id, table.held_calls()), "waiting for slot")
         for batcher in table.batchers.values():
             states |= dict.fromkeys(map(id, batcher.waiting_calls()), "waiting for batch")
+        # A call is *suspended* while its handler waits at an `await`. The finder needs the record of such a call.
         suspended = {running.call: running for running in tuple(table.suspended)}
         finder = StackFinder(self._root, self._thread) if stacks and self._root else None
         details = []
         room = MAX_STACK_BYTES  # how many more bytes of stacks may be collected
         for call in calls:
-            has_stacks = room > 0 and id(call) not in states
+            has_stacks = room > 0 and id(call) not in states  # A waiting call has no handler yet, and so no stack.
             call_stacks = finder.stacks_of(call, suspended.get(call)) if finder and has_stacks else []
             room -= _size(call_stacks)
             details.append((states.get(id(call), "running"), call_stacks))
@@ -149,6 +150,7 @@ async def list_calls(
     async with trio.open_nursery() as nursery:
         for process in processes:
             nursery.start_soon(partial(_ask, process, _assign(process, reports), reports, stacks=stacks))
+    # Only the listed calls were checked. A matching call above the limit still counts, even if it has ended too.
     n_ended = len(oldest) - len(reports)
     return CallListing(list(_finished(reports)), len(matching) - n_ended)
 
@@ -160,10 +162,14 @@ def _arrivals(
 
     Not every call records its arrival, so the earliest time that is known of it is used.
     """
+    # The calls whose handlers have started, each with the time of that start. A handler's *first step* is the code
+    # before its first wait, so the handler began `first_step_seconds` before it was suspended.
     begun = {running.call: (running.suspended_at or now) - running.first_step_seconds for running in table.suspended}
+    # The other calls either are *held*, which means that they wait for a slot, or are still in the port's queue.
     for call in (*begun, *table.held_calls(), *(waiter for waiter in queued if not waiter.is_cancelled)):
         handler = table.get(call.number)
         if handler is not None and not handler.is_builtin:
+            # `arrived_at` is only set if calls are measured, and `waits_since` only if the call was found waiting.
             times = (call.arrived_at, call.waits_since, begun.get(call), now)
             yield min(time for time in times if time is not None), call, handler
 
@@ -193,6 +199,8 @@ async def _ask(
     details = None
     with trio.move_on_after(PROCESS_TIMEOUT):
         details = await process.inspector.ask([(number, call.log_id) for number, call in calls.items()], stacks)
+    # The process returns one detail for each call, which is None if it does not have that call. If it has not answered
+    # in time or has ended, `details` itself is None, and the reports keep the states that `_assign` gave them.
     for call, detail in zip(calls.values(), details or (), strict=False):
         if detail is not None:
             state, call_stacks = detail
@@ -202,7 +210,10 @@ async def _ask(
 
 
 def _finished(reports: Mapping[IncomingCall, CallReport]) -> Iterable[CallReport]:
-    """Mark the cancelled calls, and drop the stacks above the limit."""
+    """Yield the reports in their final form: mark the cancelled calls, and drop the stacks above the limit.
+
+    Each process has applied the limit to its own stacks, but together they may still exceed it.
+    """
     room = MAX_STACK_BYTES
     for call, report in reports.items():
         room -= _size(report.stacks)

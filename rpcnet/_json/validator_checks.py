@@ -54,12 +54,14 @@ def check_validators(definition: ServiceDefinition, *, once: bool) -> None:
     # Validators may also be outside of classes, as in Annotated[User, BeforeValidator(check)].
     outside = [checked for annotation in annotations for checked in checked_as_data(annotation)]
     if once:
+        # Only check the classes with a validator that sees the raw input. Other validators never see an alias.
         for annotation in (*(part.type for part in classes if fields_seen_as_input(part)), *outside):
             _check_keys(definition.name, annotation)
         return
     if os.environ.get("RPCNET_WORKER_INDEX", "0") != "0":  # one warning is enough for a pool
         return
     repeated = itertools.chain((part.type for part in classes if _is_repeated(part)), map(strip, outside))
+    # Take one class more than the warning names, to know whether it must add "and other classes".
     if names := list(dict.fromkeys(map(show, itertools.islice(repeated, _MAX_NAMED + 1)))):
         log.warning(
             "%s: a request through the gateway may run the validators and default factories of %s several times; "
@@ -74,15 +76,19 @@ def _is_repeated(described: Annotation) -> bool:
 
     A key may be a name or an alias, and a value such as a date or an inner model may be JSON data or an object.
     """
+    # Find the fields whose raw input a validator sees. `has_validator` is true for pydantic's own classes, such as
+    # models, even if the application has written no validator for them.
     if has_validator(described.type):
         seen: Collection[str] = fields_seen_as_input(described)
     else:  # pydantic only gets to know a plain class with the first request from a gateway
         seen = fields_of(described) if has_validator_methods(described.type) else ()
     if not seen:
         return False
+    # Do the values have two forms? A LEAF is a type without parts that JSON lacks, such as a date or a UUID.
     forms = (part.form for name in seen for part in parts(fields_of(described)[name].annotation))
     if any(form in (Form.CLASS, Form.ENUM, Form.LEAF) for form in forms):
         return True
+    # Do the keys have two forms? `input_keys` returns None if no validator could see an alias.
     return has_validator(described.type) and input_keys(CoreSchema(described.type.__pydantic_core_schema__)) is not None
 
 
@@ -94,6 +100,8 @@ def _check_keys(service: str, annotation: Any) -> None:
     except pydantic().PydanticUserError:  # pydantic does not support the type, so its validators never see JSON.
         return
     schema = CoreSchema(root)
+    # A *core schema* is pydantic's tree of dicts that says how a type is validated. Visit each part of that tree which
+    # passes raw input to the application: a validator, a model's own `__init__`, or a discriminator function.
     for part in filter(gets_input, schema.reachable(root)):
         function = _function_of(part)
         strings = _strings_of(function)
@@ -124,15 +132,17 @@ def _aliases_below(schema: CoreSchema, validator: Schema) -> dict[str, list[Any]
     keys = set[Any]()  # the keys that the input can have
     for part in schema.reachable(validator):
         for name, field in field_schemas(part).items():
+            # A path says where the input may have the field: `["userName"]`, or `["user", 0]` for an `AliasPath`.
             paths = input_paths(name, field)
             keys.add(paths[0][0])  # The first path is the field's main alias, or else its name.
             aliases.setdefault(name, []).extend(path[0] for path in paths if path != [name])
         if part.get("custom_init"):  # A model's own __init__ gets its parameters by their names.
             keys.update(signature_of(part["cls"].__init__).parameters)
+    # A class that ignores its aliases takes all of its fields by their names.
     for part in schema_parts(schema.root):
         if part.get("config", {}).get("validate_by_alias") is False:
             keys.update(getattr(part.get("cls"), "__pydantic_fields__", ()))
-    return {name: of_field for name, of_field in aliases.items() if name not in keys}
+    return {name: field_aliases for name, field_aliases in aliases.items() if name not in keys}
 
 
 def _strings_of(function: Any) -> set[str]:
@@ -140,7 +150,7 @@ def _strings_of(function: Any) -> set[str]:
     owner = getattr(function, "__self__", None)
     strings = set[str]()
     seen = dict[int, Any]()
-    level = [function]
+    level = [function]  # This is a breadth-first search, and a level has the objects at one distance from the start.
     for _ in range(_MAX_STEPS):
         strings.update(value for value in level if type(value) is str)
         fresh = {id(value): value for value in level if id(value) not in seen}
@@ -164,9 +174,11 @@ def _references(value: Any, owner: Any) -> Iterator[Any]:
     elif type(value).__module__ == "pydantic.functional_validators":  # wrapped by `for_pydantic`
         yield getattr(value, "func", None)
     elif type(value) is FunctionType and str(value.__module__).partition(".")[0] not in sys.stdlib_module_names:
+        # Search a function's closure, defaults and constants. The standard library is not searched.
         yield from (*(value.__closure__ or ()), *(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values())
         codes = list(_codes_in(value.__code__))
         yield from (constant for code in codes for constant in code.co_consts)
+        # `co_names` mixes the names of globals and of attributes, so try each name as both.
         for name in (name for code in codes for name in code.co_names):
             yield value.__globals__.get(name)
             if not name.startswith(("__", "model_")):  # pydantic's own attributes have the names of all fields

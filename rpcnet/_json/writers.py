@@ -91,6 +91,7 @@ class Writers:
         self._made: dict[Annotation, Write] = {}
         """The writers that have been created so far."""
         self._conversions = Conversions(sys.maxsize)
+        """The codec's converters, here without a limit on depth. Only :meth:`_overlapping` needs them."""
 
     def of(self, annotation: Any, written: Any) -> Write:
         """Return a writer. ``annotation`` is what the codecs see, and ``written`` still has all its metadata."""
@@ -108,9 +109,11 @@ class Writers:
 
     def _make(self, described: Annotation) -> Write:
         if is_secret(described):
+            # A secret masks itself in `str`. But for `SecretBytes`, that would give the text of bytes, as in "b'***'".
             return functools.partial(_masked, _masked_bytes if described.type.__name__ == "SecretBytes" else str)
         match described.form:
             case Form.PLAIN | Form.LEAF:
+                # Some classes, such as paths, are sent as text, and bring their own function for writing it.
                 text = text_type(described.type) if described.form is Form.LEAF else None
                 return _LEAVES_BY_STYLE[self._style].get(described.type, _same) if text is None else text.write
             case Form.ENUM | Form.LITERAL:
@@ -118,6 +121,7 @@ class Writers:
             case Form.CLASS:
                 return self._class(described)
             case Form.CUSTOM:
+                # A custom type either has a JSON form of its own, or is written as the type that it is sent as.
                 if (form := CUSTOM_TYPES[described.type].json) is not None:
                     return form.write
                 encode = CUSTOM_TYPES[described.type].encode
@@ -131,7 +135,11 @@ class Writers:
                 return _container(described, [self._of(argument) for argument in described.arguments])
 
     def _union(self, described: Annotation) -> Write:
-        """Return the writer for a union, which chooses the member by the class of the value."""
+        """Return the writer for a union, which chooses the member by the class of the value.
+
+        If the data alone would not tell the members apart, as with two classes, rpcnet's style writes ``[tag, data]``.
+        The *tag* is the name of the member. FastAPI's style never has such tags.
+        """
         tags = union_tags(described.arguments) if self._style is Style.RPCNET else {}
         if shared_types(described.arguments):
             return self._overlapping(described)
@@ -174,7 +182,7 @@ class Writers:
         """Return the writer for a class with fields."""
         layout = layout_of(described, self._style)
         is_fastapi = self._style is Style.FASTAPI
-        is_root = is_root_model(described.type)
+        is_root = is_root_model(described.type)  # pydantic's `RootModel` is written as its only field, `root`.
         if layout.is_customised or (is_root and layout.fields["root"].is_customised):
             return dumping(layout.adapter, by_alias=is_fastapi)
         shown = [(name, field) for name, field in layout.fields.items() if not field.is_excluded]
@@ -207,6 +215,8 @@ class Writers:
         if field.is_customised:
             return None
         annotation = field.field.annotation
+        # If the class is one of pydantic's, `is_customised` has already covered the serializers in the field's
+        # metadata. For any other class, `of` still has to look for them.
         write = self.of(annotation, field.written) if layout.adapter is None else self._of(annotation)
         if field.field.argument is not None:
             return write
@@ -235,6 +245,7 @@ def _with_extra(write: Write, write_extra: Write, layout: Layout) -> Write:
         fields = write(value)
         extra = value if isinstance(value, dict) else value.__pydantic_extra__ or {}
         for key, inner in extra.items():
+            # A TypedDict keeps its declared fields in the same dict, so skip those. Never overwrite a written key.
             if key not in layout.fields and key not in fields:
                 fields[key] = write_extra(inner)
         return fields
@@ -257,6 +268,7 @@ def _omission(field: JsonField, layout: Layout, style: Style) -> Callable[[Any],
     if comes_from(default, "msgspec") and field.field.may_be_absent:
         return lambda value: value is default  # The default is msgspec's UNSET.
     if layout.omits_defaults and not layout.is_array and style is Style.FASTAPI:
+        # This is msgspec's `omit_defaults`. The result of a factory is only left out if it is an empty container.
         if isinstance(default, attrs.Factory):  # type: ignore[arg-type]
             return lambda value: default.factory in (list, set, dict) and type(value) is default.factory and not value
         return lambda value: is_default(value, default)
@@ -275,6 +287,8 @@ def _object(
     Each step is ``(name, key in JSON, writer, is_omitted)`` for one field. If the writer is None, pydantic writes the
     field. ``read`` is a function like ``getattr``.
     """
+    # pydantic writes the customised and the computed fields, all in one call. The loop below puts the customised fields
+    # in their places among the others.
     delegated = {name for name, _, write, _ in steps if write is None} | set(layout.computed)
     dump = dumping(layout.adapter, by_alias=by_alias) if delegated else None
     defaults = {name: field.default for name, field in layout.fields.items()}
@@ -299,7 +313,10 @@ def _object(
 
 
 def _written_default(write: Write, field: JsonField) -> Any:
-    """Write a default, which no library checks, as in ``day: date = "2030-01-02"``."""
+    """Write a default, which no library checks, as in ``day: date = "2030-01-02"``.
+
+    If the field's writer fails on the default, and the default is a simple value, it is written as it is.
+    """
     default = field.default
     try:
         return write(default)
@@ -321,6 +338,7 @@ def _container(described: Annotation, writers: list[Write]) -> Write:
         case Form.SET:
             return lambda value: _sorted(list(map(first, value)))
         case _:
+            # A list or a tuple of plain elements already is JSON data, but a deque must still become a list.
             is_plain = first is _same and described.type is not collections.deque
             return _same if is_plain else lambda value: list(map(first, value))
 

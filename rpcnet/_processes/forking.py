@@ -72,6 +72,7 @@ class Forker:
         self._server: subprocess.Popen[bytes] | None = None
         """None while no server runs, so that processes are spawned."""
         self._requests: socket.socket
+        """The node's end of the socket on which the server takes requests. :meth:`start` creates it."""
         self._state_at_start: object = None
         """What :func:`_inherited_state` returned when the server was started."""
         self._has_forked = False
@@ -133,6 +134,8 @@ class Forker:
         """Ask the server for a fork, and adopt the fork. Return None if the server refuses or is gone."""
         if sys.platform != "linux":
             raise NotImplementedError
+        # Send the server one end of a new *status socket*, on which all further messages about this fork arrive. The
+        # byte "." means nothing, but descriptors cannot be sent without data.
         status, theirs = _socket_pair()
         try:
             with theirs:
@@ -144,11 +147,14 @@ class Forker:
                 process = await _adopt(pid, status, server)
             except OSError as error:
                 if not self._has_forked:  # as in a sandbox that forbids prctl, or before Linux 4.11
+                    # Give up forking for good. The hang-up comes first, so that the fork and its middle process exit,
+                    # and the server, which waits for the middle process, can end by itself.
                     log.info("worker processes are spawned, because the first fork could not be adopted: %s", error)
                     _hang_up(status)
                     self._stop(_EXIT_TIMEOUT)
                 raise
             self._has_forked = True
+            # The fork waits for its environment variables, and only begins its work when it has them.
             with contextlib.suppress(OSError):  # the fork was killed, which its exit code will tell
                 status.send(variables)
             return process
@@ -192,6 +198,9 @@ async def _adopt(pid: int, status: socket.socket, server: subprocess.Popen[bytes
     This is shielded from cancellation, which could leave a zombie behind.
     """
     with trio.CancelScope(shield=True):
+        # An orphan only becomes a child of this program while the program is a *subreaper*. The server reports ORPHANED
+        # when the middle process has ended. The report itself is not needed: whether or not it comes,
+        # `AdoptedProcess` below raises if the fork has not become a child.
         with subreaper.enabled(), trio.move_on_after(_ADOPTION_TIMEOUT):
             status.send(RELEASE)  # lets the middle process exit
             await _receive(status, ORPHANED, server)
@@ -228,7 +237,7 @@ def _inherited_state(directory: Path | None) -> object:
     if sys.platform != "linux":
         raise NotImplementedError
     thread = Path("/proc/thread-self")
-    files = (os.fstat(1), os.fstat(2), (directory or Path()).stat())
+    files = (os.fstat(1), os.fstat(2), (directory or Path()).stat())  # stdout, stderr and the working directory
     status = (thread / "status").read_bytes()
     # The C library has further signals of its own, which it sets up when the program starts its first thread.
     valid_signals = sum(1 << (number - 1) for number in signal.valid_signals())

@@ -165,6 +165,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
     def add_signal_handler(self, sig: int, callback: Any, *args: Any) -> None:  # type: ignore[override]
         """Register a handler for the SIGTERM that ``SimulatedCluster.stop`` sends. No other signal is simulated."""
         if sig == signal.SIGTERM and self._process.is_program:
+            # Only a user's program gets the signal. `on_sigterm` is what `SimulatedCluster.stop` then calls.
             self._process.on_sigterm = partial(self.call_soon, callback, *args, context=copy_context())
 
     def remove_signal_handler(self, sig: int) -> bool:
@@ -185,7 +186,9 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         if isinstance(future, _Task):
             return  # `report_failed_tasks` reports it when the loop ends.
         if type(future) is asyncio.Future and not isinstance(error, AssertionError):
-            return  # Libraries leave expected errors in plain futures.
+            # Libraries leave expected errors in plain futures, so these are only logged. A failed `assert` is never
+            # expected, and is reported below.
+            return
         self._report(error, "an asyncio callback" if future is None else "an asyncio future, never awaited")
 
     # --- the interface of a trio-asyncio loop, because the services of a Trio program may use that library
@@ -305,6 +308,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
                 name = getattr(task.get_coro(), "__qualname__", "")
                 self._report(error, f"the asyncio task {name}, which failed at {at:.3f} s and was never awaited")
                 message = "Task exception was never retrieved"
+                # Log it now, as asyncio would when it collects the task. The handler does not report a `_Task` again.
                 self.call_exception_handler({"message": message, "exception": error, "future": task})
 
     async def end_tasks(self) -> None:
@@ -320,6 +324,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
     def unwind(self) -> None:
         """Cancel every await of the remaining tasks, without letting time pass, and close the loop."""
         for _ in range(_UNWINDING_ITERATIONS):
+            # `all_tasks` adds the tasks that were created with `asyncio.Task(...)`, and so bypassed `create_task`.
             tasks = dict.fromkeys([*self._tasks, *asyncio.all_tasks(self)])
             if not tasks and not self._soon:
                 break
@@ -365,6 +370,8 @@ class _Bridge(AsyncioBridge):
             try:
                 await program()
             except asyncio.CancelledError:
+                # `cancelling` counts the calls of `cancel` on this task. If there were none, the error has come from
+                # something else that the program awaited, and is a failure.
                 if (task := asyncio.current_task()) is None or not task.cancelling():
                     raise
 
@@ -431,6 +438,7 @@ async def open_loop(process: Process, report: Report, cleanup_timeout: float) ->
     async with trio.open_nursery() as outer:
         try:
             with trio.CancelScope(shield=True):
+                # Even if the caller is cancelled, `serve` must get far enough to create the loop that it unwinds.
                 bridge = await outer.start(serve)
             yield bridge
         finally:

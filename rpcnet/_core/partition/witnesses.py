@@ -68,6 +68,7 @@ class LostWitness:
 
     boot_id: int
     since: float
+    """When the process was lost, in this node's Trio time."""
 
 
 class Witnesses(abc.ABC):
@@ -87,7 +88,7 @@ class Witnesses(abc.ABC):
         self.lost: Mapping[str, LostWitness] = {}
         """The other witnesses, by id. Never changed in place."""
         self.grown_at = NEVER
-        """When the last witness was added."""
+        """When the last witness was added. The prover then asks again, because the quorum may now be complete."""
 
     def _admit(self, node: NodeInfo, now: float) -> bool:
         """Make a member a witness; return whether its process is new."""
@@ -96,7 +97,7 @@ class Witnesses(abc.ABC):
             return False
         witness = self.present[node.id] = Witness(node.boot_id, now)
         if node.id == self._roster().local.id:
-            witness.answered_at = math.inf
+            witness.answered_at = math.inf  # This node need not ask itself: its answer is always up to date.
         self.grown_at = now
         return True
 
@@ -146,7 +147,8 @@ class StaticWitnesses(Witnesses):
         answered = [witness for witness in self.present.values() if witness.answered_at > proven_at]
         times = sorted((witness.answered_at for witness in answered), reverse=True)
         # The answer of the n-th most recent witness gives the best possible time. If some of the witnesses were not yet
-        # known at that time, earlier times are tried.
+        # known at that time, earlier times are tried. For example, with n = 2, A has answered at 10 and B at 8, which
+        # proves the time 8. But if A has only been known since 9, the two answers prove nothing together.
         for time in dict.fromkeys(times[self._needed - 1 :]):
             if sum(witness.known_since <= time <= witness.answered_at for witness in answered) >= self._needed:
                 return time
@@ -173,9 +175,12 @@ class LeaseWitnesses(Witnesses):
         super().__init__(roster, "all")
         self.lost = lost
         self._max_lost = max_lost
-        self._dead: dict[str, int] = {}  # the boot ids of the failed members whose processes are known to be gone
+        self._dead: dict[str, int] = {}
+        """The boot ids of the failed members whose processes are known to be gone, by node id; the latest last."""
         self._digest: bytes | None = None
+        """The cached result of :meth:`digest`; None after the witnesses have changed."""
         self._named: tuple[NamedWitness, ...] = ()
+        """The cached result of :meth:`name_some`, which is valid until ``_named_until``."""
         self._named_until = NEVER
 
     def update(self, node: NodeInfo, now: float) -> None:
@@ -183,13 +188,14 @@ class LeaseWitnesses(Witnesses):
             self._dead.pop(node.id, None)
             if self._admit(node, now):
                 self._drop_caches()
-                self._drop_lost([node.id])
+                self._drop_lost([node.id])  # The node has returned, or a new process has replaced the lost one.
         elif self.present.pop(node.id, None) is not None:
             self._drop_caches()
-            self._add_lost(node.id, LostWitness(node.boot_id, now))
+            self._add_lost(node.id, LostWitness(node.boot_id, now))  # This does nothing if the node has left or died.
 
     def count(self, proven_at: float) -> float:
         if self.lost:
+            # All witnesses must answer, and a lost witness cannot. So the proof does not advance.
             return proven_at
         return max(proven_at, min(witness.answered_at for witness in self.present.values()))
 
@@ -210,6 +216,7 @@ class LeaseWitnesses(Witnesses):
     def drop_ended(self) -> None:
         """Drop the lost witnesses that cannot be running any more."""
         roster = self._roster()
+        # Forget the deaths of the nodes that the member table has forgotten too.
         self._dead = {node_id: boot_id for node_id, boot_id in self._dead.items() if roster.get(node_id) is not None}
         if not self.lost:
             return
@@ -229,6 +236,8 @@ class LeaseWitnesses(Witnesses):
         member = self._roster().get(node_id)
         if member is None or member.record.boot_id < boot_id:
             return False  # This node knows nothing about that process.
+        # The record is about that process or a later one of the same node. A later process that merely runs does not
+        # count here; `update` drops the lost witness when that process becomes a member.
         return member.record.state is NodeState.LEFT or self._dead.get(node_id) == member.record.boot_id
 
     def _add_lost(self, node_id: str, witness: LostWitness) -> None:
@@ -261,11 +270,13 @@ class LeaseWitnesses(Witnesses):
         return self._named
 
     def _choose_names(self, now: float) -> tuple[NamedWitness, ...]:
+        """Return at most ``MAX_NAMED`` witnesses: first the deaths, then the lost witnesses, and then members."""
         deaths = list(self._dead.items())[-_MAX_NAMED_DEAD:]
         named = [NamedWitness(node_id, boot_id, 0.0, is_dead=True) for node_id, boot_id in deaths]
         named += [NamedWitness(node_id, lost.boot_id, now - lost.since) for node_id, lost in self.lost.items()]
         # Some members must be named too: a new node does not accept the records of members that are suspect, or that
-        # nobody has heard of for long, so it would not know them.
+        # nobody has heard of for long, so it would not know them. The key sorts suspect members first, because False is
+        # less than True, and then the members that have been silent for longest.
         doubtful = heapq.nsmallest(
             MAX_NAMED,
             (member for member in self._roster().members() if member.record.is_present),
@@ -286,6 +297,7 @@ class LeaseWitnesses(Witnesses):
                 self._add_lost(witness.id, LostWitness(witness.boot_id, now - witness.lost_for))
 
     def _learn_death(self, witness: NamedWitness) -> None:
+        """Drop a lost witness that another node knows to be dead, and remember the death to pass it on."""
         lost = self.lost.get(witness.id)
         if lost is not None and lost.boot_id == witness.boot_id:
             self._dead[witness.id] = witness.boot_id

@@ -266,6 +266,7 @@ def read_description(description: Mapping[str, Any]) -> MethodSchema:
     except Mismatch as mismatch:
         place = mismatch.path[:_MAX_PLACE] or "it"
         raise ValueError(f"not the description of a method: {place}: {mismatch.problem[:_MAX_PLACE]}") from None
+    # Restore the real types of the fields that have an older type for release 0.4.0; see the rules of this file.
     for name, named in method.definitions.items():
         method.definitions[name] = attrs.evolve(named, fields=tuple(map(_with_full_type, named.fields)))
     _check_names(method)
@@ -284,6 +285,7 @@ def _check_names(method: MethodSchema) -> None:
     for inner in every_type(method):
         if inner.type in ("class", "enum"):
             named = method.definitions.get(inner.name)
+            # A type "class" must name a class, and a type "enum" must name an enum or a flag.
             if named is None or (named.kind == "class") is not (inner.type == "class"):
                 raise ValueError(f"not the description of a method: no {inner.type} is called {inner.name!r:.60}")
         for value in inner.values:
@@ -340,6 +342,7 @@ def _literal(value: Any) -> Any:
 def _plain(description: Any) -> Any:
     """Convert a description to plain data. Attributes that have their default values are left out."""
     if isinstance(description, FieldSchema) and (older := description.older_type) is not None:
+        # Release 0.4.0 only reads `type`. So the older type goes there, and the real type moves to `full_type`.
         description = attrs.evolve(description, type=older, older_type=None, full_type=description.type)
     if (fields := _defaults(type(description))) is not None:  # type: ignore[arg-type]
         return {name: _plain(value) for name, default in fields if (value := getattr(description, name)) != default}
@@ -410,6 +413,8 @@ class _Describer:
         """Describe an annotation. ``above`` are the types that enclose it, which reveal an alias that repeats."""
         described = describe(annotation)
         members = map(describe, described.arguments) if described.form is Form.UNION else ()
+        # An example is `type Json = int | list[Json] | None`. A union also counts as a repetition if one of its
+        # members is an enclosing type.
         if any(part in above for part in (described, *members)):
             return TypeSchema("any")
         read_part = functools.partial(self.read, above=(*above, described))
@@ -440,7 +445,11 @@ class _Describer:
                 return TypeSchema(word, items=tuple(map(read_part, described.arguments)))
 
     def _named(self, described: Annotation) -> str:
-        """Return the name of a class or an enum, and add it and everything that it mentions to the definitions."""
+        """Return the name of a class or an enum, and add it and everything that it mentions to the definitions.
+
+        ``_names`` and ``_defined`` are shared by all methods of the service, so each class is only described once.
+        ``_definitions`` belongs to this method, which needs its own entry for each class that it can reach.
+        """
         if described not in self._names:
             self._names[described] = _unused_name(described.class_name, dict.fromkeys(self._names.values()))
         name = self._names[described]
@@ -456,6 +465,7 @@ class _Describer:
             for inner in mentioned:
                 self._named(inner)
             self._mentioned = mentioned_by_outer
+        # Record the mention for the enclosing class, whose fields are being described.
         self._mentioned.append(described)
         return name
 
@@ -477,7 +487,9 @@ class _Describer:
         return FieldSchema(parameter.name, self.read(parameter.annotation), parameter.is_required, default_value)
 
     def _field_default(self, field: Field) -> Any:
-        # If pydantic converts the field, rpcnet does not know its type, and the default might be a secret.
+        """Return the default of a class's field, as it would be sent; ``ABSENT`` if it must not or cannot be shown."""
+        # If pydantic converts the field, which then has a `delegate`, rpcnet does not know its type, and the default
+        # might be a secret. The default None reveals nothing.
         is_unknown = field.delegate is not None and field.default is not None
         return ABSENT if is_unknown else self._default(field.annotation, field.default)
 
@@ -513,6 +525,7 @@ def _with_details(sent_as: TypeSchema, described: Annotation) -> TypeSchema:
     custom = CUSTOM_TYPES[described.type]
     if custom.message is not None:
         return attrs.evolve(sent_as, message=custom.message.full_name)
+    # A custom type with a JSON form of its own, such as a data frame, is identified by its name in its library.
     if custom.json is not None:
         return attrs.evolve(sent_as, format=custom.library_name)
     return attrs.evolve(sent_as, secret=True) if custom.is_secret else sent_as

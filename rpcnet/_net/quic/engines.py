@@ -66,8 +66,9 @@ _SEED_BYTES = 32
 
 log = logging.getLogger("rpcnet.quic")
 
+# If aioquic is certain to be used, import it now, so that the slow import does not stall a running event loop.
 if read_variable(_VARIABLE) == "aioquic" or importlib.util.find_spec(_MODULE) is None:
-    importlib.import_module("rpcnet._net.quic.python_engine.endpoint")  # now, and not while an event loop runs
+    importlib.import_module("rpcnet._net.quic.python_engine.endpoint")
 
 
 def engine_name(usual: str | None = None) -> str:
@@ -134,12 +135,15 @@ def report_traffic(engine: str, port: DatagramPort) -> None:
 
 @functools.cache
 def _warn_of_slow_engine() -> None:
+    """Log the warning. The cache makes every call after the first do nothing."""
     log.warning("this process has moved more than %d MB with aioquic. %s", _MUCH_BYTES // 10**6, engine_advice())
 
 
 @functools.cache
 def _best_engine() -> str:
+    """Return the fastest engine that works. Because of the cache, a broken native engine is only logged once."""
     problem = _native_problem()
+    # An engine that was never built is normal, and is only mentioned under heavy traffic; see `report_traffic`.
     if problem and not problem.startswith(_NOT_BUILT):
         log.warning("using aioquic, which is slower, because the native engine %s", problem)
     return "aioquic" if problem else "native"

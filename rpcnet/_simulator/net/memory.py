@@ -136,7 +136,7 @@ class SimulatedEnvironment:
         self.clock: Callable[[], float] = trio.current_time
         """The clock on which the wall clock is based."""
         self.process: Any = None
-        """The latest process of the host, in a simulated cluster."""
+        """The latest ``Process`` of the host (``testing/_nodes.py``). Only a simulated cluster sets and reads this."""
 
     def host(self) -> SimulatedEnvironment:
         """Return the environment of a new host. It shares the network and the generator, and has an empty disk."""

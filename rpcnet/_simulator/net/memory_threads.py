@@ -64,7 +64,10 @@ class SimulatedThreads:
 
     def __init__(self) -> None:
         self.running: int | None = None
-        """The id of the thread whose turn it is; None while the event loop runs."""
+        """The id of the thread whose turn it is; None while the event loop runs.
+
+        The watchdog (``testing/_watchdog.py``) reads this, to know which thread is stuck if a run hangs.
+        """
         self.unfinished: dict[_Turns, None] = {}
         """The functions that have had a turn but have not returned, and so may hold locks."""
         self._loop_thread = threading.get_ident()
@@ -119,6 +122,7 @@ class SimulatedThreads:
         if (turn := current_turn()) is not None:
             # The caller is a simulated thread. Sleeping only helps if the lock may be released by another simulated
             # thread, or by an asyncio loop to which the caller has given work.
+            # In the condition, `turn` is the caller, and `turns` is any unfinished function, including the caller.
             if not any(turns is not turn or turns.waits_for_loop for turns in self.unfinished):
                 return False
             turn.sleep(seconds)
@@ -198,6 +202,7 @@ async def _run_in_simulated_thread(
     seconds: float, function: Callable[[], T], deliver: Callable[[Outcome[T]], object]
 ) -> None:
     """Run a function of ``trio.to_thread`` in turns, and deliver its outcome."""
+    # `finish` draws a delay before each turn. Here all turns get the one delay that `no_threads` has drawn.
     deliver(await acapture(_Turns(function, sets_state=False).finish, lambda: seconds))
 
 
@@ -245,6 +250,7 @@ async def run_in_turns(
     context = contextvars.copy_context()
     await limiter.acquire_on_behalf_of(borrower)
     try:
+        # The function gets `turns` itself as its portal. The lambda only reads that variable once the thread runs.
         turns: _Turns = _Turns(lambda: context.run(function, turns), sets_state=True)
         result: T = await turns.finish(seconds)
         return result
@@ -325,7 +331,7 @@ class _Turns:
                     self._give_turn(answer)
             return self._request.unwrap()
         finally:
-            self._request = None
+            self._request = None  # An error's traceback refers to this object, so keeping the outcome makes a cycle.
 
     def wake(self) -> bool:
         """Give the thread a turn now, if it is sleeping and its process is alive. Return whether it had a turn."""

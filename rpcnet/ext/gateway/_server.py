@@ -94,6 +94,7 @@ class GatewayServer:
         self.stopping = asyncio.Event()
         """Set when the drain begins."""
         self._draining: asyncio.Task[None] | None = None
+        """The task that waits for the open connections to end; None until the drain has begun."""
 
     def run(
         self,
@@ -128,7 +129,7 @@ class GatewayServer:
                         waiting(f"{url} waits: no worker offers {', '.join(missing)}")
                     _calm_collector()
                     started(url)
-                    await asyncio.Event().wait()
+                    await asyncio.Event().wait()  # Nothing sets this event: `serve` cancels the task after the drain.
             finally:
                 self.stopping.set()
 
@@ -141,6 +142,7 @@ class GatewayServer:
                 finally:
                     following.cancel()
                     with contextlib.suppress(asyncio.CancelledError):
+                        # If a failure of `follow` is what has stopped the server, this raises that failure.
                         await following
 
         async def main() -> None:
@@ -158,6 +160,8 @@ class GatewayServer:
             await self.stopping.wait()
             draining = self._draining = asyncio.create_task(server.drain())
             await asyncio.wait([draining], timeout=self._drain_timeout)
+            # Cut off the requests that have outlasted the drain. If only connections without a running request are
+            # left, nothing is lost, and the exit code stays as it is.
             if not draining.done() and self._gateway.statistics().running:
                 self._exit_code = 1
                 self._gateway.cancel_requests()
@@ -169,7 +173,7 @@ class GatewayServer:
         """Begin the drain. A SIGINT during the drain ends it."""
         self.stopping.set()
         if number == signal.SIGINT:
-            self._exit_code = self._exit_code or 128 + number
+            self._exit_code = self._exit_code or 128 + number  # 130, as in a shell, unless a request was cut off
             if self._draining is not None:
                 self._draining.cancel()
 
@@ -197,11 +201,11 @@ class GatewayServer:
         def handle(number: int, _: object) -> None:
             call_soon(self._on_signal, number)
 
-        before = {number: signal.signal(number, handle) for number in _SIGNALS}
+        previous_handlers = {number: signal.signal(number, handle) for number in _SIGNALS}
         try:
             yield
         finally:
-            for number, handler in before.items():
+            for number, handler in previous_handlers.items():
                 signal.signal(number, handler)
 
     async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -240,7 +244,11 @@ def tls_context(certificate: Path, key: Path) -> ssl.SSLContext:
 
 
 def _calm_collector() -> None:
-    """Keep the garbage collector from walking through all modules, and through the requests in progress."""
+    """Keep the garbage collector from walking through all modules, and through the requests in progress.
+
+    ``freeze`` hides the objects that exist now, such as modules, from the collector. With the high threshold, most
+    requests have ended and freed their objects before the next collection.
+    """
     gc.freeze()
     gc.set_threshold(_YOUNG_OBJECTS)
 

@@ -89,6 +89,7 @@ def now() -> float:
 
 def deadline_after(timeout: float | None) -> float:
     """Return the deadline of a call that starts now: the end of its timeout, or the served call's earlier deadline."""
+    # Inside `scatter`, refuse to start a call for work that was cancelled. There is no mailbox to remember yet.
     if (check := before_waiting.get()) is not None:
         check(None)
     until = NEVER if timeout is None else now() + timeout
@@ -123,6 +124,7 @@ def next_wait(until: float, mailbox: Mailbox | None = None) -> float:
         check(mailbox)
     left = max(until - now(), 0.0)
     if served_call.get() is None:
+        # Outside a handler, only the main thread has to poll, because Python handles signals in that thread.
         return min(left, _POLL_INTERVAL if get_ident() == main_thread().ident else _MAX_WAIT)
     try:  # noqa: SIM105 - `suppress` would add three function calls to every nested call
         trio.from_thread.check_cancelled()
@@ -163,7 +165,11 @@ class ThreadBridge:
 
     @property
     def can_be_awaited(self) -> bool:
-        """Whether the run is sure to go on while the current thread waits."""
+        """Whether the run is sure to go on while the current thread waits.
+
+        That is not certain during a garbage collection, as in a ``__del__``. The collection may have interrupted this
+        thread anywhere, even while it holds a lock that the run needs.
+        """
         return get_ident() != self._thread and not self.is_inherited and not is_collecting()
 
     @property
@@ -195,7 +201,10 @@ class ThreadBridge:
                 self._run_soon(function)
 
     def _start_jobs(self) -> None:
-        self._is_woken = False  # before looking, so that no job is missed
+        """Start the queued jobs. This runs in the run, after :meth:`wake`."""
+        # Clear the flag before looking at the queue. A job that is submitted from now on then wakes the run again, so
+        # the loop only needs to take the jobs that are already there.
+        self._is_woken = False
         for _ in range(len(self._jobs)):
             try:
                 job = self._jobs.popleft()
@@ -280,7 +289,7 @@ class Job:
                 self.wait()
         except BaseException:
             self.cancel()
-            self.error = None
+            self.error = None  # The job may have failed meanwhile, but the interruption is raised instead.
             raise
         return self.result()
 
@@ -298,7 +307,7 @@ class Job:
 
         The awaited call may lead back to that node, which must then give it a thread even if all are in use.
         """
-        with while_calling.get()():
+        with while_calling.get()():  # The variable holds a function that returns a context manager.
             message = self._next_message()
         if message is not None:
             message()
@@ -324,7 +333,7 @@ class Job:
 
     def result(self) -> Any:
         """Return the result of a job that is over, or raise its error."""
-        error = self.error
+        error = self.error  # The job gives up its error, because the traceback will refer to the job: a cycle.
         self.error = None
         if error is None:
             return self.value
@@ -408,9 +417,9 @@ class Job:
         """If the calling thread serves a call of another run, replace that call with a :class:`_ForeignCall`."""
         served = served_call.get()
         run = serving_run.get()
-        make = call_maker.get()
+        make_context = call_maker.get()  # This creates what `rpcnet.current_call()` returns for a served call.
         if served is not None and (run is None or run.token is not self.bridge.token):
-            served_call.set(_ForeignCall(None if make is None else make(served)))
+            served_call.set(_ForeignCall(None if make_context is None else make_context(served)))
 
 
 class BridgedTask(Job):

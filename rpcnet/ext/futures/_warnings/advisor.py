@@ -52,6 +52,7 @@ class Advisor:
         self._warned: set[object] = set()
         """The subjects of the warnings so far. A subject is any hashable value, such as a string or a class."""
         self._copy_seconds = self._run_seconds = 0.0
+        """The time that tasks have spent on copying and on running, since the last comparison of the two."""
         self._patience = COPY_SECONDS
         """The copying time at which the next comparison is due."""
         self._refills = Counter[str]()
@@ -76,6 +77,8 @@ class Advisor:
         for name in reloaded:
             text = "the module %s has changed since the executor started, so tasks may run its old code; %s"
             self.warn(("module", name), text, name, "create a new executor")
+        # A warning about a variable has the subject `(module, name)`; see `note_reports`. Workers need not check such a
+        # variable again, nor the variables of a module that has just got its own warning.
         unwarned = [setting for setting in settings if (setting.module, setting.name) not in self._warned]
         return [setting for setting in unwarned if setting.module not in reloaded]
 
@@ -84,6 +87,7 @@ class Advisor:
         for part in (part for pickled in pickles for part in pickled.buffers):
             if isinstance(part, FileRange) and part.file.has_changed():
                 text = "%s has changed while tasks were using its memmap, so they may have read the new data; %s"
+                # The class is the subject, so there is one warning for all files.
                 self.warn(FileRange, text, part.file.path, "wait for them first, or write to a new file")
 
     def is_memory_due(self, added_bytes: int) -> bool:
@@ -95,13 +99,15 @@ class Advisor:
         """Warn if the pickles of the waiting tasks take much memory, even though equal parts are stored only once."""
         # Check again after a quarter more, so that the checks of a growing queue become rarer.
         self._bytes_until_check = max(WAITING_BYTES, sum(pickled.size for pickled in pickles)) // 4
+        # A pickle consists of `pieces`, which are its stream, and of `buffers`, such as the data of large arrays.
         parts = (
             part
             for pickled in pickles
             for part in (*pickled.pieces, *pickled.buffers)
             if not isinstance(part, FileRange)
         )
-        size_by_owner = {id(getattr(part, "obj", part)): len(part) for part in parts}  # Shared memory counts once.
+        # Tasks may share a part, or have views of the same memory (`memoryview.obj`). Count such memory only once.
+        size_by_owner = {id(getattr(part, "obj", part)): len(part) for part in parts}
         size = sum(size_by_owner.values())
         if size > WAITING_BYTES:
             text = "the copies of waiting tasks take %d MB; use map() with buffersize=, or pass the names of files%s"
@@ -128,7 +134,7 @@ class Advisor:
                 self._warn_of_copies(f"the largest global is {name!r}", size)
             elif function_size > arguments_size:
                 self._warn_of_copies("most of it comes with the function", function_size)
-            self._patience *= 2
+            self._patience *= 2  # This only matters if there was no remedy: the next comparison then comes later.
         self._copy_seconds = self._run_seconds = 0
 
     def _warn_of_copies(self, cause: str, size: int) -> None:
@@ -142,8 +148,10 @@ class Advisor:
         """Record what a worker has observed, and warn if that completes the evidence."""
         for report in reports:
             match report:
+                # The task has changed the state of its copy of a random generator.
                 case Advanced():
                     self._note_generator(report, contents)
+                # The task has filled a global or a cache that was empty in its copy.
                 case Refilled(what):
                     self._refills[what] += 1
                     # Even with keep_globals, each worker would fill it once. So only many more refills are evidence.
@@ -160,7 +168,7 @@ class Advisor:
     def _note_generator(self, report: Advanced, contents: Contents) -> None:
         """Record that a task has used its copy of a random generator, and warn if tasks draw the same numbers."""
         if len(self._advanced) >= _MAX_STATES:
-            del self._advanced[next(iter(self._advanced))]
+            del self._advanced[next(iter(self._advanced))]  # Forget the oldest entry.
         equal_copies = self._advanced.setdefault((report.serial, report.before), [])
         if Advanced in self._warned or len(equal_copies) >= WATCHED_TASKS:
             return
@@ -180,6 +188,7 @@ def _draw_equal_numbers(reports: list[Advanced], contents: Contents) -> bool:
     """Return whether tasks that got equal copies of one generator have drawn the same numbers by mistake."""
     if len(reports) < 2:
         return False
+    # If the tasks' code uses a name such as `seed` that the generator has, the tasks may have seeded it on purpose.
     names = {name for code in contents.code.copy() for name in names_in(code)}
     if reports[0].can_be_seeded_by(names):
         return False  # Equal seeds give equal numbers in a plain loop too.
