@@ -166,10 +166,12 @@ class ClusterCaller(HedgingCaller):
         self._balancing = balancing or (LeastConnections() if zone is None else PreferZone(zone=zone))
         self._owners = Owners()
         self._spill_over = threshold_in(balancing)
+        """The threshold for spill-over that the strategy sets for all keys, if any. The base classes read it."""
         self._has_strategy = balancing is not None
         """Whether the application has chosen the strategy."""
         self._strategy_uses_keys = getattr(balancing, "uses_keys", False)
         self._warns_of_keys = self._has_strategy and not self._strategy_uses_keys
+        """Whether :meth:`checked_key` still has to give its one warning."""
         self._limit = policy_or_none("limit", limit, LoadLimit)
         self._registry = host.registry
         self._compatibility = Compatibility()
@@ -182,6 +184,7 @@ class ClusterCaller(HedgingCaller):
             self, host.endpoint, host.listeners, host.rng, limit=self._limit, active=self._active, demand=host.demand
         )
         self._with_slots = self.waiting.methods
+        """The names of the methods that are known to have slots. The base class calls :meth:`_place` only for these."""
         self._lane_limit = host.endpoint.config.lane_limit_bytes
         """A call with more bytes than this is large: it is uploaded on a QUIC stream of its own."""
 
@@ -274,6 +277,7 @@ class ClusterCaller(HedgingCaller):
             nodes = self._matching(target, body)
         nodes = self.watch.usable(target, nodes)
         ejections = self.watch.ejections
+        # `Tie.NONE` asks whether the ejection applies to a call without a key, as this call is.
         if ejections.current and all(ejections.excludes(node, target.full_name, Tie.NONE) for node in nodes):
             return self._with_degraded(target, body)  # a degraded node is better than an ejected one
         return nodes
@@ -291,7 +295,7 @@ class ClusterCaller(HedgingCaller):
         else:
             since = self.pump.clock.current_time() - KEYS_STAY  # nodes that became suspected later keep their keys
             nodes = self._registry.snapshot().key_owners(target.name[0], target.where, since)
-        if self._compatibility.known:
+        if self._compatibility.known:  # This is empty until some node's version has proved incompatible.
             nodes = self.compatible(target, count_arguments(body), nodes)
         return nodes or self._matching(target, body)
 
@@ -302,7 +306,7 @@ class ClusterCaller(HedgingCaller):
         """Leave out the nodes whose last dial has failed, unless that is all. They are dialled in the background."""
         reachable, unreachable = self._endpoint.redialling.divide(nodes)
         for node in unreachable:
-            self._endpoint.avoids(node.address, node.name)
+            self._endpoint.avoids(node.address, node.name)  # This is only called to start the background dial.
         return reachable or nodes
 
     def _select(self, target: Target, body: bytes, state: RetryState | None = None) -> NodeInfo | None:
@@ -351,7 +355,7 @@ class ClusterCaller(HedgingCaller):
         snapshot = self._registry.snapshot()
         service = target.name[0]
         nodes = self.compatible(target, n_arguments, snapshot.workers(service, target.where))
-        if nodes or target.contracted not in self._compatibility.known:
+        if nodes or target.contracted not in self._compatibility.known:  # `contracted` is our version of the method.
             return nodes
         # All healthy workers are incompatible, so this call can only go to a worker that is slow or suspected.
         return best_of(self.compatible(target, n_arguments, snapshot.all_workers(service, target.where)))
@@ -397,7 +401,12 @@ class ClusterCaller(HedgingCaller):
         return [self._endpoint.session(node.address, node.name) for node in self.workers_of(target)]
 
     def _place(self, attempt: Attempt[NodeInfo], peer: NodeInfo) -> NodeInfo | None:
-        """Return the node that has room for a new call, preferably ``peer``; None if the call has been queued."""
+        """Return the node that has room for a new call, preferably ``peer``; None if the call has been queued.
+
+        A *rule* says which kind of slots a method has, as far as this client has learnt from its workers. The kind
+        ``SHARED`` means that the method has no ``concurrency``, and uses the node's common threads or handlers.
+        ``attempt.move`` changes the attempt's ``JobState``, which decides how it is counted.
+        """
         target = attempt.target
         waiting = self.waiting
         rule = waiting.methods[target.name].rule
@@ -416,6 +425,8 @@ class ClusterCaller(HedgingCaller):
                     return peer
             elif self._has_room(peer, slots):
                 return peer  # its slot is decided when the call is sent
+            # The peer cannot take the call. If `_take` has made the peer `preferred`, the peer has room and the call
+            # only needs an offer from it, so there is no need to look for another node.
             if attempt.preferred is None and (other_node := self._other_with_room(attempt, peer)) is not None:
                 return other_node
         waiting.add(attempt, attempt.preferred)
@@ -436,7 +447,7 @@ class ClusterCaller(HedgingCaller):
         self._launch(attempt, node, is_first=False)
         if attempt.session is None:  # it could not be sent immediately, so its owner continues it in `finish`
             attempt.hand_back()
-        elif attempt.request is not None:  # the task of a further attempt only waits for its start
+        elif attempt.request is not None:  # It comes from `_start_in_turn`, whose task only waits for this start.
             attempt.wake()
 
     def _has_room(self, node: NodeInfo, slots: RemoteSlots | Reach) -> bool:
@@ -469,6 +480,7 @@ class ClusterCaller(HedgingCaller):
             since: when the call began to wait.
         """
         if avoided and self.is_job(target):
+            # This is the retry of a job. The watch judges the places of jobs, so it decides which nodes may get it.
             nodes = self._reachable(self._serving(target, body))
             is_last = len(avoided) + 1 >= self._retry.max_attempts
             return self.watch.for_retry(target, nodes, avoided, since, is_last=is_last)
@@ -482,10 +494,11 @@ class ClusterCaller(HedgingCaller):
 
     def _take_slot(self, attempt: Attempt[NodeInfo], session: ClientSession, method: MethodEntry) -> None:
         """Let a loose attempt take a slot just before it is sent. Raise ``Returned`` if the node has none."""
-        if attempt.slots is not None:  # the connection has been replaced
+        # If the attempt already has a slot, that slot belongs to a connection which has been replaced. Give it up.
+        if attempt.slots is not None:
             attempt.move(_NEW)
         if session.is_draining or (slots := session.slots_of(method)) is None:
-            return
+            return  # There is no slot to take, so the call is simply sent, and the node decides.
         self.waiting.learn(attempt.target, slots.rule)
         if method.concurrency:
             self.watch.places_of(attempt.target)  # from now on, the calls of this method are judged as jobs
@@ -500,7 +513,7 @@ class ClusterCaller(HedgingCaller):
         """Return whether a call goes back to the queue after an error, without counting the attempt."""
         target = attempt.target
         if attempt.state not in (_NEW, _BOUND):  # the call has had a slot, or has tried to take one
-            self.waiting.note_work(target)
+            self.waiting.note_work(target)  # This records that the method has had a worker until now.
             if isinstance(error, Returned):
                 # The node was full. Choose the node that the call asks first when it is back in the queue.
                 if attempt.preferred is None and not self.waiting.has_backlog(target):
@@ -513,6 +526,8 @@ class ClusterCaller(HedgingCaller):
         is_gone = isinstance(error, Unavailable) and self._endpoint.session(peer.address, peer.name) is None
         if not (is_gone and error.never_ran):
             return False
+        # It then goes back if it is allowed to wait for a new worker. Either it was already waiting, with
+        # `wait_for_worker`, and has only tried a draining node meanwhile, or such calls wait out an outage anyway.
         has_waited = attempt.waits_since is not None
         was_last_resort = has_waited and target.wait_for_worker > 0 and self.waiting.is_draining(peer)
         return was_last_resort or self.waiting.survives_outage(target, attempt.deadline)
@@ -523,10 +538,15 @@ class ClusterCaller(HedgingCaller):
         return is_gone and not error.never_ran and self.waiting.is_job(target)
 
     def _prospect(self, request: Request, peer: NodeInfo, error: StatusError) -> Prospect:
-        """Return whether another attempt can help an idempotent call that has failed on a node."""
+        """Return whether another attempt can help an idempotent call that has failed on a node.
+
+        ``Prospect.JOB`` means to retry without using the retry budget, and ``Prospect.NONE`` means to give up.
+        """
         target = request.target
-        tried = request.state.avoided
-        if error.never_ran or error.hops or not self.is_job(target):  # a deeper tier has made its own attempts
+        tried = request.state.avoided  # The ids of the nodes that were tried; a node may be listed several times.
+        # The general rules apply unless a job itself has run and failed. An error with `hops` has come from a call that
+        # the handler made, and that call has had its own attempts.
+        if error.never_ran or error.hops or not self.is_job(target):
             return super()._prospect(request, peer, error)
         if isinstance(error, Unavailable):
             return Prospect.JOB
@@ -555,6 +575,7 @@ class ClusterCaller(HedgingCaller):
     def waiting_retries(self, target: Target) -> int:
         places = self.watch.places_of(target)
         retries = self.waiting.count_retries(target) + places.count_retries()
+        # With a timeout, report no more retries than one slot could run in a quarter of that time.
         return retries if target.timeout is None else int(min(retries, places.jobs_in_time(target.timeout)))
 
     def broken_connections(self, target: Target) -> set[ClientSession | None]:
@@ -624,6 +645,7 @@ class ClusterCaller(HedgingCaller):
         target = request.target
         body = request.body
         known_ids = [node.id for node in self._registry.snapshot().nodes]
+        # `refusal.limit` says which calls the node accepts. `here` lets the entries of vanished nodes be dropped.
         self._compatibility.learn(target.contracted, peer, refusal.boot_id, refusal.limit, here=known_ids)
         if target.node is not None:
             return None

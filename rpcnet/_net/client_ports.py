@@ -63,7 +63,9 @@ class ClientPorts:
     keep_tunnel: Callable[[], Awaitable[None]] | None = None
     """If the client uses a relay, the task that keeps the tunnel to it open."""
     _scopes: dict[Endpoint, trio.CancelScope] = attrs.field(factory=dict)
+    """The scope in which each port is served. Cancelling it closes that port."""
     _nursery: trio.Nursery | None = None
+    """The nursery of :meth:`run`; None until it runs."""
 
     @property
     def endpoint(self) -> Endpoint:
@@ -125,7 +127,7 @@ class ClientPorts:
 def allows_other_machines(security: Security) -> bool:
     """Return whether the security settings allow connections beyond this machine."""
     try:
-        security.check_bind(_BINDS[False, False])
+        security.check_bind(_BINDS[False, False])  # Would it allow binding all IPv4 interfaces?
     except SecurityError:
         return False
     return True
@@ -215,7 +217,7 @@ async def first_to_answer(routes: Sequence[Route]) -> tuple[Route | None, dict[R
         The route that has answered, or None if none has; and the error of each route that has failed.
     """
     failures: dict[Route, RpcNetError] = {}
-    winners: list[Route] = []
+    winners: list[Route] = []  # Several routes may answer before the cancellation reaches their tasks.
     async with trio.open_nursery() as nursery:
 
         @enable_ki_protection
@@ -232,6 +234,7 @@ async def first_to_answer(routes: Sequence[Route]) -> tuple[Route | None, dict[R
         for route in routes:
             has_failed = trio.Event()
             nursery.start_soon(dial, route, has_failed)
+            # Give this route its head start, but go on to the next route as soon as it fails.
             with trio.move_on_after(_HEAD_START):
                 await has_failed.wait()
     return (winners[0] if winners else None), failures

@@ -128,7 +128,7 @@ def _in_asyncio(start: functools.partial[Any], *, streams: bool) -> Any:
         raise RuntimeError(
             f"{start.func.__qualname__} is a plain def with a stream: from asyncio, call it through a stub"
         )
-    return sys.modules["asyncio"].to_thread(start)
+    return sys.modules["asyncio"].to_thread(start)  # The caller has imported asyncio, so this file need not.
 
 
 @asynccontextmanager
@@ -149,7 +149,7 @@ def written(function: Callable[..., Any]) -> Callable[..., Any]:
 
 def is_covered(function: Callable[..., Any]) -> bool:
     """Return whether another decorator was applied on top of the wrapper of :func:`direct`, and so hides it."""
-    wrapper, _ = getattr(function, _WRITTEN, (function, None))
+    wrapper, _ = getattr(function, _WRITTEN, (function, None))  # A function without the attribute hides nothing.
     return wrapper is not function
 
 
@@ -165,7 +165,11 @@ def answers_with_stream(function: Callable[..., Any]) -> bool | None:
 
 
 def streams_from_thread(function: Callable[..., Any]) -> bool:
-    """Return whether a function whose result is a stream runs in a thread."""
+    """Return whether a function whose result is a stream runs in a thread.
+
+    That is so for a generator, and for a ``def`` whose annotation is a plain stream, such as ``Iterator[int]``. A
+    ``def`` that returns an async iterator runs in the event loop.
+    """
     if inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function):
         return False
     try:
@@ -236,6 +240,7 @@ async def _open_in_new_task(start: Callable[[], Any]) -> AsyncIterator[AsyncIter
     except BaseExceptionGroup as group:
         generator_error = group.exceptions[0]  # The only child has failed while it started or closed the generator.
     except trio.Cancelled as cancelled:
+        # The caller was cancelled from outside, and the nursery has raised that. An error of the block goes first.
         block_error = block_error or cancelled
     # If there are both errors, the generator's is raised, with the error of the block as its context.
     try:
@@ -256,7 +261,9 @@ class _Values(AsyncIterator[Any]):
         self._has_open_request = False
         """Whether a reply is still due. It may be for an earlier read, which was cancelled."""
         self._has_reader = False
+        """Whether a task is waiting in ``__anext__``."""
         self._is_over = False
+        """Whether the stream has ended or failed, or the reader has left its block."""
 
     def leave(self) -> None:
         """Stop giving values to readers."""
@@ -291,6 +298,8 @@ class _Values(AsyncIterator[Any]):
             iterator = await _begin(start)
             try:
                 task_status.started()
+                # This loop only ends with an exception: the generator's end or error, or the cancellation after
+                # `leave`. There is at most one open request, so the reply always fits into its channel.
                 async for _ in self._requests:
                     self._send_reply.send_nowait((await anext(iterator), None))
             except Exception as error:

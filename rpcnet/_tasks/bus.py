@@ -111,7 +111,7 @@ class Mailbox:
         self._released: deque[ClusterEvent] = deque()
         """The merged events that the reader gets next, after it has received ``EventsDropped``."""
         self._missed = 0
-        """Events that have overflowed since the last ``EventsDropped``."""
+        """Events that have overflowed since the last ``EventsDropped``. It is not 0 exactly during an overflow."""
         self._delivered = 0
         self._dropped = 0
         self._n_unread = 0
@@ -158,6 +158,8 @@ class Mailbox:
     def _merge(self, event: ClusterEvent) -> None:
         """Store an event that has overflowed, in place of an earlier event with the same subject."""
         subject = _subject(event)
+        # Remove the earlier event from both dicts, because the new event may belong into the other one. For example,
+        # the droppable `NodeReaped` replaces the essential `NodeFailed`. The subject also moves to the end in this way.
         self._merged_essential.pop(subject, None)
         self._merged_droppable.pop(subject, None)
         if _is_droppable(event):
@@ -173,6 +175,7 @@ class Mailbox:
         """
         event = self.get_nowait()
         if event is None:
+            # Waiting on the channel alone is enough: it is empty, so the next event goes there and is not merged.
             event = await self._receive_channel.receive()
             self._n_unread -= 1
             self._delivered += 1
@@ -264,7 +267,7 @@ class Bus:
         """
         if owner not in self._mailboxes:
             self._mailboxes[owner] = Mailbox(self._size, kinds)
-            self._receivers.clear()
+            self._receivers.clear()  # The cached lists lack the new mailbox.
         return self._mailboxes[owner]
 
     def publish(self, *events: ClusterEvent) -> None:

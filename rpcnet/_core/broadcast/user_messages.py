@@ -110,7 +110,8 @@ class Event:
     behind: int
     """How many numbers back the sender's oldest event is that may not have reached all nodes, at most 255.
 
-    A receiver that does not know the sender yet waits for the events from there on.
+    For example, event 10 has ``behind=3`` if event 7 is still spreading. A receiver that does not know the sender yet
+    then waits for the events from 7 on.
     """
     name: str
     payload: bytes
@@ -234,6 +235,7 @@ def check_where(where: Selector) -> None:
 
 
 def _start(kind: int, identity: Identity) -> bytes:
+    """Return the bytes with which every message begins: its kind, and the identity of its event or query."""
     key = _IDENTITY.pack(bytes.fromhex(identity.sender), identity.boot_id, identity.number)
     return bytes((kind,)) + key
 
@@ -244,6 +246,7 @@ def _text(value: str) -> bytes:
 
 
 def _checked(what: str, data: bytes) -> bytes:
+    """Return an encoded message, or raise ``ConfigError`` if it is too long. ``what`` names it in that error."""
     if len(data) > MAX_USER_BYTES:
         raise ConfigError(f"{what} takes {len(data)} bytes in all, at most {MAX_USER_BYTES} are allowed")
     return data
@@ -360,6 +363,8 @@ def decode_user(data: bytes) -> Event | Query | Reply | ReplyAck | Missing:
         raise MessageError(f"{len(data)} bytes of user data, at most {MAX_USER_BYTES} are allowed")
     reader = Reader(data)
     kind = reader.byte()
+    # The patterns are numbers, because `case _EVENT:` would assign to that name. Arguments are evaluated from left to
+    # right, so each constructor reads its parts in the order of the layout. `finish` rejects bytes that are left over.
     match kind:
         case 1:  # _EVENT
             return Event(_identity(reader), reader.byte(), _name(reader), _rest(reader))

@@ -79,7 +79,10 @@ class Layout:
             object.__setattr__(target, name, value)
 
     def copy(self, value: Any, copy_field: Callable[[Any], Any], target: Any = None) -> Any:
-        """Return a copy of an object, using ``copy_field`` for its mutable fields. ``target`` may come from ``new``."""
+        """Return a copy of an object, using ``copy_field`` for its mutable fields.
+
+        ``target`` is the object to fill, if the caller has already created it with ``new``.
+        """
         target = self.new(value) if target is None else target
 
         # First copy all attributes, including those that are not sent. Containers get a shallow copy.
@@ -97,7 +100,7 @@ class Layout:
         # Then replace the mutable fields by deep copies.
         values = self.values(value)
         if not IMMUTABLE.issuperset(map(type, values)):
-            for name, inner in zip(self.names, values, strict=False):
+            for name, inner in zip(self.names, values, strict=False):  # `values` may end with padding.
                 if type(inner) not in IMMUTABLE and inner is not MISSING:
                     self.store(target, name, copy_field(inner))
         return target
@@ -150,6 +153,7 @@ def layout_of(cls: type) -> Layout | None:
         return None
     if hasattr(cls, EXTRA_KEY) and getattr(cls, "model_config", {}).get("extra") == "allow":
         names += (EXTRA_KEY,)  # This attribute of a pydantic model has the fields that its class does not declare.
+    # Collect the slots from the base classes down, so that a subclass's slot replaces a slot of the same name.
     members = (member for base in reversed(cls.__mro__) for member in vars(base).items())
     slots = {name: member for name, member in members if isinstance(member, types.MemberDescriptorType)}
     padding = ["__class__"] * (2 - len(names))  # attrgetter only returns a tuple for two or more names.
@@ -181,6 +185,8 @@ def copied(value: Any, originals: dict[int, Any]) -> Any:
     """
     if type(value) in IMMUTABLE:
         return value
+    # The branches that return early record no original, so `restored` puts their copy in the place of the original.
+    # Tuples are an exception: `restored` builds them anew, around the originals of their elements.
     clone: Any
     if (layout := layout_of(type(value))) is not None:  # type: ignore[arg-type]
         clone = layout.copy(value, lambda inner: copied(inner, originals))
@@ -191,10 +197,11 @@ def copied(value: Any, originals: dict[int, Any]) -> Any:
     elif isinstance(value, _SEQUENCES):
         clone = list(value) if are_immutable(value) else [copied(inner, originals) for inner in value]
         if isinstance(value, tuple):
-            return tuple.__new__(type(value), clone)
+            return tuple.__new__(type(value), clone)  # This keeps a named tuple's class, without running its code.
         if isinstance(value, deque):
             clone = deque(clone, value.maxlen)
     elif isinstance(value, (dict, Mapping)):
+        # A mapping of a standard class keeps that class. Any other becomes a dict, so that its `copy` is not run.
         clone = value.copy() if type(value) in COLLECTIONS else dict(value)  # type: ignore[attr-defined]
         if not are_immutable(clone.values()):
             for key, inner in value.items():
@@ -251,6 +258,7 @@ def difference(first: Any, second: Any) -> str | None:
             return _field_difference(layout, first, second)
         if (custom := custom_type_of(first)) is not None and custom is custom_type_of(second):
             content = custom.encode if custom.message is None else custom.message.content
+            # A path inside the encoded form would mean nothing to the user, so the object differs as a whole.
             return None if difference(content(first), content(second)) is None else ""
         if isinstance(first, _SEQUENCES) and isinstance(second, _SEQUENCES):
             return _sequence_difference(first, second)
@@ -270,13 +278,14 @@ class Copier(Protocol):
 
 
 COPIER: Copier = types.SimpleNamespace(copied=copied, difference=difference)
+"""The Python implementation."""
 
 
 def _field_difference(layout: Layout, first: Any, second: Any) -> str | None:
     """Return the :func:`difference` of two objects of one class, with a path such as ``.price``."""
     first_values = layout.values(first)
     second_values = layout.values(second)
-    if not all(map(operator.is_, first_values, second_values)):
+    if not all(map(operator.is_, first_values, second_values)):  # A shortcut: usually no field has been replaced.
         for name, path in zip(layout.names, map(difference, first_values, second_values), strict=False):
             if path is not None:
                 return f".{name}{path}"
@@ -294,6 +303,7 @@ def _sequence_difference(first: Any, second: Any) -> str | None:
 
 
 def _mapping_difference(first: Mapping[Any, Any], second: Mapping[Any, Any]) -> str | None:
+    """Return the :func:`difference` of two mappings. The order of the keys only counts for an ``OrderedDict``."""
     if first.keys() != second.keys() or (type(first) is OrderedDict and list(first) != list(second)):
         return ""
     for key, inner in first.items():
@@ -319,7 +329,10 @@ def _are_equal(first: Any, second: Any) -> bool:
 
 
 def _has_no_value(value: Any) -> bool:
-    """Return whether an object compares by identity, although another object could take its place, as with a lock."""
+    """Return whether an object compares by identity, although another object could take its place, as with a lock.
+
+    Members of enums, functions and classes also compare by identity, but for them the identity is what matters.
+    """
     kind: Any = type(value)
     return kind.__eq__ is object.__eq__ and not isinstance(value, enum.Enum) and not callable(value)
 
@@ -327,7 +340,7 @@ def _has_no_value(value: Any) -> bool:
 def _state(value: Any) -> Any:
     """Return the data from which ``copy`` would create an object; None if it has none, like a lock."""
     try:
-        return value.__reduce_ex__(4)[1:3]
+        return value.__reduce_ex__(4)[1:3]  # The arguments of the constructor, and the state; see `pickle`.
     except TypeError:
         return None
 

@@ -75,10 +75,14 @@ class Confirmations:
         self._patience = _PATIENCE
         """How many more answers may come from nodes that are not collecting, before sharing ends."""
         self._n_extra = 0
-        """Extra questions for the first round after sharing has ended, which make up for the lost time."""
+        """Extra questions for the first step after sharing has ended, which make up for the lost time.
+
+        Each round of sharing sets this, and the first :meth:`collect` without sharing uses it up.
+        """
         self._pause = _LEAST_PAUSE
         """Seconds from an answer to the next round of sharing."""
         self._round_at = -math.inf
+        """When the next round of sharing is due. :meth:`collect` sets it, and an answer may bring it forward."""
         self._until = -math.inf
         """The last result of :meth:`until`."""
 
@@ -110,7 +114,8 @@ class Confirmations:
         """
         voters = self._voters
         live = voters.generations.live
-        # Answers from before the first change confirm nothing. This node's own answer is always fresh.
+        # Answers from before the first change confirm nothing. `live[0]` is the old generation, so that change has
+        # begun `live[1]`. This node's own answer is always fresh.
         self._answers = {process: at for process, at in self._answers.items() if at >= live[1].since}
         self._answers[voters.local_id, voters.nodes[voters.local_id].boot_id] = now
         until = self.until()
@@ -160,7 +165,9 @@ class Confirmations:
         """Return whether the members change so quickly, or so many have gone, that waiting could cost the quorum."""
         n_recent_changes = sum(generation.since > now - _MOST_WAITING_STEPS * interval for generation in pending)
         oldest_voters = self._voters.generations.live[0].boots
+        # Count the processes of the old generation that the newest generation lacks. A restarted node counts as gone.
         n_gone = len(oldest_voters.items() - pending[-1].boots.items())
+        # A question can only list ``MAX_DIGESTS`` changes, so half as many recent changes already count as quick.
         return n_recent_changes > MAX_DIGESTS / 2 or n_gone > _MANY_GONE * len(oldest_voters)
 
     def candidates(self) -> list[NodeInfo]:
@@ -187,6 +194,7 @@ class Confirmations:
     def note(self, standing: Standing, now: float) -> None:
         """Process the answer of another node (its *standing*; see ``standings.py``), and the tally in it."""
         node = self._voters.nodes.get(standing.sender)
+        # ``asked_at`` is this node's own time of the question, which the answer repeats. It cannot be in the future.
         if node is not None and standing.asked_at <= now:
             # ``standing.age`` says when the sender was last *sure*, that is, writable and trusting its own voters. It
             # confirms no change after that. The age is infinite for a new node, which has never been sure. Such a node
@@ -208,6 +216,8 @@ class Confirmations:
         else:
             # An old voter without any tally will never collect: it is not blind, or of version 0.6 or earlier.
             self._patience = 0
+        # Bring the next round forward. If this answer has just ended sharing, that round is the first with direct
+        # questions, and need not wait for the next step either.
         if was_sharing or self._is_sharing:
             self._round_at = min(self._round_at, now + self._pause)
 
@@ -232,7 +242,7 @@ class Confirmations:
         first_digest, _ = tally.generations[0]
         roll = next((generation.roll for generation in live if generation.roll.digest == first_digest), None)
         if roll is None:
-            return
+            return  # This node does not have that generation, so it cannot tell whose answers these are.
         limits = _latest_times_by_age(live, tally)
         # ``tally.answers`` has one byte for each voter: the age of its answer, in multiples of ``tally.unit`` seconds.
         for process, age in zip(roll.processes(), tally.answers, strict=False):
@@ -246,10 +256,11 @@ class Confirmations:
         A blind node returns an empty tally instead of None, so that the asker does not stop sharing immediately.
         """
         if not question.generations:
-            return None
+            return None  # The asker is not collecting.
         by_digest = {generation.roll.digest: generation for generation in self._voters.generations.live[-_SEARCHED:]}
         common = [by_digest[digest] for digest in question.generations if digest in by_digest]
         if not (common and self._answers):
+            # A tally must name a generation, so the empty tally repeats one of the asker's.
             empty = Tally(is_collecting=False, unit=1.0, generations=((question.generations[0], 0),), answers=b"")
             return empty if self._voters.follower.is_blind else None
         # An age is sent in one byte, so the unit is chosen such that the oldest common generation just fits.
@@ -285,6 +296,8 @@ def _latest_times_by_age(live: Sequence[Generation], tally: Tally) -> list[float
     ends = [*(math.nextafter(successor.since, -math.inf) for successor in live[1:]), math.inf]
     for generation, end in zip(live, ends, strict=True):
         # The answers that are younger than the generation reached the sender after it had begun that generation.
+        # A generation that the sender lacks has the age 0, and sets nothing. Later generations overwrite the limits of
+        # the youngest answers with later times.
         age = ages_at_sender.get(generation.roll.digest, 0)
         limits[:age] = [end] * age
     return limits

@@ -54,13 +54,13 @@ def unpack(archive: bytes, directory: Path, placed: Callable[[str], str] = str) 
     """Write the files of an archive into a directory. ``placed`` can rename a file, or return "" to skip it."""
     for name, is_executable, content in pickle.loads(zlib.decompress(archive)):  # noqa: S301 - from the script
         path = directory / placed(os.fsdecode(name))
-        if path == directory:
+        if path == directory:  # `placed` has returned "".
             continue
         path.parent.mkdir(parents=True, exist_ok=True)
         try:
             path.write_bytes(content)
         except OSError:
-            path.unlink(missing_ok=True)  # or it would count as the file of a job
+            path.unlink(missing_ok=True)  # The partial file has no mark, and would be kept as if a job had written it.
             raise
         if is_executable:
             path.chmod(0o755)
@@ -69,7 +69,8 @@ def unpack(archive: bytes, directory: Path, placed: Callable[[str], str] = str) 
 
 def mark_copied(path: Path) -> None:
     """Make :func:`is_copied` true until the file is changed."""
-    os.utime(path, (time.time(), _copied_at(path)), follow_symlinks=False)  # cleaners of /tmp go by the last access
+    # The access time is the present, because programs that clean /tmp delete files that were not accessed for long.
+    os.utime(path, (time.time(), _copied_at(path)), follow_symlinks=False)
 
 
 def is_copied(path: Path) -> bool:
@@ -83,7 +84,8 @@ def _copied_at(path: Path) -> int:
     The time depends on the path, because a job may create its own file from a copied file with ``mv`` or ``cp -p``,
     which preserve the time.
     """
-    return _COPIED_AT + 2 * (zlib.crc32(os.fsencode(path)) >> 6)  # some file systems store only even seconds
+    # The 26 bits that remain of the checksum span about four years. Some file systems store only even seconds.
+    return _COPIED_AT + 2 * (zlib.crc32(os.fsencode(path)) >> 6)
 
 
 def try_lock(file: IO[bytes], *, is_shared: bool = False) -> bool:
@@ -101,7 +103,9 @@ def try_lock(file: IO[bytes], *, is_shared: bool = False) -> bool:
 
 def hold(lease: IO[bytes]) -> None:
     """Mark a keeper's directory as in use, until its lease is closed."""
-    with contextlib.suppress(OSError):  # without locks, a successor does not wait, and the copy is never abandoned
+    # If the file system has no locks, the lease stays empty. A successor then does not wait for this keeper, and
+    # `remove_abandoned` never removes this directory.
+    with contextlib.suppress(OSError):
         if try_lock(lease):
             lease.write(_machine())
 
@@ -111,11 +115,16 @@ def _machine() -> bytes:
 
 
 def remove_abandoned() -> list[str]:
-    """Remove the directories of keepers that were killed, as by a power cut. Return the warning of each removal."""
+    """Remove the directories of earlier keepers on this host that could not clean up, as after the host lost power.
+
+    Returns:
+        The result of :func:`remove_copy` for each directory: a warning, or an empty string.
+    """
     notices = []
     with contextlib.suppress(OSError):
         for directory in filter(_is_ours, list(Path(tempfile.gettempdir()).resolve().glob(f"{PREFIX}*"))):
             with contextlib.suppress(OSError), (directory / LEASE).open("rb+") as lease:
+                # A keeper on this machine has held the lock. If the lock is free now, that keeper is dead.
                 if lease.read(1024) == _machine() and try_lock(lease):
                     notices.append(remove_copy(directory))
     return notices
@@ -136,6 +145,7 @@ def end_predecessor(directory: Path) -> None:
     if not _is_ours(directory):
         return
     with contextlib.suppress(OSError), (directory / LEASE).open("rb+") as lease:
+        # The old keeper exits when it sees that the file is gone, and that releases its lock on the open file.
         (directory / LEASE).unlink()
         until = time.monotonic() + _SUCCESSION_TIMEOUT
         while not try_lock(lease) and time.monotonic() < until:
@@ -146,7 +156,7 @@ def _move(source: Path, target: Path) -> Path:
     """Move a directory to a new name, or copy it to another file system."""
     target.mkdir(mode=0o700)  # other users can predict the name, and shutil.move would use their directory or link
     try:
-        source.rename(target)
+        source.rename(target)  # This replaces the empty directory that was just created.
     except OSError:
         try:
             shutil.copytree(source, target, symlinks=True, dirs_exist_ok=True)
@@ -178,6 +188,7 @@ def remove_copy(directory: Path) -> str:
     if not written:
         shutil.rmtree(directory, ignore_errors=True)
         return ""
+    # Rescue the smallest directory that contains all files of the jobs.
     kept = Path(os.path.commonpath([Path(path).parent for path in written]))
     with contextlib.suppress(OSError):  # otherwise they stay where they are
         kept = _move(kept, Path.cwd() / f"{directory.name}-files")

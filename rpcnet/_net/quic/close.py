@@ -151,7 +151,8 @@ def describe_end(ended: Ended, peer: str, *, was_ready: bool, had_backlog: bool)
     # The peer has closed during the handshake, when QUIC hides the application's code and message.
     is_hidden = is_peers_transport_error and ended.code == _APPLICATION_ERROR
 
-    # Classify the end.
+    # Classify the end. What no branch matches is a deliberate close: an application code, the transport code 0
+    # ("no_error"), or a hidden close.
     kind = CloseKind.CLOSED
     if name in _IDENTITY_ALERTS or (ended.is_application and ended.code == CLOSE_UNAUTHENTICATED):
         kind = CloseKind.UNAUTHENTICATED
@@ -160,6 +161,7 @@ def describe_end(ended: Ended, peer: str, *, was_ready: bool, had_backlog: bool)
     elif not was_ready:
         kind = CloseKind.HANDSHAKE_FAILED
     elif ended.is_silent:  # No close packet was exchanged, as after a timeout.
+        # The idle timeout only means "idle" if nothing was waiting. With unacknowledged data, the peer has vanished.
         kind = CloseKind.IDLE if ended.message == IDLE_MESSAGE and not had_backlog else CloseKind.LOST
     elif not ended.is_application and ended.code and not is_hidden:
         kind = CloseKind.PROTOCOL

@@ -162,6 +162,7 @@ class _LinkState:
         self.close_packets: list[tuple[bytes, Address]] = []
         """The datagrams of this side's close, to be repeated."""
         self.close_repeats_left: int = 0
+        """How many more times ``close_packets`` may be sent."""
         self.dirty: bool = False
         """Whether the link has output, and is in the endpoint's list for the next flush."""
         self.touched: bool = False
@@ -230,7 +231,7 @@ class QuicLink(_LinkState):
         super().__init__(handler, deadline, expected_name)
         self._wants_flush = wants_flush
         self._buffered = 0  # See `buffered_at_most`.
-        self.is_client: bool = handler is not None
+        self.is_client: bool = handler is not None  # An accepted link only gets its handler later.
         """Whether this side dialled."""
         self.peer_name: str | None = None
         """The verified name of the peer; None until the link is ready, or until a ticket has identified the peer."""
@@ -313,7 +314,11 @@ class QuicLink(_LinkState):
         self.count(self.engine.unacknowledged_bytes)
 
     def count(self, unacknowledged: int) -> None:
-        """Set :attr:`buffered_bytes` to the engine's current count."""
+        """Set :attr:`buffered_bytes` to the engine's current count.
+
+        Counting is lazy. An acknowledgement only sets ``acked``. Whoever needs the number next gets here, which turns
+        ``acked`` into ``has_shrunk`` if it has fallen. The endpoint sees that flag, and calls :meth:`report_progress`.
+        """
         self.acked = False
         if unacknowledged < self._buffered:
             self.has_shrunk = True  # Any reader of `buffered_bytes` may get here, so leave a flag for the endpoint.
@@ -321,7 +326,7 @@ class QuicLink(_LinkState):
         self._buffered = unacknowledged
 
     def count_written(self, size: int) -> None:
-        """Add to :attr:`buffered_bytes`."""
+        """Add to :attr:`buffered_bytes`, when the native endpoint has written data without :meth:`send`."""
         self._buffered += size
 
     @property
@@ -331,6 +336,7 @@ class QuicLink(_LinkState):
 
     def report_progress(self) -> None:
         """Tell the handler, if it wants to know, that the peer has acknowledged data or allowed more streams."""
+        # These two flags make the endpoint call this method. The engine sets the second when the peer raises its limit.
         self.has_shrunk = False
         self.engine.allows_streams = False
         self.progress += 1
@@ -363,7 +369,7 @@ class QuicLink(_LinkState):
         """Stop sending on a stream; the peer gets ``link_reset``. Undelivered data is lost."""
         if self.closed is None:
             self.engine.abandon(stream_id, code)
-            self.acked = True
+            self.acked = True  # The dropped bytes no longer count, so `buffered_bytes` must be recounted.
             self._want_flush()
 
     def stop(self, stream_id: int, code: int) -> None:
@@ -375,7 +381,7 @@ class QuicLink(_LinkState):
     def ping(self) -> None:
         """Ask the peer for an acknowledgement, which keeps the link from being idle."""
         if self.is_ready:
-            self.engine.send_ping(0)
+            self.engine.send_ping(0)  # The argument would identify the answer, for which nothing waits.
             self._want_flush()
 
     def close(self, code: int, message: str) -> None:
@@ -484,6 +490,7 @@ class EndpointIdentity(Generic[C_co]):
         self._clock = clock
         self._configure = configure
         self._configurations: dict[tuple[bool, int], C_co] = {}
+        """The engine's settings with the current credentials, by ``(is_client, max_datagram_bytes)``."""
         self._obtained: TicketStore[DialKey] = TicketStore(config.max_tickets)
         """The tickets that servers have given to this endpoint."""
         self._given: TicketStore[bytes] = TicketStore(config.max_resumable_peers)
@@ -516,7 +523,7 @@ class EndpointIdentity(Generic[C_co]):
             self._obtained.clear()
         if credentials is None or wall_now >= credentials.renew_after:
             credentials = self.credentials = self.security.issue(self._name, wall_now)
-            self._configurations.clear()
+            self._configurations.clear()  # They contain the old certificate.
 
         # Return the cached settings, or make them.
         key = (is_client, max_datagram_bytes)
@@ -539,7 +546,7 @@ class EndpointIdentity(Generic[C_co]):
         Raises:
             SecurityError: the peer did not prove to be a node of the cluster.
         """
-        ticket = link.ticket if link.engine.is_resumed else None
+        ticket = link.ticket if link.engine.is_resumed else None  # A ticket that TLS has not accepted proves nothing.
         shown = tuple(link.engine.peer_chain)
         if not shown and ticket is not None:  # aioquic does not keep the certificates behind a ticket
             shown = ticket.proof.chain
@@ -555,11 +562,13 @@ class EndpointIdentity(Generic[C_co]):
         process = self._processes.get(shown)
         if process is None or not process.begins <= now < process.proof.expires_at:
             certificates = [parse_certificate(der) for der in shown]
+            # The first certificate is the peer's own. `verify` raises if there is none.
             name = self.security.verify(certificates[0] if shown else None, certificates[1:], now)
             begins, ends = zip(*map(validity_of, certificates), strict=True)
             # The chain is valid only while all of its certificates are.
             proof = Proof(name, min(ends), shown)
             process = _Process(proof, max(begins), process.memory if process else Memory())
+        # Only cache the peer if its certificates identify one process; see `_Process`.
         if self.security.issues_per_process:
             self._processes.renew(shown, process)
         return process
@@ -589,6 +598,7 @@ class EndpointIdentity(Generic[C_co]):
 
     def give(self, session: SessionTicket, proof: Proof) -> None:
         """Make the ticket that was sent on an accepted link valid, now that the link's peer is verified."""
+        # The memory stays empty, because only the side that dials looks up what it has remembered.
         self._given.put(session.ticket, self._ticket(session, proof, Memory()))
 
     def keeper(self, link: QuicLink) -> Callable[[SessionTicket], None] | None:

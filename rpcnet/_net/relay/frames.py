@@ -89,7 +89,7 @@ def decode_frames(message: bytes) -> list[Frame]:
         data_at = address_at + address_bytes
         at = data_at + data_bytes
         frames.append((kind, message[address_at:data_at], message[data_at:at]))
-    if at != size:
+    if at != size:  # Either a piece of a head is left over, or the last frame has claimed more bytes than there are.
         raise TunnelError("it has sent an incomplete frame")
     return frames
 
@@ -159,14 +159,15 @@ class MessageCodec:
                 if event.message_finished:
                     messages.append(b"".join((self._begun, event.data)))
                     self._begun.clear()
-                    if not is_opening:
+                    if not is_opening:  # In the handshake, one limit applies to all messages together.
                         self._frames = 0
                 else:
                     self._begun += event.data
             elif isinstance(event, Ping):
-                self.pong = self._websocket.send(event.response())
+                self.pong = self._websocket.send(event.response())  # `send` only returns bytes, for the owner to send.
             elif isinstance(event, CloseConnection):  # wsproto also reports invalid frames in this way
                 code = int(event.code)
+                # Do not raise yet: the caller first gets the messages from before the Close frame.
                 self.end = TunnelError(_CLOSE_TEXTS.get(code, f"the WebSocket has ended with code {code}"), code)
                 break
             elif not isinstance(event, Pong):

@@ -161,7 +161,10 @@ class DialledSession(EarlyClientSession):
         self.dialled_at = trio.current_time()
         """When the handshake began, in Trio time."""
         self.has_failed = False
-        """Whether this side has given the handshake up, so that its end must not be recorded as a failed dial."""
+        """Whether this side has given the handshake up, so that its end must not be recorded as a failed dial.
+
+        Either the failure is already recorded (:meth:`expire`), or there was none (:meth:`abandon`, ``forget``).
+        """
         self._has_expired = False  # Whether `connect_timeout` has passed before the connection opened.
         self.is_abandoned = False
         """Whether the handshake was given up without a failure: the port's address changed, or a spare replaced it."""
@@ -298,7 +301,10 @@ class Dialler:
         self._owner = owner
         self._may_rebind = may_rebind
         self._n_handshakes = 0
-        """How many handshakes have started since the port was bound, or since an answered connection ended."""
+        """How many handshakes have started since the port was bound, or since an answered connection ended.
+
+        Only :meth:`_is_port_stale` reads this.
+        """
         self._knows_members = knows_members
         self._current: dict[DialKey, ClientSession] = {}
         """The session that new calls to each key use. It may still be in its handshake."""
@@ -361,7 +367,7 @@ class Dialler:
         # A `ServerSession` only receives calls, so calling on its connection needs a second, *reverse* session.
         session = shared if isinstance(shared, ClientSession) else self._reverse_session(shared, now)
         self._current[key] = session
-        self.redialling.succeeded(key)
+        self.redialling.succeeded(key)  # The peer is evidently reachable, so forget the failed dials to it.
         return session
 
     def _review(self, session: ClientSession, now: float) -> bool:
@@ -371,7 +377,7 @@ class Dialler:
         clearing ``is_open``. A new call then misses the fast path in :meth:`session`, and is checked here first.
         """
         seconds_left = session.link.usable_for(now)
-        session.is_open = seconds_left > self._config.idle_timeout / 3
+        session.is_open = seconds_left > self._config.idle_timeout / 3  # That is the time until the next review.
         return seconds_left > 0
 
     def review_sessions(self) -> None:
@@ -458,6 +464,7 @@ class Dialler:
         if self.is_closed:
             raise Unavailable(f"the {self._owner} has stopped", never_ran=True)
         timeout = self._config.connect_timeout
+        # `pause` is what the caller wants, and `next_pause` is what applies to the next try.
         next_pause = pause
         # DNS lookups do not count towards `connect_timeout`, because a resolver with one dead name server needs about
         # as long by itself. So the inner timeout stops during lookups, and the outer timeout limits the total time.
@@ -473,7 +480,7 @@ class Dialler:
                         raise
                     next_pause = Pause.ONCE if is_busy else pause  # A busy server gets its pause even with IGNORE.
 
-        # The time is up.
+        # The time is up. End the dial and record its failure, unless it began later than this caller's wait.
         self._expire_dial(key)
         session = self._find(key, even_draining=even_draining)  # the other side may have dialled meanwhile
         if session is not None:
@@ -514,7 +521,7 @@ class Dialler:
         self, key: DialKey, pause: Pause, limit: trio.CancelScope, *, even_draining: bool, is_early: bool
     ) -> ClientSession:
         """Return the connection, after one dial if there is none; ``limit`` is the caller's ``connect_timeout``."""
-        self._expire_dial(key)
+        self._expire_dial(key)  # Do not join a dial whose time is up. Its callers may have left without ending it.
 
         # Join the open connection or the dial in progress. Without either, wait for the end of the pause and dial.
         session = self._open_session(key) or self._current.get(key)
@@ -526,6 +533,7 @@ class Dialler:
 
         # Wait until the connection can carry the call.
         if is_early and isinstance(session, EarlyClientSession):
+            # This waits until early data can be sent, or until it is clear that this connection has none.
             await session.wait_early()
             if session.is_early:
                 return session
@@ -556,7 +564,8 @@ class Dialler:
         try:
             resolved = await self._resolve_for_dial(key, limit)
         finally:
-            self._on_dial()
+            self._on_dial()  # Wake the endpoint's periodic checks, which sleep while the port is unused.
+        # The lookup may have taken a while, so look again for a connection.
         existing = self._open_session(key) or self._current.get(key)
         if existing is not None:
             if even_draining or not existing.is_draining:
@@ -611,7 +620,7 @@ class Dialler:
         finally:
             if not was_busy:
                 self._pump.uncork()
-        self._pump.note_dial(dialled.link.address)
+        self._pump.note_dial(dialled.link.address)  # From now on, this address may report that it is starting.
         if not was_busy:
             if dialled.is_early:
                 self._pump.finish()  # HELLO is already written, as early data, and goes out with the first packet.
@@ -647,7 +656,7 @@ class Dialler:
         """End the other handshakes of a dial, because this handshake has opened its connection."""
         if dialled.spares is not None:
             dialled.spares.cancel()
-        if dialled.first is not None:
+        if dialled.first is not None:  # `dialled` is a spare.
             self._replace_first(dialled.first, dialled)
             dialled.first = None
         self.redialling.succeeded(dialled.key)
@@ -657,7 +666,7 @@ class Dialler:
         """Forget a connection that has ended. If it never opened, record a failed dial."""
         self._forget(dialled)
         if dialled.is_answered:
-            self._n_handshakes = 0
+            self._n_handshakes = 0  # The port number works, so it is not stale.
         if dialled.spares is not None:
             dialled.spares.cancel()
         key = dialled.key
@@ -672,7 +681,7 @@ class Dialler:
             # The server has refused the spare, so the callers should hear why instead of waiting for the timeout.
             self._supersede(key, first)
             first.abandon("a later handshake was refused")
-        if self._open_session(key) is None:
+        if self._open_session(key) is None:  # If there is another open connection, the peer is reachable after all.
             self.redialling.failed(key, dialled.end, trio.current_time())
 
     # --- spare handshakes
@@ -702,6 +711,7 @@ class Dialler:
                 if interval.cancelled_caught:
                     with suppress(OSError):  # Without a new address, the previous address is tried again.
                         address = await self._resolve(key, turn)
+                # The steps above may have ended without noticing that the dial is over, and no spare may start then.
                 await trio.lowlevel.checkpoint_if_cancelled()
                 if first.is_answered or (spare is not None and spare.is_answered):
                     continue  # Another handshake would only compete for a slow link.
@@ -740,6 +750,7 @@ class Dialler:
             problem = str(error) if isinstance(error, NoRouteError) else unresolved(host, error)
             unknown = Unavailable(problem, never_ran=True)
             # Several callers may have waited for the same lookup, and only the first of them records the failure.
+            # If the count has grown during the lookup, another caller was first.
             is_counted = self.redialling.failures(key) > failures
             if not is_counted:
                 self.redialling.failed(key, unknown, trio.current_time())
@@ -777,7 +788,7 @@ class Dialler:
         self.redialling.forget(name)
         for session in self.sessions():
             if isinstance(session, DialledSession) and session.key[1] == name and not session.was_open:
-                session.has_failed = True
+                session.has_failed = True  # Otherwise `_ended` would record a failure for the node that was forgotten.
                 self._supersede(session.key, session)
                 session.close(CLOSE_PEER_FAILED, message)
 

@@ -125,7 +125,7 @@ def decode_snapshot(data: bytes, cluster: str, name: str) -> Snapshot:
     if (fields.get("cluster"), fields.get("name")) != (cluster, name):
         raise _ForeignError(f"is of node {fields.get('name')!r} of cluster {fields.get('cluster')!r}")
     return Snapshot(
-        boot_id=_number(fields, "boot_id", MAX_BOOT_ID - 1),
+        boot_id=_number(fields, "boot_id", MAX_BOOT_ID - 1),  # The next start must be able to add 1.
         incarnation=_number(fields, "incarnation", MAX_INCARNATION),
         peers=_peers(fields.get("peers")),
     )
@@ -147,6 +147,7 @@ class SnapshotFile:
         self._is_ours = True
         """Whether the file may be overwritten."""
         self._is_failing = False
+        """Whether the last attempt to write has failed, so that the next failure is not logged."""
         self.last: Snapshot | None = None
         """The content of the file, as last read or written by this object."""
 
@@ -169,6 +170,7 @@ class SnapshotFile:
         except _ForeignError as error:
             self._disown(str(error))
         except ValueError as error:
+            # The file is this node's own, but damaged. So the next `save` may replace it.
             log.warning("snapshot file %s %s; %s starts without it", self._path, error, self._name)
         return self.last
 
@@ -214,6 +216,7 @@ def _map(data: bytes) -> dict[str, Any]:
 
 
 def _number(fields: dict[str, Any], key: str, most: int) -> int:
+    """Return the integer under a key, which must be between 0 and ``most``, or raise ``_DamagedError``."""
     value = fields.get(key)
     return value if type(value) is int and 0 <= value <= most else _refuse(f"{key} is out of range")
 

@@ -96,6 +96,7 @@ class Joiner:
         self._seed = ""
         """The last seed through which the node has joined."""
         self._has_joined = trio.Event()
+        """Set by the first join through a seed. :meth:`check_guessed_address` waits for it."""
 
     async def join(self, seeds: SeedBook, *, is_patient: bool = False) -> None:
         """Join through the first seed that answers. A checkpoint; cancelling stops the attempt.
@@ -121,7 +122,11 @@ class Joiner:
                 await trio.sleep(_FIRST_PAUSE)
 
     async def _join_once(self, attempt: _Attempt) -> None:
-        """Try all seeds for ``join_timeout`` seconds, and raise an error unless the node has joined."""
+        """Try all seeds for ``join_timeout`` seconds, and raise an error unless the node has joined.
+
+        The nursery ends in one of three ways: a task cancels it after a success or a name conflict, the time is up, or
+        all tasks have given up. The tasks leave the outcome in ``attempt``.
+        """
         with trio.move_on_after(self._config.join_timeout) as limit:
             async with trio.open_nursery() as attempt.nursery:
                 for label in attempt.seeds.labels:
@@ -208,6 +213,7 @@ class Joiner:
         pauses = self._pauses()
         while True:
             finding = await attempt.seeds.ask(label)
+            # `take` stores the result, and returns only the new addresses.
             for address in attempt.take(label, finding):
                 attempt.nursery.start_soon(self._ask_seed, address, attempt, name=f"rpcnet join through {address}")
             if attempt.is_first_node():
@@ -236,7 +242,7 @@ class Joiner:
             except NameConflict:
                 raise
             except _IsSelf:
-                attempt.found_self(seed)
+                attempt.found_self(seed)  # If no other seed is listed, this ends the attempt as a success.
                 return False
             except (Unauthenticated, VersionMismatch) as error:
                 attempt.asked[seed] = str(error)
@@ -251,7 +257,8 @@ class Joiner:
             else:
                 return True
             await trio.sleep(next(pauses))
-        del attempt.asked[seed]  # No source lists this address any more.
+        # No source lists this address any more. Forget it, so that it gets a new task if a source lists it again.
+        del attempt.asked[seed]
         return False
 
     def _pauses(self) -> Iterator[float]:
@@ -283,11 +290,13 @@ class Joiner:
             raise _IsSelf
 
         # Read the seed's records without revealing this node, and make sure that its name is free.
+        # `EmptyView` stands for this node's own table of members, which it does not show to the seed.
         listing = AskerExchange.listen(EmptyView(), max_records=self._config.gossip.max_members)
         received = await self._run_exchange(listing, seed)
         await self._check_name([item.record for item in received])
 
-        # Give the records to the membership task, and wait until it has processed them.
+        # Give the records to the membership task, and wait until it has processed them. If its inbox is full, the
+        # records are dropped, and there is nothing to wait for.
         records = ReceivedRecords(tuple(received), seed, trio.Event())
         if self._endpoint.membership.deliver(records):
             await records.taken.wait()
@@ -305,7 +314,7 @@ class Joiner:
                 request = exchange.handle(reply, trio.current_time())
             except MessageError as error:
                 raise JoinError(f"sent an invalid answer: {error}") from error
-            heard += exchange.records
+            heard += exchange.records  # These are only the records of the latest reply.
         return heard
 
     async def _check_name(self, records: list[MemberRecord]) -> None:
@@ -391,6 +400,7 @@ class _Attempt:
         for label in self.seeds.labels:
             finding = self.found.get(label, SeedResult())
             answers[label] = finding.answer
+            # The label of a plain address is that address, so the seed's answer then replaces the source's result.
             answers |= {address: self.asked.get(address, _NO_ANSWER) for address in finding.addresses}
         return answers
 

@@ -53,13 +53,14 @@ large messages, because no other program can send to it.
 class _OwnWorkers(OwnConnection):
     """A connection with the local node of the workers. Closing it also stops that node."""
 
-    _skips_pauses = True
+    _skips_pauses = True  # The client's clock stands still while the program is suspended, as the node's does.
 
     def __init__(self, opener: Opener, node: ClientThread) -> None:
         super().__init__(opener, _PEER)
         self._node = node
 
     def _abandon(self) -> None:
+        """Begin to close the client and the node, without waiting, because nothing refers to them any more."""
         super()._abandon()
         self._node.stop()
 
@@ -67,6 +68,7 @@ class _OwnWorkers(OwnConnection):
         raise TypeError(_NO_PICKLE)
 
     def opened(self, until: float) -> tuple[ThreadBridge, Any]:
+        """Return the bridge and the async client. The node's own thread may not call, because it has to answer."""
         self._node.check_not_current()
         return super().opened(until)
 
@@ -75,7 +77,7 @@ class _OwnWorkers(OwnConnection):
             super().close()
         finally:
             self._node.stop()
-        if not sys.is_finalizing():
+        if not sys.is_finalizing():  # Python has stopped the node's thread then, so it would never end.
             self._node.join()
 
 
@@ -155,6 +157,7 @@ def start_workers(
         plan = {"workers": workers, "variables": variables, "install": install, "include": include, "exclude": exclude}
         return start_on_hosts(pool, hosts, plan, **client_options)
     variables.check_workers(pool.workers)
+    # `launching` starts the fork server of the processes now, and stops it again if the node cannot be opened.
     with pool.launching(variables.of_worker):
         return start_here(pool, **client_options)
 
@@ -169,7 +172,8 @@ def start_here(
     config = _pool_config(config)
     security = _new_security()
     connect: Callable[..., Any] = partial(rpcnet.connect_cluster, security=security, config=config, **settings)
-    connect(["127.0.0.1:1"])  # checks the arguments, and connects to nothing
+    # Check the arguments now, before any thread starts. The result is never entered, so this connects to nothing.
+    connect(["127.0.0.1:1"])
     thread = ClientThread(partial(pool.served, security, NodeConfig(rpc=config)), _PEER, skips_pauses=True)
     # `thread.opened` returns the bridge and the node. The client connects to the address of that node.
     source = _OwnWorkers(lambda: connect([thread.opened(NEVER)[1].address]), thread)
