@@ -160,7 +160,11 @@ class ProcessPool:
         """A callback for each node that runs this pool, which :meth:`reload` calls."""
 
     def _set_arguments(self, arguments: Mapping[str, object]) -> list[Any]:
-        """Set the arguments of the processes that start from now on; return the classes and functions in them."""
+        """Set the arguments of the processes that start from now on; return the classes and functions in them.
+
+        The command line also calls this, when it reloads its settings. The pickle is kept as ``Hidden``, because
+        arguments may contain secrets.
+        """
         self._arguments, referenced = _pickled(arguments)
         return referenced
 

@@ -45,7 +45,9 @@ from .targets import Place, Request
 
 log = logging.getLogger("rpcnet.client")
 _LOG_INTERVAL = 45.0
+"""The least number of seconds between two warnings about waiting retries of one method."""
 _LOG_AFTER = 1.0
+"""Seconds for which a retry must have waited before its error is logged."""
 _RESERVE_IN_JOBS = 1.5
 """The time that a job keeps in reserve before its deadline, as a multiple of the usual duration of a job.
 
@@ -73,7 +75,7 @@ class JobPlaces:
         self._running = running
         self.judge: Places[Place] = Places()
         self.workers: Callable[[], Nodes] = tuple
-        """Returns the workers that the most recently failed job could use."""
+        """Returns the workers that the most recently failed job could use. ``Watch`` sets this after each failure."""
         self._failing: dict[Place, tuple[NodeInfo, Reason]] = {}
         """The places that have failed jobs lately, each with its node and the kind of its latest failure."""
         self._report_at = -inf
@@ -90,6 +92,7 @@ class JobPlaces:
 
     def succeeded(self, attempt: Attempt[NodeInfo], node: NodeInfo, now: float) -> None:
         """Count a job with a result."""
+        # The judge also gets the earlier failures of this job. Its success shows that its input was not their cause.
         earlier = () if attempt.request is None else attempt.request.failures
         self.judge.succeeded(place_of(node), attempt.begun, now, earlier)
         if self.backing_off:
@@ -106,17 +109,18 @@ class JobPlaces:
         """Bring the table of ejections in line with the judge's decisions. Return the time of the next review."""
         if not self._failing:
             return inf
-        # An attempt that still waits for a connection is not running in its place.
+        # An attempt that still waits for a connection, and so has `leave_dial`, is not running in its place.
         jobs = [(place_of(node), job.begun) for job, node in self._running.items() if job.leave_dial is None]
         places = dict.fromkeys(map(place_of, self.workers()))
         table = self._ejections
         due = self.judge.review(places, jobs, now)
+        # The judge has updated `paused`. Add, update or remove the ejection of each failing place accordingly.
         for place, (node, reason) in list(self._failing.items()):
             ejection = table.get(node, self._method)
-            trials = self.judge.paused.get(place)  # None unless the place pauses
+            trials = self.judge.paused.get(place)  # How many new jobs it may get, 0 or 1; None unless it pauses.
             if ejection is None and trials is not None:
-                table.add(Ejection(node, self._method, reason, now, inf, trials=trials))
-            elif ejection is not None and not ejection.is_timed:  # a timed ejection belongs to another judge
+                table.add(Ejection(node, self._method, reason, now, inf, trials=trials))  # It has no fixed end.
+            elif ejection is not None and not ejection.is_timed:  # A timed ejection was not added here, and is kept.
                 if trials is None:
                     table.remove(ejection)
                 else:
@@ -128,7 +132,7 @@ class JobPlaces:
     def _review_cooldown(self, places: Collection[Place], now: float) -> float:
         """Begin or end a cooldown. Return when the current cooldown ends; infinity if there is none."""
         cooldown = self._cooldown
-        before = self._cooldown.until
+        before = self._cooldown.until  # The end of the current cooldown; None if there is none.
         if before is not None:
             # A cooldown ends when its time is up, when a place works again, or when no job is left that began before
             # the failures did.
@@ -136,6 +140,7 @@ class JobPlaces:
             if now >= before or not has_earlier_job or any(map(self.judge.works, places)):
                 cooldown.end()
         elif (since := self.judge.all_fail_since(places)) is not None:
+            # All places have been failing since `since`. A cooldown begins if enough jobs are being retried.
             cooldown.consider(since, self.retrying + self.count_retries(), self.judge.job_seconds or 0.0, now)
         if cooldown.until != before:
             self._ejections.has_changed = True  # makes the queues look at their workers again
@@ -156,14 +161,18 @@ class JobPlaces:
     async def back_off(self, request: Request, seconds: float) -> None:
         """Let a failed job wait for the ``seconds`` of its retry policy, and then *rest* as long as the judge demands.
 
-        A checkpoint.
+        A job rests if it has failed on a broken place, and then on a place that used to work. More places may have
+        broken at the same moment, and other jobs find that out during the rest. A checkpoint.
         """
+        # `retrying` already counts this job. If it is the only one, the deadlines of earlier jobs are dropped.
         self._first_deadline = min(request.deadline, self._first_deadline if self.retrying > 1 else inf)
         self._last_deadline = max(request.deadline, self._last_deadline if self.retrying > 1 else -inf)
         self.backing_off += 1
         try:
             await trio.sleep(seconds)
             begun = trio.current_time()
+            # The rest normally ends through the deadline of this scope. Each result of another job wakes the loop,
+            # which then moves that deadline, or ends if the judge demands no more delay.
             with trio.CancelScope() as rest:
                 while delay := self.judge.delay_after(request.failures):
                     # The rest takes at most a quarter of the job's remaining time.
@@ -197,6 +206,7 @@ class JobPlaces:
         def is_busy(place: Place) -> bool:
             return any(node.id == place[0] for node in self._running.values())
 
+        # The judge only knows places, so convert the nodes to places, and its choice back to nodes.
         earlier = [by_id.get(node_id, (node_id, 0)) for node_id in tried]  # a node that is gone gets a dummy boot id
         node_at = {by_id[node.id]: node for node in nodes}
         chosen = self.judge.for_retry(
@@ -225,7 +235,10 @@ class JobPlaces:
         return [node for place, (node, _) in self._failing.items() if self.judge.is_broken(place)]
 
     def cannot_wait(self, waited: float, time_left: float) -> bool:
-        """Return whether a job must start now to meet its deadline."""
+        """Return whether a job must start now to meet its deadline.
+
+        ``waited`` is how long the job has waited for a slot, and ``time_left`` the time until its deadline, in seconds.
+        """
         usual = self.judge.job_seconds
         if usual is None:
             return time_left < waited  # without a known duration, the job may wait for half of its time

@@ -80,7 +80,7 @@ def _services(workers: Sequence[MemberReport], calls: CallBook) -> list[_Row]:
     for service, nodes in sorted(by_service.items()):
         alive = [node for node in nodes if node.state is NodeState.ALIVE]
         running, slots = _usage(calls, alive, service)
-        _, run_time = calls.run_times.get(service, (0, None))
+        _, run_time = calls.run_times.get(service, (0, None))  # The moving average of a call's duration, in seconds.
         is_measured = any(calls.has_rates(node.id) for node in alive)
         has_answered = any(node.id in calls.waiting for node in alive)
         # A node cannot measure how long calls wait at their callers. So the wait is estimated with Little's law: the
@@ -116,6 +116,7 @@ def _usage(calls: CallBook, nodes: Sequence[MemberReport], service: str) -> tupl
             if method.rpartition(".")[0] == service and n_slots:
                 running[method] += n_running
                 slots[method] += n_slots
+    # With at most one such method, or none running, use the numbers that the nodes report for the whole service.
     if len(slots) < 2 or not running.total():
         return _total(calls.running, nodes, service), _total(calls.slots, nodes, service)
     fullest = max(slots, key=lambda method: running[method] / slots[method])
@@ -151,6 +152,7 @@ def _pools(nodes: Iterable[Sequence[Mapping[str, Any]]]) -> list[_Row]:
         for process in processes:
             by_number[process["pool"], process["index"]].append(process)
         for (pool, _), same_number in by_number.items():
+            # A number counts as ready if either of its processes is. Otherwise the last listed process decides.
             states = [process["state"] for process in same_number]
             state = "ready" if "ready" in states else states[-1]
             counts[pool].update({"processes": 1, "restarts": same_number[0]["restarts"], state: 1})

@@ -76,11 +76,11 @@ class Watcher:
         self.board = Board()
         self._viewers = 0
         self._is_viewed = trio.Event()
-        """Set while at least one page is open."""
+        """Set while at least one page is open. A Trio event cannot be cleared, so these three events are replaced."""
         self._changed = trio.Event()
         """Wakes the pages."""
         self._happened = trio.Event()
-        """Set by a cluster event, so that the members are polled early."""
+        """Set by a cluster event, so that the members are polled early. Each poll begins with a new event."""
 
     @contextmanager
     def viewer(self) -> Iterator[None]:
@@ -115,6 +115,7 @@ class Watcher:
             with _logged_failures("tells no events"):
                 async with self.source.here().events() as events:
                     async for event in events:
+                        # Each new stream begins with a `NodeJoined` for every member, which must not be shown twice.
                         if not self.board.knows(event):
                             self.board.take_event(event, _time_of_day())
                             self._happened.set()
@@ -122,6 +123,7 @@ class Watcher:
             await trio.sleep(_MEMBERS_INTERVAL)
 
     async def _poll_members(self) -> None:
+        """Read the members at intervals. Two pauses follow each poll, and a cluster event ends only the second."""
         duration = 0.0
         while True:
             self._happened = trio.Event()
@@ -134,6 +136,7 @@ class Watcher:
             duration = trio.current_time() - begun
             # This first pause grows with the duration of a poll, and not even an event can shorten it. It is based on
             # the faster of the last two polls. Otherwise one stall of three seconds would freeze the list for a minute.
+            # A poll that has failed may have run into its timeout, so a fixed pause follows it instead.
             least_pause = _SHARE * min(duration, previous_duration) if problem is None else _MEMBERS_INTERVAL
             await trio.sleep(max(_SOON, least_pause))
             await self._pause(_MEMBERS_INTERVAL, self._happened.wait)
@@ -180,7 +183,7 @@ class Watcher:
             await ask_workers(self.source.admin_of, workers, self.board.calls, others, lists_calls=self._viewers > 0)
             self.board.sample(_time_of_day())
             self._wake_pages()
-            await self._pause(_CALLS_INTERVAL, trio.sleep_forever)
+            await self._pause(_CALLS_INTERVAL, trio.sleep_forever)  # No event makes this poll come early.
 
     def _alive(self, *, has_services: bool) -> list[str]:
         """Return the ids of the live members that have services, or that have none, sorted by name."""
@@ -217,7 +220,7 @@ async def ask_workers(
         async with limiter:
             with _logged_failures(f"{node_id} does not tell its calls"), trio.move_on_after(_TIMEOUT):
                 admin = admin_of(node_id)
-                if node_id in asked:
+                if node_id in asked:  # Only workers serve calls. The other nodes are only asked for their statistics.
                     calls.take(node_id, await admin.served(), trio.current_time())
                 report = await admin.info()
                 calls.take_statistics(node_id, report.statistics)

@@ -84,7 +84,8 @@ class PeriodicCalls:
         drain_timeout: seconds for which a run may go on while the node drains.
         is_writable: returns whether the node may run any method.
         has_turn: returns whether the node is to run a method now, if it is writable and does not drain.
-        announce_runs: called when a run has ended while the node drains.
+        announce_runs: tells the cluster which methods still run here, so that no other node starts them too early. It
+            is called when a run has ended while the node drains.
     """
 
     def __init__(
@@ -107,7 +108,7 @@ class PeriodicCalls:
         self._warned_at: dict[tuple[str, str], float] = {}
         """When each warning was last logged, by its message and the name of the method."""
         self.running: set[str] = set()
-        """The full names of the methods with a run in progress."""
+        """The full names of the methods with a run in progress. A draining node announces them in a tag."""
 
     def start(
         self, nursery: trio.Nursery, handlers: Mapping[int, Handler], start: Callable[[IncomingCall], None]
@@ -131,7 +132,7 @@ class PeriodicCalls:
             if not is_repeated and self._may_run(method):
                 started = wall_clock()
                 session = _OwnSession(*self._peer)
-                call = IncomingCall(session, 0, 0, number, body)
+                call = IncomingCall(session, 0, 0, number, body)  # A run has no stream id and no call id.
                 call.deadline = trio.current_time() + (schedule.timeout or math.inf)
                 start(call)
                 async with trio.open_nursery() as nursery:
@@ -165,7 +166,7 @@ class PeriodicCalls:
         return self._has_turn(method)
 
     async def _watch(self, call: IncomingCall, session: _OwnSession, method: MethodDefinition) -> None:
-        """Wait for the end of a run, and report it."""
+        """Wait for the end of a run, cancel the run if it may not go on, and log its failure."""
         self.running.add(method.full_name)
         try:
             if reason := await self._wait_for_end(session, method):
@@ -179,6 +180,8 @@ class PeriodicCalls:
                 with suppress(RpcNetError):
                     await call.forwarded.wait_end()
         except trio.Cancelled:  # the node stops, and ends its handlers itself
+            # If a drain has run out of time, warn that the run is cut short, unless it has already succeeded or was
+            # cancelled above, with a warning.
             has_succeeded = session.ended.is_set() and session.error is None
             if self._draining.is_set() and not (has_succeeded or call.is_cancelled):
                 log.warning(_CANCELLED, method.full_name, _DRAINED)

@@ -58,7 +58,10 @@ class JsonField:
 
     @property
     def default(self) -> Any:
-        """Its default, an ``attrs.Factory`` or ``attrs.NOTHING``."""
+        """The field's default, an ``attrs.Factory``, or ``attrs.NOTHING`` if there is no default to show.
+
+        A class may have pydantic's ``Field(...)`` in the place of a default. That object is not a value of the field.
+        """
         return attrs.NOTHING if is_field_info(self.field.default) else self.field.default
 
 
@@ -88,9 +91,10 @@ def layout_of(described: Annotation, style: Style) -> Layout:
     fields = fields_of(described)
     hints = written_fields(described)
     json_fields = {name: _field(field, hints.get(name, field.annotation), style) for name, field in fields.items()}
-    if hasattr(cls, "__struct_fields__"):
+    if hasattr(cls, "__struct_fields__"):  # It is a msgspec struct.
         return _struct(cls, json_fields, style)
     if is_pydantic_class(cls):
+        # A generic class is given its type arguments again, as in `Page[int]`.
         return _pydantic(cls[described.arguments] if described.arguments else cls, json_fields, style)
     is_named_tuple = issubclass(cls, tuple)
     if dataclasses.is_dataclass(cls):
@@ -148,9 +152,11 @@ def _pydantic(cls: Any, fields: Mapping[str, JsonField], style: Style) -> Layout
     by_alias = style is Style.FASTAPI
 
     def complete(name: str, field: JsonField) -> JsonField:
+        """Return a field with the settings from the core schema. A field that the schema lacks is never written."""
         if name not in field_schemas:
             return attrs.evolve(field, is_excluded=True)
         settings = field_schemas[name]
+        # A field has a `delegate` if rpcnet has no converter for its type. A partly typed field is like `Filter | Any`.
         needs_pydantic = field.field.delegate is not None or is_partly_typed(field.field.annotation)
         return attrs.evolve(
             field,
@@ -172,16 +178,22 @@ def _simple_aliases(alias: Any) -> tuple[str, ...]:
     """Return the keys in a core schema's ``validation_alias``, without the paths that lead into other objects."""
     if isinstance(alias, str):
         return (alias,)
+    # A list is either one path, such as ["user", "name"], or alternative paths, such as [["name"], ["user", 0]].
     is_list_of_paths = alias and isinstance(alias[0], list)
     return tuple(path[0] for path in alias if len(path) == 1) if is_list_of_paths else ()
 
 
 def may_hide(annotation: Any, written: Any) -> bool:
-    """Return whether the JSON of a value may leave out or mask some of its data, at any depth."""
+    """Return whether the JSON of a value may leave out or mask some of its data, at any depth.
+
+    ``annotation`` is the value's type as the codecs see it. ``written`` is the same annotation as its author has
+    written it, with metadata such as serializers.
+    """
     all_parts = list(parts(annotation))
     if any(map(is_secret, all_parts)) or customising_adapter(written) is not None:
         return True
     classes = [part for part in all_parts if part.form is Form.CLASS]
+    # The extra fields, which a class accepts but does not declare, may have a serializer too.
     if any(customising_adapter(written_extra(part)) for part in classes):
         return True
     for part in classes:
@@ -203,6 +215,7 @@ def hidden_fields(described: Annotation) -> frozenset[str]:
 
 def _hides(field: JsonField, layout: Layout) -> bool:
     """Return whether a field itself may be excluded, or has a serializer. The classes inside it are not examined."""
+    # `is_customised` is only set for pydantic's classes. In other classes, look for a serializer in the annotation.
     is_customised = field.is_customised or (layout.adapter is None and customising_adapter(field.written) is not None)
     return field.is_excluded or field.exclude_if is not None or is_customised
 
@@ -226,6 +239,7 @@ def json_classes(names: Mapping[Annotation, str], style: Style) -> dict[str, Jso
 
 def _class_of(described: Annotation, style: Style) -> JsonClass:
     try:
+        # The aliases are needed in both styles, because requests may use them in both. An enum has no fields.
         layout = layout_of(described, Style.FASTAPI) if described.form is Form.CLASS else Layout({})
     except Exception:  # noqa: BLE001 - `describing.py` has met the same error, and logged it
         return JsonClass()

@@ -48,6 +48,7 @@ def _array(kind: TypeSchema, style: Style) -> Schema:
     element = scalar_schema(TypeSchema(element_type), style)
     if kind.shape is None:
         # Each level is an element or a list of the next level. A schema may not refer to itself, so they are spelt out.
+        # The loop builds from the inside out, and begins with the empty schema, which allows anything.
         schema: Schema = {}
         if element:  # Otherwise anything is allowed anyway.
             for _ in range(_DIMENSIONS + 1):
@@ -68,6 +69,7 @@ def choice_schema(values: Iterable[Any]) -> Schema:
     if len(types) == 1:
         # A single choice is not written as "const", on which openapi-python-client fails in a union.
         return {"type": types.pop(), "enum": choices}
+    # Values of several types get one schema for each type.
     by_type = ([value for value in choices if _TYPES[type(value)] == name] for name in sorted(types))
     return {"anyOf": list(map(choice_schema, by_type))}
 
@@ -85,7 +87,7 @@ def tuple_schema(items: Sequence[Schema]) -> Schema:
 
 
 def dict_schema(values: Schema, *, has_int_keys: bool) -> Schema:
-    """Return the schema of a dict."""
+    """Return the schema of a dict. JSON keys are strings, so int keys are described as strings of digits."""
     keys = {"propertyNames": {"pattern": "^-?(0|[1-9][0-9]*)$"}} if has_int_keys else {}
     return {"type": "object", "additionalProperties": values or True, **keys}
 

@@ -103,11 +103,12 @@ class Loader:
         """
         if not self.is_generator:
             return _awaiting(start) if self.is_async else nullcontext(start())
+        # The generator is created first, because only the result shows whether the method has a decorator.
         started = start()
         if isinstance(started, (AbstractContextManager, AbstractAsyncContextManager)):
             return started  # The method is already decorated with @contextmanager.
         as_manager = asynccontextmanager if self.is_async else contextmanager
-        return as_manager(lambda: started)()
+        return as_manager(lambda: started)()  # `as_manager` wants a function that returns the generator.
 
 
 @asynccontextmanager
@@ -127,7 +128,9 @@ class Cache(Protocol):
 
 
 served_caches: dict[int, dict[object, Mapping[Loader, Cache]]] = {}
-"""The caches of the service objects that are being served: ``served_caches[id(service)][node][loader]``."""
+"""The caches of the service objects that are being served: ``served_caches[id(service)][node][loader]``.
+
+This file only reads the table. A node adds its caches for as long as it serves an object."""
 
 
 class LoadedValue(Generic[T_co]):
@@ -238,7 +241,7 @@ def loaded(
         if not isinstance(method, types.FunctionType):
             raise ConfigError(f"loaded: {method!r} is not a method written with def")
         name = method.__qualname__
-        inner = inspect.unwrap(method)
+        inner = inspect.unwrap(method)  # A decorator such as @contextmanager hides whether the method is a generator.
         check_whole(f"{name}: max_items", max_items, 1)
         if idle_timeout is not None and not is_between(idle_timeout, 0, math.inf):
             raise ConfigError(f"{name}: idle_timeout = {idle_timeout!r}: must be None or a number of seconds from 0")

@@ -197,7 +197,7 @@ class MembershipTask:
             user=self._user,
             started=local.boot_id,
         )
-        # Connect the machine with the port and the bus.
+        # Connect the machine with the port and the bus. A sync also compares the hash of the port's secret keys.
         self._swim.roster.hash_of_keys = port.hash_of_keys
         port.was_pinged = lambda: self._swim.was_pinged
         self._routes = membership_routes(self._swim)
@@ -218,7 +218,7 @@ class MembershipTask:
         """The background tasks that are running, as a set."""
         self._nursery: trio.Nursery | None = None
         self._has_room = trio.Event()
-        """Set when gossip can carry another user event or query."""
+        """Set by :meth:`_perform` when gossip can carry another user event or query; replaced before each wait."""
         self._log_at = now
         """The earliest time for the next warning about a malformed message."""
         self._clear_caches_at = now + _CACHE_FOR
@@ -282,7 +282,7 @@ class MembershipTask:
                     try:
                         self._perform(self._swim.joined(item.records, item.address, now))
                     finally:
-                        item.taken.set()
+                        item.taken.set()  # The joining task waits until the records are merged.
                 case StateRequest():  # Another node asks for records over a stream.
                     reply, effects = self._swim.answer_exchange(item.payload, now)
                     self._perform(effects)
@@ -424,12 +424,13 @@ class MembershipTask:
 
         # The snapshots come before the events, so that a reader of an event finds its effect in them.
         self._post_snapshots()
+        # `take` is called even without events, because it also processes the standings that `_deliver` has stored.
         self._bus.publish(*events, *self._watch.take(events, now))
         self._route_proof_messages(now)
         self._announce_halt(now)
 
         # Wake the tasks that wait for the new state.
-        if self._swim.is_leave_spread:
+        if self._swim.is_leave_spread:  # The news that this node leaves has been gossiped, so the node may stop.
             self._port.left.set()
         if not self._has_room.is_set() and self._user.has_room:
             self._has_room.set()
@@ -457,6 +458,7 @@ class MembershipTask:
         if snapshot is None:
             return
         effects = announce_halt(self._swim, self._watch.machine, snapshot, now)
+        # `_perform` calls this method again. That ends, because the change is now reported and the messages are taken.
         if effects:
             self._perform(effects, now)
 
@@ -727,6 +729,7 @@ class PartitionWatch:
         before = self._bus.latest(PartitionSnapshot)
         snapshot = machine.snapshot()
         post_partition(self._bus, snapshot)
+        # Publish `WritableChanged` if the application can see a change of `writable`.
         if snapshot.writable and is_joining(self._bus):
             pass  # The node does not count as writable yet. `NodeAssembly` publishes the event after the join.
         elif before is not None and snapshot.writable != before.writable:
@@ -746,6 +749,7 @@ class PartitionWatch:
 
         for event in events:
             partition_logger.log(_level(event), "%s", _describe(event, snapshot))
+        # A node may have halted before the partition is declared. No `WritableChanged` follows then, so say it again.
         if snapshot.is_halted and any(isinstance(event, PartitionDetected) for event in events):
             partition_logger.warning("this node is still not writable: %s", snapshot.halt_reason)
         return events

@@ -81,6 +81,7 @@ class RpcServerTask:
             config = self._config.rpc
             # This is faster than trio.current_time, and is still the virtual time in a simulation.
             clock = trio.lowlevel.current_clock().current_time
+            # The thread limiter looks at the queue of calls, because it may only block the event loop if none waits.
             self._table.threads.queued = endpoint.calls.waiting
             dispatcher = Dispatcher(
                 nursery,
@@ -165,6 +166,7 @@ class RpcServerTask:
         """
         calls = self._endpoint.calls
         published = self._bus.latest(LoadChanged)  # If this task is a restart, the previous task may have left one.
+        # The meter smooths the measurements. Its `load` is the value that the cluster knows, and is 0 on an idle node.
         meter = LoadMeter(trio.current_time(), 0 if published is None else published.load)
         report_at = self._next_report()
         while True:
@@ -176,13 +178,14 @@ class RpcServerTask:
             if calls.active:
                 self._endpoint.lost_callers.check(now)
 
+            # The queue sets `was_called` for each call, so that the meter also learns of calls between two wake-ups.
             was_called = calls.was_called
             calls.was_called = False
             lateness = now - due
             if meter.observe(calls.in_progress, lateness, now, is_full=dispatcher.is_full, was_called=was_called):
                 published = LoadChanged(meter.load, at=now)
-                self._bus.post(published)
-                self._bus.publish(published)
+                self._bus.post(published)  # This stores it as the latest value, for tasks that start later.
+                self._bus.publish(published)  # This sends it to the mailboxes of the tasks that run now.
 
             if now >= report_at:
                 self._report_peers(now)
@@ -219,4 +222,5 @@ class RpcServerTask:
             self._dial_failures[key] = count
             if name is not None and name in ids and count > earlier_failures.get(key, 0):
                 reason = f"no connection: {self._endpoint.redialling.error(key)}"
+                # `_report_peers` has just set `_heard_until` to the current time.
                 self._bus.publish(PeerUnreachable(ids[name], reason, at=self._heard_until))

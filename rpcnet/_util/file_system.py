@@ -24,9 +24,11 @@ _POLL_INTERVAL = 0.05
 _LOCKED_BYTE = 1 << 40
 """Windows forbids reading locked bytes, so the lock is on a byte far beyond the end of most files."""
 _NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP)
+"""The errors with which a file system says that it has no locks."""
 _MAX_LINKS = 40
-"""As on Linux."""
+"""The most symbolic links that are followed in a row, as on Linux."""
 _ACL = "system.posix_acl_access"
+"""The extended attribute in which Linux stores the access control list of a file."""
 
 
 # --- locks
@@ -80,6 +82,7 @@ def is_foreign_link(path: Path, target: Path) -> bool:
     trusted. The directories in the path are not checked.
     """
     if sys.platform != "win32":
+        # If the target does not exist yet, the owner of its directory counts as its owner. The user id 0 is root.
         target_status = status_or_none(target) or status_or_none(target.parent)
         trusted = {0, os.geteuid(), 0 if target_status is None else target_status.st_uid}
         for _ in range(_MAX_LINKS):
@@ -164,6 +167,7 @@ def open_for_writing(path: Path) -> io.FileIO:
         try:
             return io.FileIO(path, "w", opener=lambda name, flags: os.open(name, flags & ~removed_flags | added_flags))
         except OSError as error:
+            # With O_NONBLOCK, a named pipe without a reader gives ENXIO instead of blocking, so poll until it has one.
             if error.errno != errno.ENXIO or not path.is_fifo():
                 raise
         trio.from_thread.check_cancelled()
@@ -186,4 +190,4 @@ def write_all(file: io.FileIO, data: bytes) -> None:
         written: int | None = file.write(rest)
         if written is None:  # a non-blocking file is full
             wait_until_ready(file.fileno(), to_write=True)
-        rest = rest[written:]
+        rest = rest[written:]  # With None, this slice keeps all of the data.

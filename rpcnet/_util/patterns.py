@@ -24,7 +24,9 @@ import attrs
 _MAX_STATES = 1000
 _MAX_STEPS = 1024
 """The size of the cache of transitions."""
-# The tokens of a pattern. An atom matches a single character: it is a class, an escape or a literal.
+# The tokens of a pattern. An atom matches a single character: it is a class, an escape or a literal. An unsupported
+# construct, such as `(?=` or `\1`, matches no token, which is how the parser finds it. The three groups of `_REPEAT`
+# are the `n` of `{n}`, and the `m` and `n` of `{m,n}`.
 _FLAGS = re.compile(r"\(\?i\)")
 _GROUP = re.compile(r"\((?:\?(?::|P<\w+>)|(?!\?))")
 _REPEAT = re.compile(r"[*+?]|\{(?:(\d+)|(\d*),(\d*))\}")
@@ -82,12 +84,12 @@ class Pattern:
     """
 
     def __init__(self, text: str) -> None:
-        re.compile(text)
+        re.compile(text)  # This only checks the syntax, so that the parser below need not.
         self._text = text
         flags = _FLAGS.match(text)
         self._flags = re.IGNORECASE if flags else re.NOFLAG
         self._states: list[_State] = [()]
-        """The states of the automaton, by number."""
+        """The states of the automaton, by number. The first is ``_ACCEPTED``, which leads nowhere."""
         self._at = flags.end() if flags else 0
         """The position of the parser in the pattern."""
         self._start = self._place(self._alternatives(), _ACCEPTED)
@@ -118,7 +120,10 @@ class Pattern:
         return self._reached(following, is_start=False, is_end=is_end)
 
     def _reached(self, left: Iterable[int], *, is_start: bool, is_end: bool) -> frozenset[int]:
-        """Return all states that can be reached without reading a character."""
+        """Return the states ``left``, and all states that can be reached from them without reading a character.
+
+        ``is_start`` and ``is_end`` say whether the position is at an end of the text, where an anchor can be passed.
+        """
         waiting = list(left)
         reached = set[int]()
         while waiting:
@@ -159,10 +164,12 @@ class Pattern:
         atom = self._take(_ATOM)
         if atom is None:
             raise Unsupported(f"{self._text[self._at : self._at + 3]!r} cannot be matched in bounded time", self._at)
+        # A brace that is not part of a repetition stands for itself.
         expression = re.escape(atom[0]) if atom[0] in "{}" else atom[0]
         return _Character(re.compile(expression, self._flags), _ACCEPTED)  # `_place` sets the real next state
 
     def _repeated(self, part: _Node) -> _Node:
+        """Return a part together with the repetition that follows it in the pattern, if there is one."""
         repeat = self._take(_REPEAT)
         if repeat is None:
             return part
@@ -203,8 +210,13 @@ class Pattern:
                 return self._place_repeated(node, after)
 
     def _place_repeated(self, node: _Repeated, after: int) -> int:
-        """Add the optional repetitions, as a loop or as a chain, and then the required repetitions before them."""
+        """Add the optional repetitions, as a loop or as a chain, and then the required repetitions before them.
+
+        For example, ``a{2,4}`` is built like ``aa(a(a)?)?``, and ``a{2,}`` like ``aaa*``.
+        """
         if node.most is None:
+            # The loop's state chooses between the part and `after`. The part leads back to that state, so the state
+            # gets its number first, and its content afterwards.
             loop = self._add(())
             self._states[loop] = (self._place(node.part, loop), after)
             after = loop

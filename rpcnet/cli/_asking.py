@@ -154,6 +154,7 @@ class Question:
             async with self._with_relay_as_seed()._reached(serving, changes_it=changes_it) as stub_of:  # noqa: SLF001
                 await ask(stub_of)
 
+        # Only a `--seed` on the command line gets a warning. The environment may be that of a node, with its seeds.
         if changes_it and self.node is None and is_on_command_line(self.context, "seeds"):
             warn_unused("--seed", f"the command changes the node at {LOCAL} unless --node names another")
         self._run(reach, needs_reader=needs_reader)
@@ -296,6 +297,7 @@ class Question:
                     if first is None:
                         raise
                     return [first]  # The local process is a server without a cluster.
+                # Without `--node`, `self.node` is None, and every node passes this test.
                 nodes = [node for node in client.registry.where(selector) if self.node in (None, node.name, node.id)]
                 if not nodes:
                     raise self._no_workers_error(client.registry.nodes(), where)

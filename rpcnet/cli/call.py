@@ -104,7 +104,7 @@ def call(
         text = None if data is None else await read_data(data)
         files = Transfer(source, target, resumes=resumes)
         described, args, stub_of = await _find_version(members, method, call_metadata, words or (), text, files=files)
-        if data == "-" and described.method.requests is not None and source in (None, PIPE):
+        if data == "-" and described.method.requests is not None and source in (None, PIPE):  # `PIPE` is "-" too.
             raise InvalidInput(f"{method}: standard input has its stream of requests; write --data @FILE")
         files.check(described.method)
         await _run(described, args, files, lambda name: DescribedMethod.of(stub_of, name, call_metadata))
@@ -153,6 +153,7 @@ async def _find_version(
     async with aclosing(members.each_version(method)) as versions:
         async for version in versions:
             try:
+                # All members of a version describe the method in the same way, so the first member stands for them.
                 stub_of = version.members[0].stub_of
                 described = DescribedMethod.read(version.description, stub_of, method, metadata)
                 # Ordinary calls are balanced over the nodes. A resumable transfer stays on this node, because a later
@@ -160,6 +161,7 @@ async def _find_version(
                 # value selects the node, a balancing stub finds the same node again.
                 is_resumable_transfer = (files.source or files.target) and can_resume(described.method)
                 if described.method.key is not None or not is_resumable_transfer:
+                    # There is no balancing stub if the user has chosen the node.
                     balanced = await members.balanced(method) or stub_of
                     described = DescribedMethod.read(version.description, balanced, method, metadata)
                 # With --continue, the position to start from may be a required parameter, but is not known yet. So

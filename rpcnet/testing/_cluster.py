@@ -182,7 +182,7 @@ class SimulatedCluster(Processes, NetworkFaults):
         host = self._network.next_host()
         address = format_address(host)
         node = SimulatedNode(name, address, make(name, address, None), self._environment.host())
-        node.make = partial(make, name)
+        node.make = partial(make, name)  # `bounce` uses this to create the `Node` for a restart.
         return await self._add(node)
 
     def _next_name(self) -> str:
@@ -296,6 +296,7 @@ class SimulatedCluster(Processes, NetworkFaults):
             raise ConfigError(f"bounce: {node.name} runs a program, which chooses its own seeds")
         while not node.ended.is_set():  # Another task may restart the node while this one waits for the crash.
             await self.crash(node)
+        # A program has no `make`. It opens its next node itself.
         next_node = node.node if node.make is None else node.make(node.address, seeds)
         self._note_fault(node.name, "starts again with an empty disk" if wipe else "starts again")
         if wipe:
@@ -316,6 +317,7 @@ class SimulatedCluster(Processes, NetworkFaults):
         """
         check_node(node, self._network, "stop")
         self._note_fault(node.name, "leaves")
+        # Deliver SIGTERM to the newest signal receiver of Trio, or else to asyncio's handler, or else cancel the task.
         if receivers := node.environment.process.signal_receivers:
             with suppress(trio.WouldBlock):  # A signal is already pending, and equal signals merge.
                 receivers[-1].send_nowait(signal.SIGTERM)
@@ -372,7 +374,7 @@ class SimulatedCluster(Processes, NetworkFaults):
         """
         self._check_goes_on()
         self._recorder.schedules.extend(getattr(schedule, "faults", ()))  # The report of a failure shows these faults.
-        self._n_schedules += 1
+        self._n_schedules += 1  # While a schedule plays, a program that fails to join is started again.
         try:
             await play(self, self._active_faults, schedule)
         finally:
@@ -409,7 +411,7 @@ class SimulatedCluster(Processes, NetworkFaults):
         non_members = self._programs_without_port()
         for node in non_members:
             node.environment.process.may_open_node = False
-        # If the wait was only for such programs, the cluster has converged.
+        # If the wait was only for such programs, the cluster has converged. In any other case, it has not.
         views = "\n".join(self._disagreements())
         if views or not non_members:
             raise AssertionError(f"not converged within {within} virtual seconds:\n{views}")
@@ -553,6 +555,7 @@ class ActiveFaults:
         cluster = self._cluster
         match fault:
             case Pause() | BusyLoop():
+                # Pausing is a setting of the process, so the key has the process's task, and not the node.
                 process = node.task  # A restart gives the node another task, which this pause must not affect.
                 return self._begin(
                     ("pause", process),
@@ -600,6 +603,7 @@ class ActiveFaults:
             case Duplication(probability=probability):
                 return begin("duplication", partial(cluster.set_duplication, *ends), value=probability)
             case Reordering(probability=probability, by=by):
+                # This setting has two fields, so its value is a pair. The third argument names the second field.
                 return begin(
                     "reordering",
                     lambda value: cluster.set_reordering(*ends, value[0], by=value[1]),
@@ -656,6 +660,7 @@ class ActiveFaults:
 
         def end() -> None:
             setting.remove(number)
+            # Forget the setting with its last fault, so that a later fault reads `before` afresh.
             if not setting.active and self._settings.get(key) is setting:
                 del self._settings[key]
 
@@ -876,7 +881,7 @@ class _Player:
                 await trio.sleep(RETRY_INTERVAL)
             except trio.BrokenResourceError:
                 if self._times_ended[node] == times_ended:
-                    raise
+                    raise  # No fault of this schedule has ended the node, so something else has.
                 return  # Another fault has ended the node before it had started.
             else:
                 return

@@ -162,7 +162,7 @@ def end_of(fault: ClusterFault) -> float:
     match fault:
         case Bounce(at=at, down=down):
             return at + down
-        case Restart(at=at, within=within, down=down):
+        case Restart(at=at, within=within, down=down):  # All nodes restart in turn, and the last is back at this time.
             return at + max(within, down)
         case HostGone(at=at) | ProcessKilled(at=at) | Leave(at=at) | UpdateTags(at=at):
             return at

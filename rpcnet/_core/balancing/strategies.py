@@ -47,7 +47,8 @@ class LatencyAware:
         nodes = workers.nodes
         random = workers.rng.random
         loads = workers.loads
-        # The methods are looked up once, outside the loop.
+        # The methods are looked up once, outside the loop. All three take a node's id. `active` gives this client's
+        # calls in progress there, `others` the calls of other clients, and `latency` the seconds that a call takes.
         active = workers.active.get
         others = loads.others.get
         latency = loads.latencies.get
@@ -84,7 +85,7 @@ class PowerOfTwoChoices:
         count = len(nodes)
         first_index = int(random() * count)
         first = nodes[first_index]
-        calls = active.get(first.id, 0) + others.get(first.id, 0)
+        calls = active.get(first.id, 0) + others.get(first.id, 0)  # The calls of this client, and of other clients.
         if count == 1 or not calls:
             return first
         # Draw from the remaining workers, by skipping the index of the first one.
@@ -148,6 +149,7 @@ class Weighted:
 
 
 def _weight(value: str | None) -> float:
+    """Return the weight in the value of a tag; 1 if the tag is missing, not a number, or out of range."""
     try:
         weight = math.nan if value is None else float(value)
     except ValueError:
@@ -193,12 +195,14 @@ class PreferZone:
     def select(self, workers: WorkerView) -> NodeInfo:
         """Return one of ``workers.nodes``."""
         zone = self._zone if self._zone is not None else workers.own_tags().get(self._tag)
+        # `near` has the candidates in the caller's zone, and is None if the zone is unknown or has no candidate.
         near = None if zone is None else self._zones.of(workers.nodes).get(zone)
         if near is None or len(near) == len(workers.nodes) or self._is_busy(near, workers):
             return self._then.select(workers)
         node = near[0] if len(near) == 1 else self._then.select(attrs.evolve(workers, nodes=near))
         if self._spill_over is None and workers.key is None and workers.load(node.id) >= workers.capacity_of(node.id):
-            # Calls queue on the chosen worker, so choose again among all zones.
+            # Calls queue on the chosen worker, so choose again among all zones. A call with a key is exempt, and stays
+            # with the worker that its key has selected.
             return self._then.select(workers)
         return node
 

@@ -55,8 +55,11 @@ _AFFINITY = struct.Struct(">HH")
 _int_from_bytes = int.from_bytes  # Each look-up would create a bound method.
 
 Affinity: TypeAlias = tuple[int, int]
-"""The hash of a call's key (its *slot*), and how crowded the key's worker must be before the call goes to another one
-(``affinity.py``). Any 16-bit numbers are valid."""
+"""The hash of a call's key, and how crowded the key's worker must be before the call goes to another one
+(``affinity.py``). Any 16-bit numbers are valid.
+
+The hash is called the key's *slot*. That is unrelated to the slots of a method, which limit its concurrent calls.
+"""
 
 
 # --- sizes
@@ -94,7 +97,8 @@ def check_request(body: bytes, limit: int, server: str | None) -> None:
 def encode_error(error: StatusError, max_bytes: int = 1 << 20) -> bytes:
     """Encode the body of an ERROR frame.
 
-    If it exceeds ``max_bytes``, the traceback is left out first, then fields and hops; the message is truncated.
+    If it exceeds ``max_bytes``, the traceback is left out first, and then all other details. The message is always
+    truncated so far that it fits alone.
     """
     max_chars = max(0, min(MAX_MESSAGE_CHARS, (max_bytes - _ERROR_OVERHEAD) // _MAX_CHAR_BYTES))
     short = [_text(error.message)[:max_chars], _id(error.call_id)]
@@ -196,7 +200,7 @@ def encode_metadata(metadata: Mapping[str, str], max_bytes: int) -> bytes:
 
 
 def join_metadata(metadata: bytes, arguments: bytes | Parts) -> bytes:
-    """Put encoded metadata before encoded arguments, as the body of CALL_WITH_METADATA."""
+    """Put the length of the metadata in four bytes, and the metadata, before the arguments, for CALL_WITH_METADATA."""
     head = len(metadata).to_bytes(4, "big") + metadata
     if isinstance(arguments, Parts):
         return cast(bytes, arguments.after(head))
@@ -401,7 +405,9 @@ def encode_hello(hello: Hello) -> bytes:
 
 
 def _encode_method(method: MethodEntry) -> list[object]:
+    """Encode a method as a list of five fixed items, followed by a map of options if the method has any."""
     entry: list[object] = [method.name, method.number, method.idempotent, _SHAPE_NUMBERS[method.shape], method.schema]
+    # The option "slot" says that calls should carry the hash of their key. "slots" is the limit on concurrent calls.
     options: dict[str, object] = {}
     if method.key is not None or method.takes_key:
         key = None if method.key is None else attrs.astuple(method.key)
@@ -423,6 +429,7 @@ def decode_hello(body: bytes) -> Hello:
 
 
 def _decode_hello(body: bytes) -> Hello:
+    """Decode a HELLO without the cache. The fields in ``more`` are optional, because older versions lack them."""
     match _decode_control(body, "HELLO"):
         case {
             "min": int() as low,
@@ -518,6 +525,7 @@ def _decode_method(entry: object) -> MethodEntry:
 def _decode_slots(entry: object) -> SlotRule | None:
     """Return the rule for slots; None if it has a form that this version does not know, since calls work without it."""
     match entry:
+        # The first item is the value of a `SlotKind`. A timeout of 0 milliseconds means that there is none.
         case [1 | 2 | 3 as kind, int() as slots, int() as milliseconds, *_] if (
             0 < slots <= _MAX_SLOTS and 0 <= milliseconds <= MAX_TIMEOUT_MS
         ):

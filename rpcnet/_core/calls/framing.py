@@ -35,7 +35,9 @@ from rpcnet.errors import ProtocolError
 LONG_BYTES = 64 << 10
 """A body of more bytes is *long*: it is put together without being copied twice."""
 _MAX_PARTS_BYTES = 4 << 20
+"""From this size on, the pieces of a long body are copied into one block of memory as they arrive."""
 _FEW_BYTES = 64
+"""The first piece of a long body may keep this many preceding bytes alive, in order to save a copy."""
 _HEADER = struct.Struct(">IBIHI")
 HEADER_BYTES = _HEADER.size
 """The length of the header before each frame's body."""
@@ -268,6 +270,7 @@ class FrameReader:
         self._long: _Assembly | None = None
         """The incomplete body of a long frame, whose other fields are in ``_head``."""
         self._head = (0, 0, 0, 0)
+        """The kind, the call id, ``a`` and ``b`` of the incomplete long frame."""
         self._missing = 0
         """How many more bytes are needed to complete the header, the short frame or the long body."""
         self.buffered_bytes: int = 0
@@ -290,6 +293,7 @@ class FrameReader:
         """
         if self.buffered_bytes:
             return self._continue_frame(data)
+        # The splitter takes all complete, short frames, and stops at the first frame that is anything else.
         frames, offset = self._split(data, 0, self._max_short, _MAX_KIND)
         if offset < len(data):
             self._cut_rest(data, offset, frames)
@@ -311,7 +315,7 @@ class FrameReader:
         self._long.advance(count)
         self._missing -= count
         self.buffered_bytes += count
-        return self.feed(b"")
+        return self.feed(b"")  # This adds nothing, but returns the frame if no bytes are missing now.
 
     def _continue_frame(self, data: bytes) -> list[Fields]:
         """Add the next bytes to an incomplete frame."""
@@ -329,6 +333,7 @@ class FrameReader:
         # The missing bytes are here, and ``data`` may continue with further frames.
         self.buffered_bytes = 0
         if body is None:
+            # Parse again from the start of the frame. If only its header is complete now, that buffers it once more.
             joined = b"".join(self._parts)
             self._parts = []
             return self.cut(joined)

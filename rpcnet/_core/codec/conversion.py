@@ -115,6 +115,7 @@ class Conversions:
             # A class or an alias that contains itself finds this stand-in while its conversion is being made.
             self._made[described] = self._forward(described)
             conversion = self._make(described)
+            # A class from `collections`, such as `deque`, wraps the conversion of the list or dict that it is sent as.
             self._made[described] = _collection(described, conversion) if described.type in COLLECTIONS else conversion
         return self._made[described]
 
@@ -130,6 +131,7 @@ class Conversions:
 
         def pack(value: Any) -> Any:
             # Objects that contain their own class are counted here, because a tree of them needs no container.
+            # In the event loop, the count may exceed the limit. In a thread, `checkpoint` lets other threads run.
             sizer.tally.count += 1
             if sizer.tally.count > sizer.max_count:
                 raise Bulky
@@ -227,7 +229,7 @@ def _pack_long(values: Iterable[Any], packed: list[Any], pack: Pack, sizer: Mess
         packed.append(pack(value))
         sizer.tally.count += 1
         if sizer.tally.count > due:
-            due = sizer.check(packed, start)
+            due = sizer.check(packed, start)  # This raises if the elements so far are too large.
 
 
 def _unpack_each(values: list[Any], element: Conversion) -> list[Any]:
@@ -272,7 +274,7 @@ def _list(name: str, accepted: Any, element: Conversion, sizer: MessageSizer) ->
         if count > sizer.max_count:
             raise Bulky
         if sizer.is_for_bulky:
-            value = list(value)
+            value = list(value)  # Other tasks may change the original.
         # The fast path: if no element needs a conversion, the list is packed data already.
         if element.exact.issuperset(map(type, value if count <= HUGE else _elements(value))):
             sizer.tally.count = count
@@ -296,8 +298,8 @@ def _check_hashes(keys: list[Any], key: Conversion, check: Callable[[list[int]],
     if len(keys) <= MAX_COLLISIONS or _STRINGS.issuperset(map(type, _elements(keys))):
         return keys
     hashes = list(map(hash, _elements(keys)))
-    # Keys with equal hashes are compared with each other, which is slow for objects and tuples. So for such keys, the
-    # number of equal hashes is limited too.
+    # Keys with equal hashes are compared with each other. That is slow for objects and tuples, which are the keys that
+    # are not `exact`. So for such keys, the number of equal hashes is limited too.
     if not key.exact.issuperset(map(type, _elements(keys))) and _most_alike(hashes) > MAX_COLLISIONS:
         raise Mismatch(f"more than {MAX_COLLISIONS} of its keys or elements have the same hash")
     try:
@@ -454,7 +456,8 @@ def _collection(described: Annotation, plain: Conversion) -> Conversion:
     """Return the conversion of a class from ``collections``, given the conversion of the list or dict that is sent."""
     kind = described.type
     make = collection_maker(described)
-    # This attribute is not sent, so it must have the value that the receiver's object will get.
+    # This attribute is not sent, so it must have the value that the receiver's object will get. For example, a deque
+    # with `maxlen=5` would arrive without a limit, and is rejected. A class without the attribute gives None twice.
     setting = "maxlen" if kind is collections.deque else "default_factory"
     expected = getattr(make(()), setting, None)
 
@@ -483,6 +486,7 @@ def _union(described: Annotation, members: Mapping[Any, Conversion]) -> Conversi
     """Return the conversion of a union, given the conversion of each member by its annotation."""
     tags = union_tags(described.arguments)
     name = show(described.type)
+    # With tags, even a plain value must be wrapped in a pair, so no type is exact.
     exact = frozenset[type]() if tags else frozenset(kind for member in members.values() for kind in member.exact)
     if tags:
         # `_tagged_pack` selects the member by the value's class. `overlapping_pack` takes over if that is ambiguous.
@@ -508,7 +512,7 @@ def members_by_wire(members: Collection[Any]) -> dict[type, Any]:
     # An int is accepted as a float, unless some member takes ints.
     if float in members and int not in by_wire:
         by_wire[int] = float
-    if float in by_wire and is_library_scalar(by_wire[float]):
+    if float in by_wire and is_library_scalar(by_wire[float]):  # The same holds for a member such as `np.float64`.
         by_wire.setdefault(int, by_wire[float])
     # Long bytes may arrive as a memoryview, and the text of a datetime with a time zone as a ZonedText.
     if bytes in by_wire:
@@ -521,7 +525,7 @@ def members_by_wire(members: Collection[Any]) -> dict[type, Any]:
 def members_by_class(members: Collection[Any]) -> dict[type, Any]:
     """Return the member of a union that packs the values of each class. Subclasses are not listed."""
     by_class = {kind: annotation for annotation in members for kind in runtime_types(annotation)}
-    if float in members and int not in by_class:
+    if float in members and int not in by_class:  # An int is accepted as a float, unless some member takes ints.
         by_class[int] = float
 
     # A member such as `np.float64` also takes the builtin that it is sent as, here `float`. It does not if another

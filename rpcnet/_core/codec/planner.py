@@ -90,7 +90,10 @@ class Planner:
         """Takes a plan, and returns whether the native codec may decline to send some part, such as a long array."""
 
     def of(self, annotation: Any) -> Plan:
-        """Return the plan for an annotation that :func:`check_annotation` has accepted, with its constraints."""
+        """Return the plan for an annotation that :func:`check_annotation` has accepted, with its constraints.
+
+        Each constraint, such as the lower bound in ``Annotated[int, Gt(0)]``, wraps the plan in a check.
+        """
         return functools.reduce(_checked, constraints_of(annotation), self.without_constraints(describe(annotation)))
 
     def without_constraints(self, described: Annotation) -> Plan:
@@ -104,7 +107,7 @@ class Planner:
         return self._made[described]
 
     def _hashable(self, annotation: Any) -> Plan:
-        """Return the plan for a dict's keys or a set's elements."""
+        """Return the plan for a dict's keys or a set's elements. There, ``Any`` only allows scalars."""
         if describe(annotation).form is not Form.ANY:
             return self.of(annotation)
         scalar: Plan = plans.AnyScalar()
@@ -122,6 +125,8 @@ class Planner:
             case Form.LEAF if kind is uuid.UUID:
                 return plans.Uuid()
             case Form.LEAF if kind is dt.datetime:
+                # The native codec writes datetimes itself. It calls `key_of` for the name of a time zone, and
+                # `read_zoned` to create a datetime in a named zone.
                 return plans.Datetime(self._leaf(kind), key_of, read_zoned)
             case Form.LEAF if kind in LEAF_TYPES or kind.__module__.partition(".")[0] in _TEXT_LIBRARIES:
                 return self._leaf(kind)
@@ -130,7 +135,7 @@ class Planner:
             case Form.ENUM if issubclass(kind, enum.Flag) and not has_own_missing(kind):
                 # A flag also has the combinations of its members, which a list of choices would not cover.
                 return self._leaf(kind)
-            case Form.ENUM:
+            case Form.ENUM:  # A `Choice` lists each allowed value together with its encoded form.
                 return plans.Choice([(member, cbor2.dumps(member.value)) for member in kind])
             case Form.LITERAL:
                 return plans.Choice([(value, cbor2.dumps(sent_literal(value))) for value in arguments])
@@ -157,7 +162,8 @@ class Planner:
                 return self._class(described)
             case Form.CUSTOM if is_message_type(kind):
                 # The native codec only reads protobuf messages. If it wrote them, it would decline a long one after
-                # serializing it, and the work would be done twice.
+                # serializing it, and the work would be done twice. So the first argument, the classes whose objects
+                # the codec sends, is empty. The other arguments are the wire type and the two conversions.
                 return plans.Leaf((), bytes, CUSTOM_TYPES[kind].encode, CUSTOM_TYPES[kind].decode)
         return plans.Unsupported()
 
@@ -165,6 +171,7 @@ class Planner:
         """Return a plan that calls the Python codec's functions for a single value, such as a date."""
         conversion = self._conversions.of(kind)
         unpack = conversion.unpack
+        # The arguments are the classes to send, their wire type, and the functions to and from that type.
         return plans.Leaf(runtime_types(kind), wire_types(kind)[0], conversion.pack, lambda sent: unpack(sent, None))
 
     def _class(self, described: Annotation) -> Plan:
@@ -194,7 +201,7 @@ class Planner:
         ``model`` describes the class in the same way for all libraries: its fields, and how to build an object.
         """
         if is_typed_dict(cls):
-            return plans.Items()
+            return plans.Items()  # The objects are dicts, whose items are the fields.
         has_code = _has_code(cls, model)
 
         # attrs classes, dataclasses and named tuples: code only runs when an object is created.
@@ -202,6 +209,7 @@ class Planner:
             can_read = _has_plain_attributes(cls, model.fields)
             if has_code:
                 return plans.Attributes(can_read)  # The native codec can send such objects, but not receive them.
+            # `model.build` creates an object from a dict of fields. The other two are faster, where they are possible.
             return plans.Attributes(can_read, model.build, _blank(cls, model.fields), _constructor(cls, model.fields))
 
         # The classes of pydantic and msgspec are validated at the sender too, so code rules out both directions.
@@ -210,6 +218,7 @@ class Planner:
             return None
         if model.knows_unset:  # a pydantic model
             validate = functools.partial(validator_of(cls), by_name=True, by_alias=False)
+            # If validation would only check the types, `direct` lets the native codec create objects without it.
             direct = _direct(cls, model) if validation is Validation.TYPES else None
             return plans.Model(validate, is_default, self._conversions.lists_unset, direct)
 
@@ -227,6 +236,8 @@ def union_plan(described: Annotation, of: Callable[[Any, str | None], Plan]) -> 
     """Return the plan for a union. ``of`` takes a member and its tag, if any, and returns the member's plan."""
     tags = union_tags(described.arguments)
     members = {strip(member): of(member, tags.get(strip(member))) for member in union_members(described.type)}
+    # The sender chooses a member by the class of the value. The receiver chooses by the tag, which is the member's
+    # name, or by the wire type if the union has no tags. Both tables map a type to the member that it selects.
     by_class = members_by_class(members)
     by_wire = members_by_wire(members)
     planned = []
@@ -269,13 +280,15 @@ def _layout(cls: Any) -> plans.Layout | None:
     layout = layout_of(cls)
     if layout is None or caches_hash(cls) or has_iterators(cls) or _has_properties(cls, layout.names):
         return None
-    # Any `__getattr__` rules the class out, except for pydantic's own, which is harmless.
+    # Any `__getattr__` rules the class out, except for pydantic's own, which is harmless. A class without one gets
+    # the same module name as a default, so that it passes too.
     getattr_module = getattr(getattr(cls, "__getattr__", None), "__module__", "pydantic.main")
     slots_are_visible = all(inspect.getattr_static(cls, name) is slot for name, slot in layout.slots.items())
     if getattr_module != "pydantic.main" or not slots_are_visible or _is_python(cls, "__getattribute__"):
         return None
     has_dict = cls.__dictoffset__ != 0
-    # An attribute of the class that has a field's name must be no more than an immutable default.
+    # `is_in_dict` says that the fields can be found in an object's `__dict__`. For that, an attribute of the class
+    # that has a field's name must be no more than an immutable default.
     is_in_dict = has_dict and all(type(inspect.getattr_static(cls, name, None)) in IMMUTABLE for name in layout.names)
     return plans.Layout(cls, list(layout.names), list(layout.slots), has_dict, is_in_dict, layout.new)
 
@@ -301,6 +314,7 @@ def _if_missing(field: Field, *, copies_defaults: bool) -> Literal["decline", "u
         return "decline" if _has_own_factory(field) else "leave out"
     if default is attrs.NOTHING:
         return "leave out" if field.may_be_absent else "decline"
+    # `is_shared` says that all objects may have the same default object, which the native codec can then insert.
     is_shared = not copies_defaults or type(default) in IMMUTABLE or isinstance(default, enum.Enum)
     return "use default" if is_shared else "leave out"
 
@@ -370,6 +384,7 @@ def _sender_check(cls: type, model: Model) -> Callable[[Any], None]:
 
     def check(value: Any) -> None:
         content = model.content(value)
+        # The last argument should be the packed fields, but only their names are used, so `content` serves as well.
         check_round_trip(value, content, content)
 
     return check

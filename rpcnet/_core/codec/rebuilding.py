@@ -61,6 +61,7 @@ class Rebuilder:
         self._read = field_reader(cls)
         self._build = model.build
         self._content = model.content
+        # `can_restore` is true for attrs classes and dataclasses, whose changes the receiver handles.
         restores = model.has_code and model.can_restore
         self.make: Callable[[dict[str, Any]], Any] = self._rebuild if restores else model.build
         """Returns the object with these fields; raises Mismatch, or any exception from the class's own code."""
@@ -159,8 +160,9 @@ class Rebuilder:
 
     def _rebuild(self, fields: dict[str, Any]) -> Any:
         """Create an object, and undo the conversions that its code has repeated."""
+        # Save the fields as they arrived, because the code may modify them in place. `originals` leads from each copy
+        # back to its original, so that `restored` can undo the changes in the very objects that the instance holds.
         originals: dict[int, Any] = {}
-        # Save the fields as they arrived, because the code may modify them in place.
         sent = fields if IMMUTABLE.issuperset(map(type, fields.values())) else self._copied(fields, originals)
         instance = self._build(fields)
         now = self._content(instance)
@@ -185,6 +187,7 @@ class Rebuilder:
         try:
             again = self._content(self._build(self._copied(now, {})))
         except Exception:
+            # If the code has changed no argument, it gets the same input as before, so its error is a real one.
             if not self._has_arguments(changes):
                 raise
             return changes  # The code accepted the arguments but rejects what it made of them, so it converts them.
@@ -205,7 +208,7 @@ class Rebuilder:
         return changes
 
     def _has_arguments(self, changes: dict[str, str]) -> bool:
-        """Return whether the constructor takes one of the changed fields."""
+        """Return whether the constructor takes one of the changed fields. ``EXTRA_KEY`` means undeclared fields."""
         return any(name == EXTRA_KEY or self._model.fields[name].argument is not None for name in changes)
 
     def _reject(self, changes: dict[str, str], problem: str) -> None:

@@ -62,7 +62,10 @@ _HEAD_BYTES = 64
 _MAX_DIMENSIONS = 64
 """The most dimensions that numpy supports."""
 _NUMBERS = {code: name for name, code in reversed(ELEMENTS.items())}
-"""The name of the plain type of number for each code of kind and size, such as ``uint8`` for ``u1``."""
+"""The name of the plain type of number for each code of kind and size, such as ``uint8`` for ``u1``.
+
+Several types share a code: ``bool`` is sent as ``u1`` too. In reversed order, the first type in ``ELEMENTS`` wins.
+"""
 _UNIT = re.compile(r"(?:datetime64|timedelta64)(?:\[[1-9]?[0-9]{0,8}(?:Y|M|W|D|h|m|s|ms|us|ns|ps|fs|as)\])?")
 """Matches the names of numpy's dates and durations, with their unit."""
 
@@ -136,7 +139,10 @@ class Parts:
         return self._parts, self._owner
 
     def captured(self) -> Parts:
-        """Return the message with copies of all pieces that could change. Equal long pieces share their copy."""
+        """Return the message with copies of all pieces that could change. Equal long pieces share their copy.
+
+        The new message has no owner, because it no longer refers to the memory of the value.
+        """
         return Parts([part if type(part) is bytes else unchanging(memoryview(part)) for part in self._parts])
 
     def without_shared(self, value: list[object]) -> Parts:
@@ -307,7 +313,7 @@ class LongBody(bytearray):
     def __init__(self, data: bytes | bytearray | memoryview | int = b"") -> None:
         super().__init__(data)
         self._cut: tuple[bytes, list[bytes | slice]] | None = None
-        """The result of ``_cut_out``, once that has been called."""
+        """The result of ``_cut_out``, once that has been called: the rest of the message, and its long strings."""
 
     @property
     def is_cut(self) -> bool:
@@ -320,7 +326,10 @@ class LongBody(bytearray):
         return self if self._cut is None else self._cut[0]
 
     def for_reading(self) -> LongBody:
-        """Return a message that can be decoded without changing this one; see :func:`for_reading`."""
+        """Return a message that can be decoded without changing this one; see :func:`for_reading`.
+
+        A message that has been cut needs no copy, because each further decoding copies its strings anyway.
+        """
         return self if self.is_cut else LongBody(self)
 
     def cut_out(self, *, buffers: bool = False) -> tuple[bytes, Mapping[int, Callable[[Any, bool], object]]]:
@@ -445,6 +454,8 @@ def _string_start(first: bytes | memoryview, size: int) -> int:
 
     ``first`` is the first part of the message, which must have the whole head. ``size`` is the message's length.
     """
+    # `head_start` is the offset of the string's head, and `start` the offset of its content. If there is another kind
+    # of head, `start` equals `head_start`.
     head_start = 1 if first[0] == _ONE_ELEMENT else 0
     start = head_start + _LONG_HEADS.get(first[head_start], 0) if head_start < len(first) else 0
     # The head must be that of a long string, and lie within `first`. Its length must cover the rest of the message.
@@ -492,6 +503,7 @@ def heads(message: bytearray | Parts, at: int = 0) -> Iterator[tuple[int, int, i
             end += 1 << (argument - 24)
             argument = int.from_bytes(window[at + 1 - base : end - base])
         yield at, major, argument, end
+        # The content of a string is skipped. The elements of a list or a map have heads of their own, which come next.
         at = end + argument if major in (_BYTES, _TEXT) else end
 
 
@@ -501,7 +513,9 @@ def long_strings(message: bytearray | Parts) -> Iterator[tuple[int, int, int, bo
     for at, major, length, start in islice(heads(message), _MAX_HEADS):
         if major == _BYTES and length >= _LONG_BYTES and start + length <= len(message):
             yield at, start, start + length, is_array_next
-        is_array_next = major == _TAG and length in ARRAY_DECODERS
+        is_array_next = (
+            major == _TAG and length in ARRAY_DECODERS
+        )  # In the head of a tag, `length` is the tag's number.
 
 
 def _cut_out(body: bytearray, *, buffers: bool) -> tuple[bytes, list[bytes | slice]]:
@@ -545,4 +559,5 @@ def _put_back(strings: list[Any], index: object, is_key: bool) -> object:  # noq
 
 def placeholder(index: int) -> bytes:
     """Return the CBOR that stands for a string that was cut out: the tag ``_CUT`` around the string's index."""
+    # 0xDA is the head of a tag, and 0x1A the head of an unsigned integer. Four bytes follow each.
     return b"\xda" + _CUT.to_bytes(4) + b"\x1a" + index.to_bytes(4)

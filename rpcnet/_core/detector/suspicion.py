@@ -88,7 +88,7 @@ class OpenSuspicion:
     stalled_at: float = -math.inf
     """When the last stall of this node ended."""
     is_heard: bool = False
-    """Whether the suspect has given a sign of life, however late."""
+    """Whether the suspect has given a sign of life, however late. The limit ``latest_at`` then no longer applies."""
     evidence: float = 0.0
     """The sum of the accusers' phi."""
     accusers: dict[str, float] = attrs.field(factory=dict)
@@ -96,13 +96,22 @@ class OpenSuspicion:
     refusers: dict[str, None] | None = None
     """The accusers that have met a refusal; None if there is none."""
     is_postponed: bool = False
-    """Whether the verdict was postponed because this node was late."""
+    """Whether the latest look was put off, because this node was late and a refutation may be waiting in its socket.
+
+    ``detector.py`` sets this flag, and clears it at the next look. So a look is never put off twice in a row.
+    """
     is_rechecked: bool = False
-    """Whether the last probe before the verdict is due or done."""
+    """Whether the time for the last probe before the verdict has come, so that the next look is for the verdict.
+
+    ``detector.py`` sets this flag. It is cleared here when the suspect gets more time, so that the probe is repeated.
+    """
     waits_until: float = -math.inf
-    """Until when this node, if it is not an accuser, waits for the accusers' verdict."""
+    """Until when this node, if it is not an accuser, waits for the accusers' verdict. ``detector.py`` sets this."""
     missed_at: float = -math.inf
-    """When this node last failed to reach the suspect itself, unless it has heard it since."""
+    """When this node last failed to reach the suspect itself, unless it has heard it since.
+
+    Only ``detector.py`` sets and reads this.
+    """
 
     def accuse(self, accuser: str, phi: float, *, refused: bool = False) -> None:
         """Add an accuser's evidence; ``refused`` says that the accuser has found the port closed."""
@@ -140,6 +149,8 @@ class OpenSuspicion:
         if self.is_heard:
             # A node that is starved of CPU time answers old pings long before it reads that it is suspected.
             return math.inf
+        # Without stalls, the limit is the longest ordinary timeout. If the nodes stall for seconds at a time, an answer
+        # or a refutation needs several such stalls, and the limit grows with them.
         time_to_answer = _STALLS_TO_ANSWER * self.longest_stall
         if self.is_refused():
             limit = max(self.min_timeout, time_to_answer)
@@ -149,7 +160,7 @@ class OpenSuspicion:
 
     def pause(self, lag: float, longest: float, now: float) -> None:
         """Pause the clock for a stall of ``lag`` seconds; ``longest`` is the longest recent stall of either node."""
-        seconds = min(lag, now - self.started_at)
+        seconds = min(lag, now - self.started_at)  # The stall may have begun before the suspicion.
         self.started_at += seconds
         self.paused += seconds
         self.longest_stall = longest
@@ -285,7 +296,8 @@ class SuspicionTable:
                 suspicion.restart(now)
             else:
                 suspicion.pause(lag, longest_stall(node_id), now)
-            # If the suspect's time was already up at the previous stall, the socket has been read since then.
+            # Normally the verdict waits until `judge_from`. But if the suspect's time was already up at the previous
+            # stall, the socket has been read since then. Waiting again would let repeated stalls prevent the verdict.
             has_read = suspicion.latest_at <= suspicion.stalled_at
             suspicion.stalled_at = now
             self._timers.set(node_id, max(self._due(suspicion), now if has_read else judge_from))

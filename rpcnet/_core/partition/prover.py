@@ -74,7 +74,8 @@ class Proof:
     proven_at: float = NEVER
     """The Trio time since which a quorum has answered."""
     presumed_at: float = NEVER
-    """When the node last needed no proof; infinite if it needs none now."""
+    """When the node last needed no proof; infinite if it needs none now. From then on, it has ``duration`` seconds to
+    get its first proof."""
     lost: Mapping[str, LostWitness] = attrs.field(factory=dict)
     """The lost witnesses, by id."""
     duration: float = 0.0
@@ -88,7 +89,10 @@ class Proof:
 
 
 def bare_answer(local: MemberRecord, question: AskProof) -> ProofAnswer:
-    """Return the answer of a node with another strategy, which only shows that it is reachable."""
+    """Return an answer without a proof, which only shows that this node is reachable.
+
+    A node sends this answer if the asker has another strategy.
+    """
     return ProofAnswer(local.id, local.boot_id, question.boot_id, question.asked_at)
 
 
@@ -107,10 +111,11 @@ class Prover:
         self._roster = roster
         self._witnesses = witnesses
         self._duration = duration
+        # These two times are described in `Proof`. The node is writable for `duration` seconds after the later one.
         self._proven_at = last.proven_at
         self._presumed_at = last.presumed_at
         self._stepped_at = NEVER
-        self._due_since = math.inf  # since when this node has been asking for a newer proof
+        self._due_since = math.inf  # Since when this node has been asking for a newer proof; infinite if it is not.
         self.next_step_at = now
         """When :meth:`step` is due."""
         self._questions: list[tuple[str, AskProof]] = []
@@ -147,7 +152,9 @@ class Prover:
             was_own_quorum = self._witnesses.is_own_quorum
             self._witnesses.update(event.node, now)
             if was_own_quorum:
-                self._review_presumption(now)  # This cannot wait for a step, before which the node might be paused.
+                # The new witness may end the presumption. That cannot wait for a step: if the node were paused before
+                # the step, it would stay writable without any limit.
+                self._review_presumption(now)
         self._hasten(now)
 
     def answer(self, question: AskProof, now: float) -> ProofAnswer:
@@ -174,6 +181,7 @@ class Prover:
             return
         # An earlier process at this address had another clock, so the time of its question means nothing here.
         is_own_question = answer.asker_boot_id == self._roster().local.boot_id
+        # An answer repeats the time of its question, which cannot be later than the latest question to this witness.
         if is_own_question and answer.asked_at <= witness.asked_at:
             self._accept(answer, now)
 
@@ -182,8 +190,12 @@ class Prover:
         witness = self._witnesses.present[answer.sender]
         witness.silent_since = math.inf
         witness.can_be_source = answer.has_same_strategy
+        # The answer counts towards the quorum only if its sender regards itself as a witness too. The sender's tags may
+        # have changed, without this node having heard of that yet.
         if answer.is_witness:
             witness.answered_at = max(witness.answered_at, answer.asked_at)
+        # The age is counted back from the question, which is earlier than the answer. For example, a question from
+        # 100 s gets the answer "my proof is 3 s old". The adopted proof is then from 97 s, however late that arrives.
         self._proven_at = max(self._proven_at, answer.asked_at - answer.proof_age)
         self._hasten(now)
 
@@ -201,9 +213,11 @@ class Prover:
         if not self._needs_proof:
             self.next_step_at = now + _COLLECT * self._duration
             return
+        # If a quorum has answered questions from after the current proof, these answers are a newer proof.
         self._proven_at = self._witnesses.count(self._proven_at)
         sources = self._sources(now)
-        # The first source renews its proof earlier than the other nodes, so that they find a fresh proof to adopt.
+        # The first source is the node that has no sources itself. It renews its proof earlier than the other nodes, so
+        # that they find a fresh proof to adopt.
         due_at = self._proven_at + (_ADOPT if sources else _COLLECT) * self._duration
         if now < due_at:
             self._due_since = math.inf
@@ -214,7 +228,11 @@ class Prover:
         self._seek_proof(sources, now)
 
     def _review_presumption(self, now: float) -> None:
-        """Begin or end presuming a quorum. ``_presumed_at`` is infinite during a presumption, and then has its end."""
+        """Begin or end presuming a quorum.
+
+        ``_presumed_at`` is infinite during a presumption. The first review after the presumption sets it to the
+        current time, and later reviews keep that time.
+        """
         present = self._witnesses.present
         has_old_witness = any(_is_old(record) and record.id in present for record in self._roster().records())
         if has_old_witness or self._witnesses.is_own_quorum:
@@ -237,6 +255,8 @@ class Prover:
                 break
             if record.state is not NodeState.ALIVE or not witness.can_be_source:
                 continue
+            # `silent_since` is the time of the first question that the witness has left unanswered. A silent witness
+            # is tried again when it has not been asked for the whole duration of a proof.
             is_silent = now >= witness.silent_since + _SILENT * self._duration
             gets_another_chance = now >= witness.asked_at + self._duration
             if not is_silent or gets_another_chance:
@@ -252,7 +272,7 @@ class Prover:
             # Too few witnesses are members to make a quorum, so the node only keeps in touch with its first source.
             self._renew_answers(sources[:1], now)
         elif sources and is_first_attempt:
-            self._ask(sources[:1], now)
+            self._ask(sources[:1], now)  # This is the usual case, which costs one question.
         elif len(sources) == _SOURCES and len(witnesses.present) > _FEW_WITNESSES:
             # If the sources have no proof either, all nodes are asking them. So each waits longer and longer.
             pause = min((now - self._due_since) * _BACKOFF, _COLLECT * self._duration)
@@ -297,6 +317,7 @@ class Prover:
         witness = witnesses.present.get(node_id)
         if witness is None:
             return False
+        # In a small cluster, a witness is asked again immediately if another was added since (at `grown_at`).
         if len(witnesses.present) <= _FEW_WITNESSES and witness.asked_at < witnesses.grown_at:
             return True  # The new witness may complete the quorum, for which the application is waiting.
         return now >= witness.asked_at + _RETRY * self._duration
@@ -306,7 +327,8 @@ def _is_old(record: MemberRecord) -> bool:
     """Return whether a member is known to be of version 0.7 or earlier."""
     if record.vitals.epoch >= PROVING_EPOCH:
         return False
-    # The epoch tells the version, but an accusation has no epoch. If this node has only heard of a process through an
-    # accusation, its version is unknown.
+    # The *epoch* in a member's vitals tells its version, and only the member itself announces its vitals. An accusation
+    # by another node has none. So if this node has only heard of a process through an accusation, the low epoch means
+    # that its version is unknown, and not that it is old. An incarnation above 0 shows an earlier accusation.
     was_accused = record.state is not NodeState.ALIVE or record.incarnation > 0
     return not (was_accused and record.vitals == NO_VITALS)

@@ -133,7 +133,8 @@ class Capacity(NamedTuple):
         own_left = math.inf
         for claimant, count in counts.items():
             own_limit = self.of_method(claimant).allowed if is_bound else self.of_method(claimant).free
-            # The calls beyond a method's own limit cannot start anyway, so they take no shared slot.
+            # The calls beyond a method's own limit cannot start anyway, so they take no shared slot. If that limit is
+            # not below the shared one, it restricts nothing, and all calls count.
             shared_left -= min(count, max(own_limit, 0)) if own_limit < shared_limit else count
             if claimant == method:
                 own_left = own_limit - count
@@ -164,7 +165,11 @@ class _Reservation(NamedTuple):
 
 
 class _Consent(enum.Enum):
-    """Whether the caller of a held call allows its start."""
+    """Whether the caller of a held call allows its start.
+
+    A tentative call begins as ``NEEDED``. When it gets a slot, ``advance`` changes that to ``REQUESTED``, and
+    ``on_confirm`` then releases the call. All other calls have ``GIVEN`` from the start.
+    """
 
     GIVEN = enum.auto()
     NEEDED = enum.auto()
@@ -185,6 +190,7 @@ class _Held(NamedTuple):
 
     @property
     def is_loose(self) -> bool:
+        """Whether the call may still be returned. Such a call needs a free thread to start, as well as a slot."""
         return self.returns_at != math.inf
 
 
@@ -259,8 +265,13 @@ class SlotScheduler(Generic[C, P]):
         self._turns: OrderedDict[_Waiter[P], None] = OrderedDict()
         """The waiters that can use another offer, in the order in which they get one."""
         self._unanswered: dict[_Waiter[P], int] = {}
-        """The waiters with a new demand, each with 0 offers so far. They get an answer even if the node is full."""
-        # The claims on slots: calls that do not run yet, but for which room is kept. All three count by method.
+        """The waiters with a new demand, each with 0 offers so far. They get an answer even if the node is full.
+
+        :meth:`advance` takes this dict over, and goes on counting its offers in it.
+        """
+        # The claims on slots: calls that do not run yet, but for which room is kept. All three count by method. A call
+        # moves from `_offered` to `_held` when it arrives and has to wait, and to `_starting` when it gets its slot.
+        # It leaves `_starting` in `on_started`, from when the capacity counts it as running.
         self._offered = Counter[int]()
         self._held = Counter[int]()
         self._starting = Counter[int]()
@@ -273,7 +284,10 @@ class SlotScheduler(Generic[C, P]):
         self.awaits_transfers: bool = False
         """Whether an offer may soon be due although no call arrives or ends, because it depends on a transfer."""
         self._overtaken_by: int | None = None
-        """The method of a bound call that has overtaken the waiting callers; None once they have had their turn."""
+        """The method of a bound call that has overtaken the waiting callers; None once they have had their turn.
+
+        :meth:`on_overtaken` sets this, ``_make_offer`` acts on it when a call has ended, and ``_reserve`` clears it.
+        """
 
     @property
     def is_contended(self) -> bool:
@@ -338,7 +352,10 @@ class SlotScheduler(Generic[C, P]):
         return True
 
     def _patience(self, method: int, upload: float) -> float:
-        """Return the seconds for which a call that was sent early waits for its slot, before it is returned."""
+        """Return the seconds for which a call that was sent early waits for its slot, before it is returned.
+
+        ``upload`` is the time from the offer to the arrival of the call.
+        """
         return OFFER_TIMEOUT + (self.durations[method].mean or 0.0) + 2 * upload
 
     def _on_promised(self, call: C, method: int, capacity: Capacity) -> Verdict:
@@ -418,10 +435,11 @@ class SlotScheduler(Generic[C, P]):
         waiter = self._waiters.setdefault((caller, method), _Waiter(caller, method, Demand(0), now, now, is_idempotent))
         if demand.wanted:
             caller.distance.record(caller.round_trip, now)
-        if demand.wanted and not waiter.demand.wanted:
+        if demand.wanted and not waiter.demand.wanted:  # The caller has just begun to wait.
             self._unanswered[waiter] = 0
         waiter.demand = demand
         waiter.heard_at = now
+        # Even with nothing declined, this queues the waiter for a turn, or forgets it if it wants nothing more.
         self._take_back(waiter, demand.declined)
 
     def awaits_offer(self, caller: P, method: int, *, is_large: bool) -> bool:
@@ -459,6 +477,7 @@ class SlotScheduler(Generic[C, P]):
     def expire(self, capacity: Capacity, now: float) -> Actions[C, P]:
         """Take back late offers, forget silent callers, return stuck calls, and then :meth:`advance`."""
         for waiter in list(self._waiters.values()):
+            # The seconds since the oldest offer has expired; negative if no offer has.
             overdue = now - waiter.offers[0].expires_at if waiter.offers else -math.inf
             if 0 <= overdue < UPLOAD_TIMEOUT and waiter.caller.is_uploading:
                 continue  # The call for the offer is still arriving.
@@ -479,7 +498,8 @@ class SlotScheduler(Generic[C, P]):
         """Give free slots to held calls, and offer the rest; ``has_ended`` says that a call has just ended."""
         actions: Actions[C, P] = Actions()
 
-        # Held calls come first. A tentative call keeps its slot while its caller is asked.
+        # Held calls come first. A tentative call keeps its slot while its caller is asked: it goes back into `held`,
+        # but stays counted in `_starting`, and `_next_to_start` skips it from now on.
         while (call := self._next_to_start(capacity)) is not None:
             held = self.release(call)
             self._starting[held.method] += 1
@@ -499,7 +519,8 @@ class SlotScheduler(Generic[C, P]):
         for waiter, count in counts.items():
             slots = capacity.slots_of(waiter.method)
             room = slots + self._prefetch(waiter.caller, waiter.method, capacity, now)
-            # The message says how many of the new offers are early, except to an old caller.
+            # The message says how many of the new offers are early, except to an old caller, whose `upload` is None.
+            # The new offers are the last `count` entries of `waiter.offers`.
             n_marked = 0 if waiter.demand.upload is None else count
             early = sum([reservation.is_early for reservation in islice(reversed(waiter.offers), n_marked)])
             offer = Offer(count, slots, room, self.durations[waiter.method].usual or 0.0, early)
@@ -515,7 +536,8 @@ class SlotScheduler(Generic[C, P]):
                 if has_slot and (held.consent is _Consent.GIVEN or self._has_unoffered_slot(held, capacity)):
                     return call
                 blocked[held.method] = self._held[held.method]
-                # A younger call can only start if its method has another limit, and is not blocked too.
+                # A younger call can only start if its method has another limit, and is not blocked too. So stop if
+                # all methods have the same limit, or if the blocked methods account for all held calls.
                 if capacity.of_method is None or sum(blocked.values()) == len(self.held):
                     break
         return None
@@ -537,6 +559,7 @@ class SlotScheduler(Generic[C, P]):
         for waiter in self._turns:
             caller = waiter.caller
             method = waiter.method
+            # `results` and `arrivals` are only filled for a caller with large results or large requests.
             if (caller.results or caller.arrivals) and self._is_link_busy(waiter, capacity, now):
                 continue
             # Promise a slot if possible; else offer to prefetch; else make an early offer. ``spare`` is negative by the
@@ -578,6 +601,8 @@ class SlotScheduler(Generic[C, P]):
         if not is_worth_hiding(upload, cost, now - self._ended_at):
             return 0
         self.awaits_transfers = True
+        # For its first moments, a waiter gets no early offer, unless it already has as many calls and offers here as
+        # there are slots.
         if caller.calls_in_flight + len(waiter.offers) < capacity.slots and now < waiter.since + 2 * _horizon(caller):
             return 0  # The caller has only just learned that this node is full, and may still find an idle node.
         return early_offers(upload, capacity.slots_of(waiter.method), cost, now - self._ended_at)
@@ -610,6 +635,7 @@ class SlotScheduler(Generic[C, P]):
         cost = self.durations[method].usual  # The seconds that a call takes.
         if cost is None or max(cost, now - self._ended_at) >= _SHORT * horizon:
             return 0  # Calls are not known to be short, or none has ended for a long time.
+        # The horizon comes from the latest round trip. Repeat the test with `distance`, which ignores stalls.
         if cost >= 2 * _SHORT * max(caller.distance.seconds, _DISTANT):
             return 0  # Calls only seem short, because a stall has inflated the round-trip time.
         # The seconds of work that the slots finish within the horizon.

@@ -65,6 +65,7 @@ def to_cddl(description: Mapping[str, Any]) -> str:
     if not schemas:
         raise ValueError("not the description of a service: it has no methods")
     writer = _Writer()
+    # Writing the methods collects the rules that they refer to, so this must be complete before `rest` is called.
     rules = [rule for method in schemas for rule in writer.method(method)]
     head = f"; service {_comment(description.get('name'))}, version {_comment(description.get('version'))}"
     return "\n".join([head, *rules, *writer.rest()]) + "\n"
@@ -115,6 +116,7 @@ class _Writer:
         """Return the name of the rule for a class or an enum, and write the rule if it is new."""
         meaning = _meaning(method, name)
         if meaning not in self._names:
+            # The name is recorded before the rule is written, so that a class that contains itself finds it.
             self._names[meaning] = rule = self.fresh(name)
             place = len(self._named)
             self._named.append("")  # Reserve the place, so that the rule precedes the rules that it refers to.
@@ -152,7 +154,7 @@ class _Writer:
         word = SCALARS[kind].cddl
         if word in _OWN:
             self._own[word] = None
-            if word == "plain":
+            if word == "plain":  # This is the rule for `Any`, which refers to the rule for the keys of its maps.
                 self._own["plain-key"] = None
         return word
 
@@ -173,6 +175,7 @@ class _MethodTypes:
         """Return the array of the arguments, with one alternative for each number of optional ones that may be sent."""
         parameters = self._method.parameters
         entries = [f"{_identifier(parameter.name)}: {self.of(parameter.type)}" for parameter in parameters]
+        # The shortest array ends with the last required parameter.
         least = max((number for number, parameter in enumerate(parameters, 1) if parameter.required), default=0)
         return "\n  / ".join(f"[{', '.join(entries[:count])}]" for count in range(least, len(entries) + 1))
 
@@ -238,7 +241,10 @@ def _elements(name: str) -> str:
 
 
 def _meaning(method: MethodSchema, name: str) -> str:
-    """Return a string that is equal for two definitions if they, and everything that they refer to, are equal."""
+    """Return a string that is equal for two definitions if they, and everything that they refer to, are equal.
+
+    Each method has its own table of definitions. So a name alone does not show whether two methods mean the same class.
+    """
     reached: dict[str, str] = {}
     waiting = [name]
     while waiting:

@@ -90,6 +90,7 @@ class ThreadUse:
     deadline: float
     is_stream: bool
     waits_since: float | None
+    """When the call asked for a thread."""
     call_identity: int
     """The ``id()`` of the call."""
     depth: int
@@ -153,7 +154,10 @@ class ThreadLimiter:
         self.capacity = trio.CapacityLimiter(math.inf)
         """Passed to Trio for the threads of streams and of simulations. It is infinite, because this class limits."""
         self.queued: Sized | None = None
-        """The calls of the server that have not been started; None if the event loop must never block for a handler."""
+        """The calls of the server that have not been started; None if the event loop must never block for a handler.
+
+        The code that serves calls sets this to its own queue. This class only reads it, like the next two flags.
+        """
         self.claims_calls = False
         """Whether this is a worker process. Such a process *claims* a call by starting it. Until then, its node can
         take the call back and give it to another process, for example after a crash."""
@@ -223,7 +227,8 @@ class ThreadLimiter:
             stalls_at = self._stuck_since() + self._stall_seconds
             if stalls_at <= trio.current_time():
                 # The nested calls that would end the stall may be waiting at their callers. So report fewer calls, to
-                # let some more in. Each call that has joined the queue since the stall uses up a part of that room.
+                # let some more in. Each call that has joined the queue since the stall uses up a part of that room:
+                # `lendable` includes these calls, so they are added back.
                 arrived_since = sum((use.waits_since or 0.0) >= stalls_at for use in self._waiting)
                 used += arrived_since - self.lendable
         return 1, used, 0, 0, None
@@ -279,7 +284,8 @@ class ThreadLimiter:
                 self.release(use)
                 raise
             finally:
-                # Warn if the call ends without a thread, and no thread has become free in all of its wait.
+                # Warn if the call ends without a thread, and no thread has become free in all of its wait. `now` is
+                # still the time of its arrival.
                 if use not in self._running and self._released_at <= now and use.refusal != DRAINING:
                     self._warn_of_stall(use)
         if use.refusal is not None:
@@ -305,7 +311,7 @@ class ThreadLimiter:
             n_short = self._threads.start(job, may_block=is_alone)
         except RuntimeError as error:
             raise no_thread(call, error) from error
-        if n_short:
+        if n_short:  # The call is expected to be short, so blocking for it is cheaper than being woken.
             self._threads.wait_briefly()
         result: T = await job.result()
         return result
@@ -345,6 +351,8 @@ class ThreadLimiter:
         except RuntimeError as error:
             self.release(use)
             raise no_thread(call, error) from error
+        # `n_short` counts the started calls that are expected to be short. The dispatcher reads these two flags, and
+        # calls `wait_briefly`, which clears them.
         self.has_short_calls = n_short > 0
         self.is_crowded = n_short >= MAX_SHORT_JOBS or (n_short > 0 and len(self._running) >= most)
         return _InThread(self, use, job)
@@ -430,6 +438,7 @@ class ThreadLimiter:
         """Return whether a call of this depth can have a thread now."""
         most = self._config.max_threads
         used = len(self._running)
+        # The call is nested, all threads are in use, and `max_threads` is not 1, with which handlers never overlap.
         if depth and 1 < most <= used and self._can_grow():
             used -= self._waiting_for(depth)  # handlers that may be waiting for this call must not keep it out
         return used < most
@@ -505,6 +514,8 @@ class ThreadLimiter:
             returned = self._returning.setdefault(use, trio.Event())
             with trio.move_on_after(_DEADLOCK_AFTER):
                 await returned.wait()
+            # If no thread was released in all that time, stop waiting. The caller then counts the handler as running.
+            # The other returning handlers see the new `_released_at` as progress, and wait for another period.
             if self._released_at == released_at:
                 self._released_at = trio.current_time()  # so that only one handler exceeds the limit at a time
                 return
@@ -572,6 +583,7 @@ class ThreadLimiter:
             candidates = self._waiting if self._has_room(0) else self._nested[deepest]
             first = next(iter(candidates))
             self._leave_queue(first)
+            # During a drain, a call is refused if it could not finish before the node stops.
             if self._drain.has_end and self._drain.is_too_late(first.caller, self.longest(first.number)):
                 first.refusal = DRAINING
             else:
@@ -589,6 +601,7 @@ class ThreadLimiter:
             self._streams += 1
         else:
             limit = self._limits[use.number]
+            # `expected` is the predicted duration if the call would miss its deadline, and None if it may run.
             expected = limit.refusal(use.deadline - now, now) if self._config.refuse_late_calls else None
             if expected is not None:
                 use.refusal = too_slow(use.method, limit.running, expected, use.deadline - now)
@@ -610,6 +623,7 @@ class ThreadLimiter:
         while True:
             # The queue has no task, so this call does its work: the review, the end of a stall, and the timeout.
             is_reviewed = self._review(now) or is_reviewed
+            # If the threads are not stuck, this is the earliest time at which a stall could be complete.
             stalls_at = min(self._stuck_since(), now) + self._stall_seconds
             if now >= stalls_at and self._config.max_threads > 1:
                 self._end_stall(use, now)
@@ -629,7 +643,7 @@ class ThreadLimiter:
                     review_at = self._policy.review_at
                 elif now < grace_ends:
                     review_at = grace_ends
-            if use in self._waiting:
+            if use in self._waiting:  # `_check_timeout` may have refused the call.
                 check_stall_at = stalls_at if now < stalls_at else now + self._stall_seconds
                 with trio.move_on_at(min(timeout_at, review_at, check_stall_at)):
                     await lot.park()
@@ -664,8 +678,10 @@ class ThreadLimiter:
         """Refuse the waiting calls that would be late, if a review is due. Return whether there was a review."""
         if not (self._with_deadline and self._config.refuse_late_calls) or now < self._policy.review_at:
             return False
+        # A call that is deeper than some calling handler may get an extra thread, so its wait cannot be predicted from
+        # the queue. Only the other calls are reviewed.
         depth = min([use.depth for use in self._calling], default=math.inf)
-        in_order = [use for use in self._waiting if use.depth <= depth]  # deeper calls pass the queue
+        in_order = [use for use in self._waiting if use.depth <= depth]
         running = [(use.number, begun) for use, begun in self._running.items()]
         for use, wait in self._policy.review(in_order, running, now).items():
             use.refusal = f"{too_late('a thread', wait, use.deadline - now)}; {self}"

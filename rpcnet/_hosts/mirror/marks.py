@@ -67,10 +67,14 @@ class Marker:
         self._serials = itertools.count()
         self._mark = ""
         self._rung_at = -TICK
-        """When this process last rang the bell, by ``time.monotonic()``. ``TICK`` is a step of the file clock."""
+        """When this process last rang the bell, by ``time.monotonic()``.
+
+        ``TICK`` is a step of the file clock. With this initial value, the first chunk does not wait in :meth:`begin`.
+        """
         self._began_at = 0
         """When the current chunk began, in nanoseconds of the wall clock."""
         self.is_running = False
+        """Whether a chunk runs. The hooks in the executor's ``announcer.py`` ignore what happens between chunks."""
 
     def begin(self) -> None:
         """Mark the start of a chunk."""
@@ -117,6 +121,7 @@ class Marker:
         with contextlib.suppress(OSError):
             # By path: the modification time of a begun file, or None for a removed file.
             notes = dict.fromkeys(removed) | {path: _modified(path) for path in begun if os.path.exists(path)}
+            # Write a draft and rename it, so that the agent never reads half of a note.
             draft = f"{self._directory}{_BEGUN}-{os.getpid()}"
             with open(draft, "w", encoding="ascii") as file:
                 json.dump(notes, file)
@@ -164,7 +169,11 @@ class Marks:
             os.mkdir(self._directory + _SEPARATED)
 
     def running(self) -> list[str]:
-        """Return the marks of the chunks that have not ended, and of a failure that :meth:`take_doubt` has not seen."""
+        """Return the marks of the chunks that have not ended, including the chunks of dead processes.
+
+        If a write may have failed in a chunk, and :meth:`take_doubt` has not seen that yet, the list also has the entry
+        ``_RAISED``. The agent then treats that chunk as if it were still running.
+        """
         chunks = os.listdir(self._directory)
         return [*chunks, _RAISED] if os.path.exists(self._directory + _RAISED) else chunks
 
@@ -191,7 +200,9 @@ class Marks:
     def births(self) -> set[str]:
         """Return the paths that running chunks have created since the last one ended."""
         dead = set(itertools.filterfalse(_is_alive, os.listdir(self._directory)))
-        if dead - self._dead:  # A crash has ended a chunk, whose first tasks may have results.
+        # A newly dead process has crashed in a chunk. The first tasks of that chunk may have results, which may need
+        # the files on the list. So the list must end, just as at the normal end of a chunk.
+        if dead - self._dead:
             self._end_lost_chunk()
         self._dead = dead
         return read_paths(self._directory + _BIRTHS)
@@ -215,7 +226,7 @@ class Marks:
             time.sleep(0.02)
 
     def take_doubt(self, *, is_early: bool) -> Origin:
-        """Return the worst failure since the last call.
+        """Return the worst failure since the last call, as an origin; ``FINISHED`` if there was none.
 
         ``is_early`` says whether tasks may still be running. If not, a chunk that still runs counts as lost.
         """
@@ -234,10 +245,11 @@ class Marks:
         """Return the paths from :meth:`Marker.note_repetition` that are still as the failed task has left them."""
         notes: dict[str, int | None] = {}
         directory = self._directory + _BEGUN
-        for last in os.listdir(directory):
-            with open(f"{directory}/{last}", encoding="ascii") as file:
+        for name in os.listdir(directory):
+            with open(f"{directory}/{name}", encoding="ascii") as file:
                 notes |= json.load(file)
             os.unlink(file.name)
+        # A removed file has the note None, and `_modified` returns None for as long as the file is missing.
         return [path for path, modified in notes.items() if _modified(path) == modified]
 
 
@@ -256,7 +268,7 @@ def _remove(path: str) -> bool:
 
 
 def _is_alive(mark: str) -> bool:
-    """Return whether the process of a mark still exists."""
+    """Return whether the process of a mark still exists. The entry ``_RAISED`` has no process id, and gives False."""
     with contextlib.suppress(OSError, ValueError):
         os.kill(int(mark.partition("-")[0]), 0)
         return True

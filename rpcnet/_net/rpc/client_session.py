@@ -189,7 +189,7 @@ class ClientSession(Session):
         self._sent_parts: SentParts | None = None  # The *parts* (long, repeated arguments) that the server has.
         self._lane_limit = config.lane_limit_bytes
         self.is_open: bool = False
-        """Whether calls can be sent immediately, without another check."""
+        """Whether calls can be sent immediately. ``dialling.py`` clears this when the idle timeout comes near."""
         self.was_open: bool = False
         """Whether both sides have sent HELLO."""
         self.liveness: LivenessCheck = LivenessCheck()
@@ -216,7 +216,7 @@ class ClientSession(Session):
 
     @property
     def is_early(self) -> bool:
-        """Whether calls that may run twice can be sent before the server has answered."""
+        """Whether calls that may run twice can be sent before the server has answered. A subclass overrides this."""
         return False
 
     @property
@@ -349,6 +349,7 @@ class ClientSession(Session):
         waiter.lane = lane = self._lane = next(self._next_lanes)
         if lane not in self._streams:
             self._begin_lane(lane)
+        # Other calls are in flight, or `on_lane` has just woken many callers, or the pump is about to flush anyway.
         more_may_follow = len(self._calls) > 1 or self._flush_after or pump.busy
         if more_may_follow:
             self.write(lane, frame)
@@ -421,10 +422,12 @@ class ClientSession(Session):
         parts = self._sent_parts
         with parts.using(layout) as chosen:
             # Upload the parts, and then make the call. If the server has dropped a part meanwhile, upload it again.
+            # `chosen` has the parts that are worth sharing. Without any, or after the last try, the request goes whole.
             for _ in range(_MAX_UPLOADS if chosen else 0):
                 await self._upload(parts, chosen, even_draining=call.even_draining)
                 # A hole is the offset, the size and the upload number of a part that is left out of the request.
                 holes = [(at, part.size, chosen[part].number) for at, _, part in layout.places if part in chosen]
+                # The third argument is the size of what precedes the arguments in the body, such as metadata.
                 body = join_references(call.kind, as_parts(call.body), size - layout.size, holes)
                 counted = counted_bytes(size, (hole_size for _, hole_size, _ in holes), server, call.number)
                 try:
@@ -466,6 +469,7 @@ class ClientSession(Session):
     async def _wait_to_send(self, size: int) -> None:
         """Wait until the connection has room for a request, and the server accepts another call."""
         await self.senders.wait_to_call(self.link, size)
+        # Both conditions must hold together, and each wait may undo the other.
         while self._closed is None and len(self._calls) >= self._max_calls:
             await self._wait_for_room()
             await self.senders.wait_to_call(self.link, size)
@@ -531,7 +535,7 @@ class ClientSession(Session):
         """Cancel a streaming call."""
         self._calls.end(stream.call_id)
         self._make_room()
-        if stream.stream_id >= 0:
+        if stream.stream_id >= 0:  # Otherwise the call has no stream yet. `begin` in `open_call` will reset it.
             self._cancel_stream(stream.stream_id, is_awaited=self._cancelled_streams.add(stream.stream_id))
 
     def _cancel_stream(self, stream_id: int, *, is_awaited: bool = False) -> None:
@@ -540,7 +544,8 @@ class ClientSession(Session):
         self._output.pop(stream_id, None)
         self._long.drop(stream_id)
         self.link.reset(stream_id, STREAM_CANCELLED)
-        # The server ends a stopped stream at once. Otherwise it ends the stream when the handler has ended.
+        # STOP_SENDING would make the server end its half immediately. Without it, the server ends that half when the
+        # handler has ended, which is the signal that a waiting task needs.
         if not is_awaited:
             self.link.stop(stream_id, STREAM_CANCELLED)
 
@@ -583,7 +588,7 @@ class ClientSession(Session):
         """Stop waiting for the answer to a call."""
         if waiter is self._measured:
             self._end_measuring(has_result=False)
-        if waiter.lane >= 0:
+        if waiter.lane >= 0:  # The lane is -1 for a call with a stream of its own.
             # A call on a lane counts as in flight until the server has answered it.
             self._calls.cancel(waiter.call_id)
         elif self._calls.end(waiter.call_id) is not None:
@@ -740,7 +745,8 @@ class ClientSession(Session):
             raise refuse_unexpected(frame, stream.kind.name.lower())
 
     def _on_error(self, stream: InboundStream, frame: Frame) -> None:
-        error = status_error_of(frame)  # First: if it is malformed, the call must fail with the connection.
+        # Decode before the call is removed. If the frame is malformed, the call must fail with the connection.
+        error = status_error_of(frame)
         waiter = self._calls.end(frame.call_id)
         self._make_room()
         if waiter is None or waiter.lane < 0:
@@ -805,7 +811,7 @@ class ClientSession(Session):
             raise ProtocolError(f"{FrameKind(kind).name} frame after the answer")
         if call_stream is not None and kind == FrameKind.ITEM:
             call_stream.put(frame.body)
-            if call_stream.is_over:
+            if call_stream.is_over:  # This side reads no more results, so the server can stop.
                 self._cancel_call(call_stream)
             return
         if call_stream is not None and kind == FrameKind.CREDIT:
@@ -819,7 +825,7 @@ class ClientSession(Session):
         elif kind != kind_of_success:
             raise refuse_unexpected(frame, stream.kind.name.lower())
         waiter = self._calls.end(stream.call_id)
-        stream.call_id = None
+        stream.call_id = None  # Any further frame on this stream is an error.
         if waiter is not None:
             if error is None:
                 self._note_code(frame.b)
@@ -841,7 +847,7 @@ class ClientSession(Session):
         """Fail the call of a stream that was reset."""
         if stream is not None:
             self._fail_call(stream_id, stream, "the server reset the call's stream")
-        else:
+        else:  # This side has cancelled the call and forgotten its stream. The reset says that the handler has ended.
             self._cancelled_streams.has_ended(stream_id)
 
     def on_stream_stopped(self, stream_id: int) -> None:

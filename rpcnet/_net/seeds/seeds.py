@@ -34,7 +34,9 @@ __all__ = ["Seed", "SeedBook", "SeedResult", "SeedSource", "check_seed"]
 log = logging.getLogger("rpcnet.membership")
 _SOURCE_TIMEOUT = 15.0
 _MAX_TOTAL = 256
+"""The most addresses of all sources together. The same limit applies to the node's own addresses."""
 _MAX_TEXT = 500
+"""The most characters of an error's description."""
 _NOT_QUERIED = "no answer"
 _TOO_MANY = f"names more than {MAX_ADDRESSES} addresses; the first {MAX_ADDRESSES} are used"
 
@@ -88,7 +90,10 @@ class SeedBook:
         self._has_too_many = False  # Whether the last `addresses` exceeded the limit, which is logged only when new.
 
     def __bool__(self) -> bool:
-        """Return whether any seed may name another node."""
+        """Return whether any seed may name another node.
+
+        A *static* seed is a plain address, which is also its label. Any other seed may name anything.
+        """
         return any(not source.seed.is_static or label not in self._own for label, source in self._sources.items())
 
     def __iter__(self) -> Iterator[Seed]:
@@ -135,7 +140,7 @@ class SeedBook:
         book = SeedBook((), environment=self._environment, rng=self._rng, is_ipv6=self._is_ipv6)
         known = {(label, _identity(source.seed)): source for label, source in self._sources.items()}
         book._sources = _by_label((AddressSeed(seed) if isinstance(seed, str) else seed for seed in seeds), known)
-        book._own = self._own
+        book._own = self._own  # The books share this set, so an own address that one book notes counts for both.
         return book
 
     @enable_ki_protection
@@ -159,7 +164,7 @@ class SeedBook:
 
     async def _ask_source(self, source: _Source) -> SeedResult:
         """Query a source. If it fails or times out, the result has its previous addresses, and says why."""
-        result = None
+        result = None  # This stays None if the query times out.
         with trio.move_on_after(_SOURCE_TIMEOUT):
             try:
                 async with source.lock:
@@ -192,6 +197,8 @@ class SeedBook:
             async with trio.open_nursery() as nursery:
                 for label in self._sources:
                     nursery.start_soon(ask, label, name=f"rpcnet seeds of {label}")
+        # Take the last result of each source, which is an earlier one if its query was abandoned. For the results
+        # (a1, a2, a3) and (b1,), `mixed` is a1, b1, a2, a3.
         rows = zip_longest(*(source.last.addresses for source in self._sources.values()))
         mixed = dict.fromkeys(address for row in rows for address in row if address is not None)
         wanted = list(filter(self._is_wanted, mixed))
@@ -229,6 +236,7 @@ def _by_label(seeds: Iterable[Seed], known: _Known) -> dict[str, _Source]:
     for seed in seeds:
         label = seed.label
         number = 1
+        # Count up while the label belongs to another object. For strings, both sides of `is not` are None.
         while label in sources and _source(sources[label].seed) is not _source(seed):
             number += 1
             label = f"{seed.label} ({number})"

@@ -74,6 +74,7 @@ def _rows(log: StateLog) -> list[_Row]:
         rows.append(_Row(subject, [(0.0, tuple(counts[subject]))]))
 
     def see(at: float, observer: int, subject: int, state: int) -> None:
+        """Record that an observer sees a subject in another state from the time ``at`` on."""
         old_state = states[subject][observer]
         counts[subject][old_state] -= 1
         counts[subject][state] += 1
@@ -103,6 +104,7 @@ def _sampled(row: _Row, seconds: float) -> list[tuple[float, float, Counts]]:
     for column in range(_COLUMNS):
         start = column * step
         end = (column + 1) * step
+        # The worst counts have the most observers that see "failed", and among those, the most that see "suspect".
         worst = current
         while next_change < len(row.changes) and row.changes[next_change][0] < end:
             _, current = row.changes[next_change]
@@ -126,7 +128,7 @@ def _by_observer(log: StateLog, subject: int) -> list[_Row]:
     initial = state_log.ALIVE if log.converged else state_log.UNKNOWN
     rows = [_Row(observer, [(0.0, _only(initial))]) for observer in range(log.n_nodes)]
     for change in log.changes():
-        if change.forgets or change.subject == subject:
+        if change.forgets or change.subject == subject:  # An observer that restarts forgets every subject.
             state = state_log.UNKNOWN if change.forgets else change.state
             rows[change.observer].changes.append((change.at, _only(state)))
     return [row for row in rows if row.node != subject]

@@ -73,7 +73,8 @@ def _candidates(entries: Sequence[TraceEntry], message: str) -> Iterator[tuple[i
             else:
                 yield [index]
 
-    # The last exception, and the faults, the latest first.
+    # Each `yield` is one priority, and its number is the quota of lines. The highest priorities are the last
+    # exception, and then the faults, the latest first.
     exceptions = [index for index in calls_and_log if entries[index].word == "raises"]
     yield 9, grouped(exceptions[-1:])
     yield 8, grouped(reversed(by_kind["fault"]))
@@ -97,7 +98,7 @@ def _candidates(entries: Sequence[TraceEntry], message: str) -> Iterator[tuple[i
 
     # The log around the faults, and finally the end of the run.
     yield 6, grouped(sorted(by_kind["log"], key=distance_to_fault))
-    quota = 4 if fault_times else MAX_LINES
+    quota = 4 if fault_times else MAX_LINES  # Without faults, the end of the run may fill all remaining lines.
     yield quota, grouped(reversed(calls_and_log[-MAX_LINES:]))
 
 
@@ -116,7 +117,8 @@ def _races(entries: Sequence[TraceEntry], calls: Iterable[list[int]], message: s
     """
     identifiers = set(_identifiers(message))
 
-    # For each start of a handler, collect the steps to show: the first two steps of its call, and the start itself.
+    # For each start of a handler, collect the steps to show: the first two steps of its call, and the start itself. For
+    # a late request, these are typically "calls", then "fails" because the caller has given up, and finally "serves".
     handler_starts = []
     for call in calls:
         steps = [index for index in call if entries[index].word in ("calls", "fails", "serves")]

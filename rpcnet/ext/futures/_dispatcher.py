@@ -171,7 +171,7 @@ class Dispatcher:
         self._parcels: list[Parcel] = []
         """The outcomes that wait for their files, the oldest first."""
         self._ended: deque[Job] = deque()
-        """The calls whose response or error has arrived, but has not been processed yet."""
+        """The calls whose response or error has arrived, but has not been processed yet. ``Job.on_end`` adds them."""
         self._second_runs: set[Job] = set()
         """Those calls in flight that are the second run of a task."""
         self._method: Method = getattr(cluster.stub(Tasks), "run_idempotent" if options.idempotent else "run")
@@ -180,7 +180,7 @@ class Dispatcher:
         self._kept_functions = Kept[int]()
         """With ``keep_globals``: the sizes of the functions that some worker has kept, by their digests."""
         self._farm = Farm(self._count_workers)
-        self._are_calls_short = self._is_closing = False
+        self._are_calls_short = self._is_closing = False  # The first flag follows the duration in the latest reply.
         self._over = threading.Event()
         """Set when the thread has ended the workers."""
         self._thread = threading.Thread(target=Context().run, args=(self._run,), name="rpcnet executor", daemon=True)
@@ -189,9 +189,10 @@ class Dispatcher:
 
     def start(self) -> None:
         """Count the workers, and start the thread."""
+        # The *bridge* runs functions in the client's Trio thread. `remote` is the method that runs a chunk.
         self._bridge, remote, _ = self._method.bind()
-        self._roster.on_change = partial(self._mailbox.put, None)
         # The thread has to wake up when a host changes its state, and when a transfer of the mirror has ended.
+        self._roster.on_change = partial(self._mailbox.put, None)
         if self._files.mirror is not None:
             self._files.mirror.on_receipt = self._roster.on_change
 
@@ -278,6 +279,7 @@ class Dispatcher:
                     group.is_queued = True
                     self.wake()
                 return
+        # The group is cancelled. Cancelling a future runs its callbacks, so that must happen outside the lock.
         group.cancel(tasks)
 
     def wake(self) -> None:
@@ -315,6 +317,7 @@ class Dispatcher:
 
         With ``waits``, wait for its end, and raise the mirror's errors that nobody has seen.
         """
+        # A fork has no thread to wait for. A callback of a future runs in that thread, which cannot wait for itself.
         waits = waits and not (self.is_inherited or threading.current_thread() is self._thread)
         self._files.is_shutdown_awaited |= waits
         self.close(cancels=cancels)
@@ -377,6 +380,7 @@ class Dispatcher:
                     message()
                 message = self._mailbox.get_nowait()
         while self._ended:
+            # The call may have been cancelled, or failed by `_break`, since it ended.
             if (job := self._ended.popleft()) in self._calls:
                 self._receive(job)
         # Once the hosts have changed, there may be a host for the held tasks.
@@ -454,11 +458,12 @@ class Dispatcher:
             while self._queue:
                 group = self._queue[0]
                 if group.waiting and not group.is_cancelled:
+                    # `waiting` is a heap by position. Its first task may go once the hosts have its input files.
                     may_go = group.waiting[0].submitted_at < sent_until and self._has_room(group)
                     return _Chunk(group, group.take(self.workers, sent_until), group.function) if may_go else None
                 if group.waiting:  # The group is cancelled, and `_end_cancelled` is already in the mailbox.
                     return None
-                self._queue.popleft().is_queued = False
+                self._queue.popleft().is_queued = False  # The group is empty for now. `add` may queue it again.
         return None
 
     def _has_room(self, group: Group) -> bool:
@@ -481,11 +486,11 @@ class Dispatcher:
         """Start the call of a chunk. If that is not possible, hold its tasks or end them."""
         group, tasks, *_ = chunk
         if self._files.mirror is not None and not self._has_files(chunk):
-            return
+            return  # `_has_files` has ended the tasks.
         if not group.start():
             return  # The future was cancelled.
 
-        # Choose the hosts that the call must avoid.
+        # Choose the hosts that the call must avoid. The first task decides, because a second run is alone in its chunk.
         chunk = chunk._replace(hosts=self._roster.hosts)
         avoided = self._hosts.avoided_by(group, tasks[0])
         first_run = tasks[0].first_run
@@ -600,7 +605,7 @@ class Dispatcher:
                 outcomes, rest = self._after_crash(chunk, node.name, remains)
             else:
                 outcomes, rest = self._after_reply(chunk, node, *unpack(response))
-        if self.broken is not None:
+        if self.broken is not None:  # A failed initializer has broken the executor, which has failed all tasks.
             return
         self._put_back(job, rest)
         self._finish(chunk, outcomes, node)
@@ -650,6 +655,7 @@ class Dispatcher:
 
         # The task has failed. `stage` says whether that was while it ran, or in a step before or after that.
         stage, failure = reply.failed
+        # `may_be_of_host` says that the exception is an `OSError` or an `ImportError`.
         may_be_fault_of_host = self._idempotent and stage is Stage.RUNNING and failure.may_be_of_host
         # A failure outside the task's own code says nothing about the host, so the farm is then told None.
         self._report_to_farm(chunk, has_failed=may_be_fault_of_host if stage is Stage.RUNNING else None)
@@ -664,6 +670,7 @@ class Dispatcher:
         outcomes = self._record_outcomes(chunk, node.name, [*results[:-1], error], reply.files)
         self._hosts.note_failure(node.name, failure.summary, needs_proof=may_be_fault_of_host)
         if may_be_fault_of_host and self._may_repeat(chunk) and not group.is_cancelled:
+            # The exception is taken out of the outcomes. It is only passed on if no host is left for the second run.
             first_run = FirstRun(node.name, failure.summary, outcomes.pop(task.position), chunk.verdict)
             rest.append(task._replace(refused_by=task.refused_by | {node.name}, is_alone=True, first_run=first_run))
         else:
@@ -751,8 +758,9 @@ class Dispatcher:
             self._hosts.note_failure(host, summary)
             self.note_failure(group, summary, host)
             return outcomes | {suspects[0].position: error}, not_started
-        if self._idempotent and len(tasks) > 1:
+        if self._idempotent and len(tasks) > 1:  # Each suspect runs again alone, which shows the real cause.
             return outcomes, [task._replace(is_alone=True) for task in suspects] + not_started
+        # The suspects must not run twice, or the task was alone in its call, which the farm has already retried.
         return outcomes | self._lose(group, suspects, host, remains.cause, is_crash=True), not_started
 
     def _lose(
@@ -878,6 +886,7 @@ class Dispatcher:
     def _deliver_parcels(self) -> None:
         """Deliver the parcels whose files have arrived or are lost, and end the round before the last parcel."""
         for parcel in self._parcels.copy():
+            # The last parcel of a round is kept back even if its own files have arrived; see below.
             is_last = len(self._parcels) == 1 and self._is_idle()
             if (progress := parcel.progress) is Progress.LOST or (progress is Progress.ARRIVED and not is_last):
                 self._deliver(parcel)
@@ -906,6 +915,7 @@ class Dispatcher:
         """
         group = parcel.group
         errors = {position: outcome for position, outcome in parcel.outcomes.items() if not isinstance(outcome, Pickle)}
+        # These are the tasks with a result, which is useless without its files.
         tasks = [task._replace(lost_calls=task.lost_calls + 1) for task in parcel.tasks if task.position not in errors]
         may_repeat = self._idempotent and all(task.lost_calls < _MAX_CALLS for task in tasks)
         with self._lock:

@@ -72,16 +72,17 @@ class UnequalHosts:
         """The hosts on which the initializer has failed, each with its boot id, which changes when the host restarts.
         After a restart, the entry no longer counts, because a batch system may have chosen another machine."""
         self.left_out: frozenset[str] = frozenset()
-        """The hosts that have no room on their disk for the files of ``mirror=``."""
+        """The hosts that have no room on their disk for the files of ``mirror=``. The dispatcher sets this."""
         self._serial = itertools.count(1)
         self._seen: object = None
-        """The states of the hosts at the last :meth:`take_news`. Setting this to None also counts as news."""
+        """The value of ``Roster.hosts`` at the last :meth:`take_news`. The roster replaces that mapping whenever a host
+        changes. A method that changes a record in a way that matters sets this to None, which also counts as news."""
 
     def avoided_by(self, group: Group, task: Task) -> frozenset[str] | None:
         """Return the hosts that must not get a task; None if there is no host for its second run.
 
         ``refused_by`` of the group and of the task lists the hosts that could not load them, and the host on which the
-        task's first run has failed.
+        task's first run has failed. ``task.first_run`` describes that failure, and is None unless this is a second run.
         """
         if not (self._uninitialized or self.left_out or group.refused_by or task.refused_by):
             return frozenset()
@@ -113,6 +114,7 @@ class UnequalHosts:
     def _unfit(self) -> frozenset[str]:
         """Return the hosts that can run no task at all: they are left out, or their initializer has failed."""
         hosts = self._roster.hosts.items()
+        # A failed initializer only counts until its host restarts. The default -1 equals no boot id.
         return self.left_out.union(name for name, entry in hosts if self._uninitialized.get(name, -1) == entry.boot_id)
 
     def expects_other_than(self, avoided: frozenset[str]) -> bool:
@@ -166,13 +168,14 @@ class UnequalHosts:
         record.is_trusted = True
         record.failures = 0
         self._suspects.discard(host)
-        if (first := task.first_run) is not None:
+        if (first := task.first_run) is not None:  # This was a second run, so the host of the first run was at fault.
             self._records[first.host].is_trusted = False
             text = "%s has failed a task that has then succeeded on %s: %s"
             self._warn(("broken", first.host), text, first.host, host, first.summary)
         for name in self._suspects:
             suspect = self._records[name]
-            # This host has not failed once during the suspect's whole series of failures.
+            # Blame the suspect only if this host has not failed once during the suspect's whole series of failures.
+            # If both hosts have failed in that time, the cause may be a series of bad inputs.
             if record.failed_at < suspect.failing_since:
                 text = "%s has failed %d tasks in a row while those on %s succeed, the latest with %s; %s"
                 self._warn(("broken", name), text, name, suspect.failures, host, suspect.error, self._remedy)

@@ -208,9 +208,12 @@ class _Operation:
 
     def _detail(self, name: str, fields: Schema) -> Schema:
         """Describe one declared error, as it appears in the ``details`` of an error response."""
+        # The Connect protocol requires the fields in base64 as `value`, and allows a readable copy as `debug`.
         full_name = f"{self._description.service}.{name}"
         properties = {"type": choice_schema([full_name]), "value": {"type": "string"}, "debug": self._adopted(fields)}
         detail = {"detail": object_schema(properties, list(properties), is_input=False)}
+        # Add the schema to the document under a name of its own, and return a reference to it. `adopt` only copies
+        # named schemas, so the schema has the temporary name "detail".
         return adopt(self._schemas, detail, reference("detail"), lambda _: key_of(f"{full_name}-Detail"))
 
     def _query_parameter(self, field: FieldSchema) -> Schema:

@@ -77,6 +77,7 @@ def check_balancing(
         AssertionError: a rule is broken; the message says where, what was observed, and the rule.
     """
     make = _maker(strategy)
+    # The last argument of `_situations` has the number of workers for each decision.
     _Examiner(make, "one worker", seed).ask_all(_situations(Random(seed), tags, (1,) * 50))
     _Examiner(make, "two workers", seed).ask_all(_situations(Random(seed), tags, (2,) * 50))
     _Examiner(make, "a thousand workers", seed).ask_all(_situations(Random(seed), tags, (1000,) * 2))
@@ -135,6 +136,7 @@ class _Examiner:
                 chosen.close()
             raise broken(where, "returned an awaitable", "select() is a plain function, and never waits")
         require(isinstance(chosen, NodeInfo), where, f"returned {shown(chosen)}", _DECIDES)
+        # A `NodeInfo` with the same id but other fields is one that the strategy has kept from an earlier decision.
         if chosen not in situation.nodes:
             what = f"returned {chosen.name}, which is not among the {len(situation.nodes)} it was given"
             if any(node.id == chosen.id for node in situation.nodes):

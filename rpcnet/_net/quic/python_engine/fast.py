@@ -74,7 +74,10 @@ class FastConnection(ReceivingConnection):
     packets_per_key = 1 << 22
     """Packets after which the keys change; AES-GCM allows twice as many (RFC 9001, 6.6)."""
     _has_new_ids = True
-    """Whether connection ids may still have to be sent to the peer."""
+    """Whether connection ids may still have to be sent to the peer.
+
+    The hooks at the end of the class set this flag, which forces the slow path. Each slow flush computes it anew.
+    """
     _keys_since = 0
     """The number of the first packet that was sent with the current keys."""
     _check_keys_from = 0
@@ -107,11 +110,14 @@ class FastConnection(ReceivingConnection):
     @property
     def _owes_limits(self) -> bool:
         """Whether the peer should be told a higher limit of data on the connection, or of streams."""
+        # In each of aioquic's limits, `value` is the current limit, `sent` the limit that the peer was last told, and
+        # `used` how much of it the peer has taken.
         data = self._local_max_data
         bidi = self._local_max_streams_bidi
         uni = self._local_max_streams_uni
         if data.value != data.sent:  # The peer has not been told the current limit.
             return True
+        # Credit is also due when half of the window is used. From 1.8 on, aioquic counts only the delivered data.
         if GRANTS_BY_DELIVERY:
             is_half_used = (data.value - self._local_max_data_consumed) * 2 < self._local_max_data_window
         else:
@@ -154,7 +160,7 @@ class FastConnection(ReceivingConnection):
         # Until a certain packet number the keys need no attention, which saves a call for each flush.
         wants_new_keys = self._packet_number >= self._check_keys_from and self._maintain_keys(now)
         if space is not None and space.ack_at is not None and space.ack_at > now and self._table.has_data:
-            space.ack_at = now
+            space.ack_at = now  # Data is about to be sent, so the delayed acknowledgement goes with it.
         if (
             established is not None
             and self._state is QuicConnectionState.CONNECTED
@@ -222,6 +228,7 @@ class FastConnection(ReceivingConnection):
             if self._former_keys_until is None:
                 if space.largest_acked_packet >= self._keys_since:
                     self._former_keys_until = now + 3 * self._loss.get_probe_timeout()
+                    # No packet that the peer sends from now on may use the previous keys.
                     keys.former_stop = min(keys.former_stop, space.expected_packet_number)
                 return False
             if now < self._former_keys_until:
@@ -244,6 +251,7 @@ class FastConnection(ReceivingConnection):
             return super().get_timer()
         space = established.space
         loss = self._loss
+        # `_loss_at` is when a packet counts as lost, if there is such a packet, and otherwise when to send a probe.
         if space.loss_time is None and space.ack_eliciting_in_flight:
             # The probe timeout doubles with each unanswered probe, but only up to a limit.
             probe_timeout = loss.get_probe_timeout()
@@ -346,6 +354,7 @@ class FastConnection(ReceivingConnection):
         """Append STREAM frames to the ``parts`` of a packet, up to ``room`` bytes; return whether there were any."""
         table = self._table
         has_data = False
+        # `next_stream` removes a stream from the queues. If it still has output afterwards, it goes to the end.
         for _ in range(table.begin_packet()):
             if room < _LEAST_ROOM:
                 break
@@ -368,13 +377,14 @@ class FastConnection(ReceivingConnection):
         credit = highest + self._remote_max_data - self._remote_max_data_used
         offset = sender.next_offset
         encoded_offset = write_varint(offset) if offset else b""
-        header = 3 + len(stream.prefix) + len(encoded_offset)  # The type takes one byte, and the length two.
+        # `prefix` is the encoded id of the stream. The type takes one byte, and the length two.
+        header = 3 + len(stream.prefix) + len(encoded_offset)
         taken = sender.take(room - header, min(credit, stream.max_stream_data_remote))
         if taken is None:
             return 0
         start, data, ends = taken
         size = len(data)
-        self._remote_max_data_used += sender.highest_offset - highest
+        self._remote_max_data_used += sender.highest_offset - highest  # A retransmission uses no new credit.
         kind = _KINDS[(_OFFSET if start else 0) | (_FIN if ends else 0)]
         parts += (kind, stream.prefix, encoded_offset, (size | _LENGTH_BYTES).to_bytes(2, "big"), data)
         handlers.append((sender.on_data_delivery, (start, start + size, ends)))

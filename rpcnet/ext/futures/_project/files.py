@@ -106,6 +106,7 @@ class ProjectFiles:
         if not problems:
             return
         error = self._error(problems)
+        # `outcomes` is a dict by position, so the highest key is the last task of the parcel.
         if last is not None and isinstance(last.outcomes[max(last.outcomes)], Pickle):
             last.outcomes[max(last.outcomes)] = error
         else:
@@ -172,7 +173,7 @@ class ProjectFiles:
         If ``is_wanted`` is true, the error counts as unseen until it has been raised.
         """
         error = OSError("\n".join(problems))
-        self._errors = self._unseen()
+        self._errors = self._unseen()  # Forget the errors that the script has seen by now.
         if equal := [earlier for earlier in self._errors if earlier.args == error.args]:
             return lambda: equal[0]  # One failure may concern many results, of which the script only reads the first.
         if len(self._errors) >= _MAX_UNSEEN:
@@ -214,7 +215,7 @@ class ProjectFiles:
     def close(self) -> None:
         """Fetch the changes of the hosts for the last time. Log unseen errors unless ``shutdown`` will raise them."""
         if self.mirror is not None and (problems := _problems_of(self.mirror.close)):
-            self._error(problems)
+            self._error(problems)  # No task is left to get this outcome. The call only records the error as unseen.
         if not self.is_shutdown_awaited:
             for text in dict.fromkeys(map(str, self._unseen())):
                 log.error("%s", text)

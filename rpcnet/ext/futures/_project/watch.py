@@ -91,7 +91,7 @@ class FileWatch:
         self._missing: Access | None = None
         """The access that has ended the current chunk with ``FileNotFoundError``."""
         self.room = 0
-        """How many more calls of the current chunk are looked at."""
+        """How many more calls of the current chunk are looked at. It is 0 between chunks, and while watching pauses."""
         # `host.homes` is empty if the host only has the program's code, and not the data files beside that code.
         self.is_needed = bool(self._foreign_roots) or not self._is_at_home or not host.homes
         """Whether a path may mean another file on this host than on the script's machine."""
@@ -156,6 +156,7 @@ class FileWatch:
             if _SYSTEM.search(path) or is_within(path, self._ignored):
                 return None
             area = Area.OUTSIDE
+        # Outside the mirror, an append counts as an ordinary write.
         return Access(Use.WRITE if use is Use.APPEND else use, project.without_alias(name), path, area)
 
     def _is_of_project(self, path: str) -> bool:
@@ -195,7 +196,7 @@ class FileWatch:
         outputs = {} if self.announcer is None else self.announcer.take_outputs()
         if self._marker is not None:
             self._marker.end(has_raised=self._has_raised)
-        elif not (accesses or missing):
+        elif not (accesses or missing):  # With a mirror, there is a report even if nothing was recorded.
             return None
         # `texts.untranslated` has at most one item: a path in a string that the task could not use on this host.
         return FileReport(self._host.host, self._examined(accesses), missing, outputs, *texts.untranslated)
@@ -265,6 +266,7 @@ def _wrap_functions(watch: FileWatch) -> None:
     before_open = None if watch.announcer is None else watch.announcer.before_open
     hooks = {} if watch.announcer is None else watch.announcer.hooks_of_os
     vars(builtins)["open"] = vars(io)["open"] = _Watched(io, "open", opened, watch, before_open)
+    # If the host needs no watching, only the functions for which the mirror has a hook are wrapped.
     for name in {*hooks, *of_os} if watch.is_needed else hooks:
         vars(os)[name] = _Watched(os, name, of_os.get(name), watch, hooks.get(name))
     if sys.version_info >= (3, 13) and watch.is_needed:

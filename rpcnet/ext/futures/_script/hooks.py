@@ -67,7 +67,9 @@ def with_complete_classes(load: Callable[..., _T], *args: object) -> _T:
         except _WrongHash:
             break
         except Exception:
-            if attempt.open_classes:  # A hook may have run too early.
+            # If a class was still open, one of its hooks may have run too early, and a draft may help. Otherwise the
+            # error has another cause.
+            if attempt.open_classes:
                 break
             raise
     # The hooks have run too early. Get complete hooks from a draft, and load with those.
@@ -114,6 +116,7 @@ class _Attempt:
 
     def open(self, cls: Any, hook_names: list[str], *, needs_stand_ins: bool) -> None:
         """Prepare a class whose attributes are about to be loaded; see :func:`open_class` for the arguments."""
+        # A class from an earlier load already has hooks, whose hashes must be checked. A new class has no hooks yet.
         if cls in _complete_classes:
             self._note_hashes(cls)
         elif needs_stand_ins:
@@ -129,7 +132,7 @@ class _Attempt:
             self._note_hashes(cls)
 
     def replace_early_instances(self) -> None:
-        """Handle the instances that were loaded while their new class was still empty."""
+        """Handle the instances that were loaded while their new class was still empty, by starting the load again."""
         raise _LoadAgain
 
     def _note_hashes(self, cls: Any) -> None:
@@ -164,6 +167,7 @@ class _Draft(_Attempt):
     """
 
     def open(self, cls: Any, hook_names: list[str], *, needs_stand_ins: bool) -> None:
+        """Remove the hooks that the class has from earlier loads, and give it harmless ones where pickle needs them."""
         for name in self.open_classes[cls]:
             delattr(cls, name)
         if needs_stand_ins:
@@ -205,6 +209,7 @@ class _AfterDraft(_Attempt):
         return [real[address] for address in self._blanks]
 
     def open(self, cls: Any, hook_names: list[str], *, needs_stand_ins: bool) -> None:
+        """Wrap ``__hash__`` and ``__eq__`` of the class, so that neither reads the attributes of a blank object."""
         own_eq = cls.__eq__
 
         def is_equal(first: object, second: object) -> Any:

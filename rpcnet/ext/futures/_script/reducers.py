@@ -70,13 +70,14 @@ def corrected_class(cls: type, reduced: Reduced, can_travel: Callable[[object], 
         # The members are created with the class, from its body. Their own attributes are set afterwards.
         body.clear()
         body.update(_enum_body(cls))
-        for name in (*cls.__members__, "_new_member_"):
+        for name in (*cls.__members__, "_new_member_"):  # `enum` sets these itself when it creates the class.
             attributes.pop(name, None)
         members = {name: _own_attributes(member, can_travel) for name, member in cls.__members__.items()}
         state = set_state, state, members
         set_state = _set_enum_state
     elif "__slots__" in vars(cls) and not issubclass(cls, tuple):  # NamedTuple makes its own
-        # Slots only work if they are in the body when the class is created. Python then makes their descriptors.
+        # Slots only work if they are in the body when the class is created. Python then makes their descriptors, so
+        # the old descriptors are removed from the attributes. The original `__slots__` is restored afterwards.
         slots = [name for name, value in vars(cls).items() if type(value) is MemberDescriptorType]
         slots = [name for name in slots if vars(cls)[name].__name__ == name]  # the others are aliases
         slots += [name for name in ("__dict__", "__weakref__") if name in vars(cls) and name not in body]
@@ -87,6 +88,7 @@ def corrected_class(cls: type, reduced: Reduced, can_travel: Callable[[object], 
     is_model = _PYDANTIC_COMPLETE in vars(cls)  # Whether it is a model of pydantic.
     if is_model:  # cloudpickle drops the flag if a base class has the same value.
         attributes[_PYDANTIC_COMPLETE] = vars(cls)[_PYDANTIC_COMPLETE]
+    # An enum needs no hooks, because its members are created together with the class.
     hooks = {name: attributes[name] for name in _HOOKS if name in attributes and not issubclass(cls, enum.Enum)}
     return ReducedClass(key, (_make_model if is_model else make_class, (key, make, args)), set_state, state, hooks)
 
@@ -123,13 +125,14 @@ def _enum_body(cls: type[enum.Enum]) -> dict[str, Any]:
 
 
 def _new_member(cls: type, value: object, base: Any, args: tuple[Any, ...]) -> Any:
+    """Serve as the ``__new__`` of an enum: create a member with the data ``args`` of its ``base``, and with a value."""
     member = base.__new__(cls, *args)
     member._value_ = value
     return member
 
 
 def _skip_init(*_: object) -> None:
-    pass
+    pass  # This is the `__init__` of an enum while its members are created. Their attributes are restored later.
 
 
 def _own_attributes(member: enum.Enum, can_travel: Callable[[object], bool]) -> dict[str, Any]:
@@ -157,6 +160,7 @@ def _code(code: CodeType) -> Reduced:
         # Version 2 of marshal's format gives equal bytes for equal code. Later versions depend on reference counts.
         return _loaded_code, (marshal.dumps(code, 2),)
     except ValueError:  # Format 2 has no slices, which are constants since Python 3.14.
+        # Pickle the constants separately instead. Code objects among them come to this reducer again.
         return _code_with, (code.replace(co_consts=()), code.co_consts)
 
 
