@@ -283,6 +283,7 @@ class _Message:
     """
 
     def __get__(self, error: Any, kind: type) -> Any:
+        # `error` is None if the attribute is read on the class. `kind` is the class of the error.
         text = None if error is None else vars(error).get(_TEXT)
         if text is None:
             return repr(error)
@@ -325,6 +326,7 @@ class ApplicationError(StatusError):
             self._init_from_subclass(args, kwargs)
             return
         self.__attrs_init__(*args, **kwargs)  # type: ignore[attr-defined]
+        # The error only has a `message` of its own at this point if the subclass declares a field of that name.
         super().__init__(self.__dict__["message"] if "message" in self.__dict__ else repr(self))
 
     def _init_from_subclass(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
@@ -365,6 +367,8 @@ class ApplicationError(StatusError):
             mutable_cls.__annotations__ = {**own_annotations(cls), name: annotation}
             setattr(cls, name, attrs.field(init=False, default=None))
         has_own_repr = "__repr__" in vars(cls)
+        # This changes the class in place. With `init=False`, attrs writes `__attrs_init__`, and leaves `__init__`
+        # alone. Equality and pickling stay with the methods below.
         attrs.define(cls, slots=False, init=False, eq=False, auto_exc=False, getstate_setstate=False)
         if not has_own_repr:
             mutable_cls.__repr__ = _without_large_fields(mutable_cls.__repr__)

@@ -188,7 +188,8 @@ class AdminService(Admin):
         now = trio.current_time()
         since = registry.snapshot().since
         # The stream begins with a NodeJoined for each known member, the oldest first. These members may have joined
-        # long ago, so their events get the time at which they entered their state.
+        # long ago, so their events get the time at which they entered their state. That time is used only once for each
+        # member, so a member that joins again later gets the time of the new event.
         known = sorted(registry.nodes(), key=lambda node: since.get(node.id, now))
         joined_at = {node.id: since.get(node.id, now) for node in known if node.is_usable}
         with self._followers.follow((ClusterEvent,), known) as events:
@@ -200,7 +201,7 @@ class AdminService(Admin):
     @rpc(idempotent=True)
     async def served(self) -> dict[str, MethodReport]:
         node = current_call().node
-        node.measure_calls()
+        node.measure_calls()  # Start to count the calls, unless the node already does.
         served = node.statistics().served
         return {name: _method_report(calls) for name, calls in served.items() if not name.startswith(_BUILTIN)}
 
@@ -258,6 +259,7 @@ class AdminService(Admin):
                     digests[node_id] = await own_node.stub(Reflection, node=node_id).code_digests()
 
         with trio.move_on_after(_CODE_TIMEOUT):
+            # Nodes that have not answered in time are missing from the result.
             async with trio.open_nursery() as nursery:
                 for _ in range(min(len(waiting), _MAX_ASKED)):
                     nursery.start_soon(ask_some)
@@ -284,7 +286,8 @@ class AdminService(Admin):
         with self._permitted(even_if_left=True):
             self._leave_soon()
         config = current_call().node.config
-        # The drain, plus one `leave_timeout` each for two announcements: of the drain, and of the departure.
+        # Return the most seconds that leaving can take: the drain, plus one `leave_timeout` each for two announcements,
+        # of the drain and of the departure.
         return config.drain_timeout + 2 * config.leave_timeout
 
     @rpc(idempotent=True)
@@ -335,7 +338,10 @@ class AdminService(Admin):
 
     @contextmanager
     def _permitted(self, *, even_if_left: bool = False) -> Iterator[None]:
-        """Surround a change: reject callers that may not make it, and convert the node's errors to statuses."""
+        """Surround a change: reject callers that may not make it, and convert the node's errors to statuses.
+
+        A node that has left its cluster accepts no changes, unless ``even_if_left`` is true.
+        """
         call = current_call()
         peer = call.peer
         admins = call.node.config.admins
@@ -343,7 +349,7 @@ class AdminService(Admin):
             rule = "callers on the node's own machine" if admins is None else "the names in NodeConfig.admins"
             raise PermissionDenied(f"{call.method} is for {rule}, not for {peer.name} at {peer.address}")
         # A relay forwards the datagrams of clients without UDP. If it runs on this machine, its clients have a local
-        # address, although they may be anywhere.
+        # address, although they may be anywhere. `may_be_relayed` asks the real machine, so simulations skip the check.
         if admins is None and isinstance(current_environment(), RealEnvironment) and may_be_relayed(peer.address):
             raise PermissionDenied(f"{call.method} is not for clients of a relay, unless NodeConfig.admins has them")
         if call.node.membership.local.state is NodeState.LEFT and not even_if_left:

@@ -219,7 +219,8 @@ class ClusterFollower(ClientPorts):
             old_addresses = {seed.address for seed in self.seeds}  # To recognize new seeds after the pause.
             has_followed = await self._round(self._routes(first=new_seeds))
             new_seeds = []
-            if not self._has_result.is_set():  # The very first round has failed.
+            # `_follow` sets this event as soon as it has a node's state, so here the very first round has failed.
+            if not self._has_result.is_set():
                 self._has_result.set()
                 if self.keeps_trying is None:
                     return
@@ -269,11 +270,16 @@ class ClusterFollower(ClientPorts):
                 return False
             if await self._follow(winner):
                 return True
+            # The winner has accepted the connection, but has sent no state. Try the routes that have not failed yet.
             untried = [route for route in untried if route is not winner and route not in failures]
         return False
 
     async def _follow(self, route: Route) -> bool:
-        """Follow one node for as long as possible. Return whether the node ever sent its complete state."""
+        """Follow one node for as long as possible. Return whether the node ever sent its complete state.
+
+        Two tasks race: this task listens to the node, and the other waits for a reason to give the node up. The task
+        that ends first logs why, and cancels the other.
+        """
         has_state = trio.Event()
         async with trio.open_nursery() as nursery:
 
@@ -283,7 +289,7 @@ class ClusterFollower(ClientPorts):
                 with trio.move_on_after(self.config.connect_timeout):
                     await has_state.wait()
                 if has_state.is_set():
-                    await self._find_larger_side()
+                    await self._find_larger_side()  # This only returns if there is a better node.
                     self._log_failure(route, f"sees fewer nodes than {self._larger_side[0].name}")
                 else:
                     self._log_failure(route, f"sent no state within {self.config.connect_timeout:g} s")
@@ -292,6 +298,7 @@ class ClusterFollower(ClientPorts):
             nursery.start_soon(stop_if_unsuitable)
             try:
                 await self._listen(route, has_state)
+                # A stream only ends without an error if its node shuts down.
                 self._log_failure(route, "is draining, and accepts no followers", is_usual=True)
             except RpcNetError as error:
                 self._log_failure(route, str(error))
@@ -305,7 +312,7 @@ class ClusterFollower(ClientPorts):
         members are asked, with exponential backoff. A member is better if it sees more live nodes.
         """
         pause = 0.0
-        while not self._larger_side:
+        while not self._larger_side:  # `_compare_side` sets it, and `_routes` clears it for the next round.
             await trio.sleep(pause)
             snapshot = self._followed.snapshot()
             self._has_lost_node = trio.Event()
@@ -373,7 +380,8 @@ class ClusterFollower(ClientPorts):
         """Apply one report of the followed node: post the new snapshot, and then publish the resulting events."""
         events = self._followed.take(report, source, trio.current_time())
         self.bus.post(self._followed.snapshot())
-        # A complete state discards the known loads. The node sends its current loads next.
+        # The loads of the members are updated event by event. A complete state discards the known loads, so they start
+        # from `NO_REPORTS`, the empty table. The node sends its current loads next.
         loads = None if report.kind is ReportKind.LAST_PIECE else self.bus.latest(ReportedLoads)
         for event in events:
             loads = (loads or NO_REPORTS).after(event)
@@ -389,6 +397,7 @@ class ClusterFollower(ClientPorts):
         ``NodeFailed`` is also published for a node that is merely missing from the followed node's list. Such a node
         may still be alive, so its connections stay open.
         """
+        # `cut` closes the connections to a name up to a boot id. Its last argument says why they were closed.
         match event:
             case NodeFailed(node=node) if self._followed.knows(node.id):
                 self.endpoint.cut(node.name, node.boot_id, f"{node.name} was declared failed")

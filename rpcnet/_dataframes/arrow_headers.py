@@ -58,6 +58,7 @@ class _Table:
         self.data = data
         self.start = start
         vtable = start - self._read("<i", start)
+        # After its two sizes, the vtable has two bytes for each field. Subtracting 3 instead of 4 rounds the count up.
         count = min(max(self._read("<H", vtable) - 3, 0) // 2, _MOST_FIELDS)
         self._offsets: tuple[int, ...] = struct.unpack_from(f"<4x{count}H", data, vtable)
 
@@ -97,7 +98,7 @@ class _Table:
 
     def tables(self, field: int) -> Iterator[_Table]:
         """Yield the tables in a vector. Each item is the distance from that item to its table."""
-        first = (self._target(field) or 0) + 4
+        first = (self._target(field) or 0) + 4  # The items follow the length. If the field is absent, there are none.
         for index, (offset,) in enumerate(struct.iter_unpack("<I", self.vector(field, 4))):
             yield _Table(self.data, first + 4 * index + offset)
 
@@ -129,8 +130,9 @@ def _check_messages(stream: memoryview) -> int:
         elif kind == _BATCH:
             values += _count_values(header, body_bytes)
             has_batch = True
+        # In the header of a dictionary, field 0 is its id, 1 has its values, and 2 says whether it is a *delta*, which
+        # adds to an earlier dictionary.
         elif header.number(0, "q") in dictionaries and not header.number(2, "B"):
-            # In the header of a dictionary, field 0 is its id, 1 has its values, and 2 says whether it is a delta.
             dictionaries.remove(header.number(0, "q"))
             values += _count_values(header.required(1), body_bytes)
         else:
@@ -142,6 +144,7 @@ def _messages(stream: memoryview) -> Iterator[tuple[int, _Table, int]]:
     """Yield the kind, the header and the size of the body of each message. pyarrow's reader would copy metadata."""
     position = 0
     while position < len(stream):
+        # A message is the marker and the size of its header, in four bytes each, then the header, and then the body.
         marker, size = struct.unpack_from("<II", stream, position)
         if marker != _CONTINUATION:
             raise ValueError("it is not in the streaming format")
@@ -150,7 +153,8 @@ def _messages(stream: memoryview) -> Iterator[tuple[int, _Table, int]]:
         if size > MAX_HEADER_BYTES:
             raise ValueError(f"a header has more than {MAX_HEADER_BYTES} bytes")
         data = bytes(stream[position + 8 : position + 8 + size])
-        # In a Message, field 0 is the version, 1 the kind, 2 the header, 3 the size of the body, and 4 the metadata.
+        # The header begins with the position of its root table, a Message. In a Message, field 0 is the version, 1 the
+        # kind, 2 the header of that kind, 3 the size of the body, and 4 the metadata.
         message = _Table(data, int.from_bytes(data[:4], "little"))
         if message.number(0, "h") != _VERSION_5:  # Version 4 has another way to turn on compression.
             raise ValueError("it must have version 5 of the format")
@@ -216,6 +220,7 @@ class _SchemaCheck:
         if b"ARROW:extension:name" in self._check_metadata(field, 6):
             raise ValueError(f"{name!r:.60} has an extension type; cast it to its storage type")
         if (encoding := field.table(4)) is not None:
+            # The field is categorical. Field 0 of its encoding is the id of its dictionary.
             if encoding.number(0, "q") in self._dictionaries:
                 raise ValueError(f"{name!r:.60} shares its dictionary with another field")
             self._dictionaries.add(encoding.number(0, "q"))
@@ -230,7 +235,7 @@ class _SchemaCheck:
 
     def _counted(self, text: bytes) -> bytes:
         """Deduct a string from the size of the schema, which only runs out if strings are used repeatedly."""
-        self._bytes_left -= 4 + len(text)
+        self._bytes_left -= 4 + len(text)  # A string is stored with its length, in four bytes.
         if self._bytes_left < 0:
             raise ValueError("its schema uses the same bytes several times")
         return text

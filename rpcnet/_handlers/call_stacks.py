@@ -98,7 +98,8 @@ class StackFinder:
         Only stacks with code of the application are returned. If there are none, one stack inside rpcnet is.
         """
         stacks: list[_Frames] = []
-        # A breadth-first search through coroutines, threads and futures.
+        # A breadth-first search through coroutines, threads and futures. A thread or a coroutine gives one stack. A
+        # future has no stack, but leads on to the threads, coroutines and futures that it waits for.
         own_coroutine = None if running is None else running.coroutine
         to_visit = deque([own_coroutine, *self._parts.get(call, ())])
         seen = dict[int, object]()
@@ -112,7 +113,7 @@ class StackFinder:
             elif _is_future(part):
                 to_visit += [*self._parts.get(part, ()), *_behind(part)]
             else:
-                stacks.append(self._follow(part, to_visit))
+                stacks.append(self._follow(part, to_visit))  # This also extends `to_visit`.
 
         shown = [frames for frames in map(_without_plumbing, stacks) if frames]
         if not shown:
@@ -142,7 +143,9 @@ class StackFinder:
             frames.append(frame)
             awaited = getattr(awaited, awaited_attribute)
             futures += _tasks_among(variables, is_waiting=_package_of(frame) == "asyncio")
-            if frame.f_code is drive.__code__:  # `drive` steps through the handler by hand, instead of awaiting it
+            # rpcnet's `drive` steps through the handler by hand, instead of awaiting it. So Python's chain of awaits
+            # does not lead to the handler, and the search goes on with the coroutine in the frame's `RunningCall`.
+            if frame.f_code is drive.__code__:
                 awaited = next((value.coroutine for value in variables if type(value) is RunningCall), None)
         return frames
 
@@ -156,7 +159,8 @@ def _other_threads() -> dict[int, _Frames]:
         gc.disable()
     try:
         threads = sys._current_frames()  # noqa: SLF001 - documented
-        del threads[get_ident()]  # this frame would refer to itself
+        # The entry of the current thread is this very frame, which would refer to itself through `threads`.
+        del threads[get_ident()]
         return {thread: tuple(_callers(innermost))[::-1] for thread, innermost in threads.items()}
     finally:
         if pauses_collector:
@@ -194,6 +198,7 @@ def _served_in(context: object) -> Sequence[IncomingCall]:
 
 def _is_instance(value: object, module: str, name: str) -> bool:
     """Check a type without importing its module, and without asking a lazy proxy for its ``__class__``."""
+    # If the module is not imported, no such value can exist. The default `()` then matches no class.
     return issubclass(type(value), getattr(sys.modules.get(module), name, ()))
 
 

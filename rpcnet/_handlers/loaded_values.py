@@ -127,6 +127,8 @@ class ValueCache:
             if len(self._placed) < self._loader.max_items:
                 return math.inf
             unused = [entry for entry in list(self._placed.values()) if entry.is_open and not entry.active_uses()]
+            # A value counts as unused if only its holders use it, and they are unused too. It has then been unused
+            # since the latest use of the value or of any holder.
             used_at = [max(member.used_at for member in entry.with_holders()) for entry in unused]
         return self._owner.now() - min(used_at) if used_at else None
 
@@ -137,6 +139,7 @@ class ValueCache:
         """Use the value of a key in a thread. ``start`` calls the loading method, if the value is not cached."""
         use = self._claim(key, start)
         try:
+            # This wait may move the use to another entry (see `resume`), so `use.entry` is read again below.
             if not use.entry.is_open:
                 run_from_thread(partial(self._wait_for_thread, use, inherited_deadline()), self._owner.token)
             yield _value_of(use.entry)
@@ -164,10 +167,11 @@ class ValueCache:
             loading = None  # the current code is not loading a value of this node
         with self._lock:
             entry = self._placed.get(key)
+            # The use must wait if the key has no place, if its value is being closed, or if its value is paused.
             if entry is None or entry.is_ending or (entry.paused_for and not self._is_awaited(call)):
                 entry = self._waiting.setdefault(key, Entry(self, key, start))
             use = Use(entry, call, loading, self._owner.now())
-            entry.uses[use] = None
+            entry.uses[use] = None  # `uses` is a dict that serves as an ordered set.
             if entry.is_open:
                 self._hits += 1
             return use
@@ -193,11 +197,12 @@ class ValueCache:
             if entry.is_open:
                 self._placed.move_to_end(entry.key)
                 entry.used_at = self._owner.now()
-                # `longest_use` decides for how long a pause waits. The use of a holder does not count, and neither
-                # does the time of a pause that was given up, which must not prolong the next pause.
+                # A pause is given up when a use takes much longer than `longest_use`. The use of a holder does not
+                # count here, because it lasts as long as the holder is open. And a use only counts from `turn_begun`,
+                # when the value was opened or last resumed, so that one stuck use does not prolong the next pause.
                 if use.holder is None:
                     entry.longest_use = max(entry.longest_use, entry.used_at - max(use.begun, entry.turn_begun))
-            entry.drop_reported_error()
+            entry.drop_reported_error()  # The last use of a failed load frees the error and its traceback.
         if is_unused:
             with suppress(trio.RunFinishedError):  # the thread was abandoned
                 self._owner.token.run_sync_soon(self._on_unused, entry)
@@ -244,6 +249,8 @@ class ValueCache:
         With ``is_due``, the values to pause are chosen again even if as many places are lacking as before.
         """
         with self._lock:
+            # Drop the keys that no caller waits for any more, and give the free places to the others. A key whose old
+            # value is still placed keeps waiting until that value has been closed or resumed.
             for key, entry in list(self._waiting.items()):
                 if self._is_stopping or not entry.uses:
                     del self._waiting[key]
@@ -254,14 +261,16 @@ class ValueCache:
                     self._owner.start_task(partial(self._keep, entry), self.name)
 
             # Close unused values while places are lacking. A node that stops closes all of them.
-            # A key that waits behind its own paused value lacks no place, and ending values will free theirs soon.
+            # A waiting key lacks a place, unless it only waits because its own open value is paused. The values that
+            # are being closed are subtracted, because their places will soon be free.
             lacking = sum(not self._is_open(key) for key in self._waiting) - self._n_ending
             if lacking > 0 or self._is_stopping:
                 for entry in list(self._placed.values()):
                     if (lacking > 0 or self._is_stopping) and self.evict(entry):
                         lacking -= 1
 
-            # Pause busy values for the rest. That choice reads all uses, so it is not repeated for each call.
+            # If places are still lacking, pause as many busy values. That choice reads all uses, so it is only repeated
+            # when the number has changed, or when it is due. With 0 places lacking, this resumes the paused values.
             if is_due or max(lacking, 0) != self._lacking:
                 self._lacking = max(lacking, 0)
                 self._pause(choose_to_pause(list(self._placed.values()), self._lacking, self._owner.now()))
@@ -287,6 +296,8 @@ class ValueCache:
         """Pause these values, and close those that are unused. Resume the values that are no longer to be paused."""
         before = self.paused
         self.paused = entries
+        # `paused_for` has the caches that need the value closed. Another cache may have paused the same value, as a
+        # holder of one of its own values. So a value only resumes when no cache is left in that set.
         for entry in before:
             entry.paused_for.discard(self)
         for entry in entries:
@@ -306,6 +317,7 @@ class ValueCache:
                 use.begun = entry.turn_begun
                 entry.uses[use] = None
                 self._hits += 1
+            # Wake the moved uses, which still wait for the events of the second entry.
             waiting.placed.set()
             waiting.settled.set()
 
@@ -383,11 +395,11 @@ class ValueCache:
                 if not entry.uses:  # no call is going to report it
                     log.error("%s failed to load", self.name, exc_info=entry.error)
             with self._lock:
-                self._end(entry)
+                self._end(entry)  # After a failed load, the entry is not yet counted in `_n_ending`.
                 del self._placed[entry.key]
                 self._n_ending -= 1
                 entry.is_closed = True
-            self._refuse(entry)
+            self._refuse(entry)  # If the load has failed or was cancelled, its callers are still waiting.
             entry.drop_reported_error()
             self._review()
             self._owner.note_change()
@@ -428,9 +440,10 @@ class ValueCache:
         def run_generator(portal: Portal) -> None:
             manager = loader.manager(entry.start)
             entry.value = manager.__enter__()
+            # The entry refers to the generator, so that it is not finalized if the `finally` below leaves it open.
             entry.abandoned = manager
             try:
-                portal.run(stay_open)
+                portal.run(stay_open)  # This thread blocks until the value is to be closed.
             finally:
                 # Uses only remain if the node has abandoned their threads. The generator then stays open for them.
                 if not entry.uses:
@@ -439,6 +452,7 @@ class ValueCache:
 
         if not loader.is_async:
             await run_with_portal(in_thread)
+            # A plain function has nothing to close, so its thread has ended, and this task keeps the value open.
             if not loader.is_generator and entry.error is None:
                 await stay_open()
         elif self._in_asyncio:
@@ -452,7 +466,7 @@ class ValueCache:
             await in_task(stay_open)
 
     async def _stay_open(self, entry: Entry, begun: float) -> None:
-        """Give a value to its callers, and return when it is to be closed."""
+        """Give a loaded value to its callers, and return when it is to be closed. ``begun`` is when its load began."""
         self._loads += 1
         entry.load_seconds = trio.current_time() - begun
         self._load_seconds += entry.load_seconds
@@ -462,6 +476,7 @@ class ValueCache:
             for use in list(entry.uses):
                 use.begun = entry.turn_begun
         self._owner.on_load(entry)
+        # `interval` is None, unless this key is loaded again and again because keys evict each other.
         interval = self._reloads.note_load(entry.key, entry.load_seconds, entry.turn_begun)
         if interval is not None and self._owner.on_thrashing is not None:
             self._owner.on_thrashing(entry, interval)
@@ -475,8 +490,8 @@ class ValueCache:
                 entry.changed = trio.Event()
                 with trio.move_on_after(math.inf if entry.uses else self._loader.idle_timeout):
                     await entry.changed.wait()
-                if not entry.changed.is_set():
-                    self.evict(entry)
+                if not entry.changed.is_set():  # The idle timeout has passed.
+                    self.evict(entry)  # This ends the loop, unless a new use has begun meanwhile.
         finally:
             self._end(entry)
             if not entry.uses:
@@ -553,6 +568,7 @@ class LoadedValues:
     def start_task(self, function: Callable[[], Awaitable[None]], name: str) -> None:
         """Start the task of a value. It sees the variables that the application has set, and none of any call."""
         context = self._context.copy()
+        # `_context` is from the start of `running`. `app_context` has the variables that the application has set.
         if (app_variables := context.get(app_context)) is not None:
             context.run(app_variables.apply)
         context.run(lambda: self._nursery.start_soon(function, name=name))

@@ -123,6 +123,7 @@ class SlotKeeper:
 
     def _room(self) -> int:
         """Return how many more handlers may suspend, less the queued calls that are already waiting for that."""
+        # If the first call in the queue is `QUEUED`, the queue waits for handlers, and all of it counts.
         waiting = self._queue.waiting
         return self._handler_room() - (len(waiting) if waiting and waiting[0].binding is Binding.QUEUED else 0)
 
@@ -130,6 +131,8 @@ class SlotKeeper:
 
     def admit(self, call: IncomingCall, handler: Handler, slots: MethodSlots) -> bool:
         """Return True if a call may start now. Otherwise, it has been held or answered."""
+        # From here on, the call counts as admitted, so that it is never treated as loose or as granted a second time.
+        # `binding` keeps what it was on arrival.
         binding = call.binding
         call.binding = BOUND
         scheduler = slots.scheduler
@@ -163,6 +166,7 @@ class SlotKeeper:
             # The caller may be waiting for a new offer before it uploads its next call. That offer cannot be made here,
             # because this call does not count as running yet. So let the timer make it in a moment.
             self._watch(slots, 0.0)
+        # Only `concurrency` holds a bound call here. So it may be let in although nothing is free, such as a thread.
         if binding is BOUND and verdict is Verdict.START and capacity.free <= 0:
             self._on_overtaken(call)
         if verdict is Verdict.RETURN:
@@ -190,6 +194,8 @@ class SlotKeeper:
                 )
                 if not (will_end or self.admit(call, handler, handler.slots)):
                     continue  # it has been held or returned
+                # The call stays in the queue. If it is going to end, this releases the offer that it came for. If it
+                # was admitted, it is already bound, and there is nothing to release.
                 self.forget(call)
             elif handler is not None and not handler.is_builtin:
                 self._on_overtaken(call)
@@ -224,6 +230,7 @@ class SlotKeeper:
         now = self._now()
         most = self._config.max_waiting_calls
         call.waits_since = now
+        # When the caller cancels a call, its session calls `call.scope.cancel()`. For a held call, that ends the wait.
         call.scope = _HeldScope(lambda: self._end_held(call, slots, None))
         if len(slots.scheduler.held) > most:
             self._shed(call, slots, f"the node is full: {most} calls wait already (max_waiting_calls)")
@@ -252,6 +259,8 @@ class SlotKeeper:
         """Refuse the held calls that would miss their deadline, if it is time to look for them."""
         if slots.concurrency is None or now < slots.policy.review_at or not self._config.refuse_late_calls:
             return
+        # `slots.policy` simulates the queue (`queue_policy.py`). It needs the method and the start of each running
+        # call, and the number of slots, which it calls `servers`.
         running = [
             (active.call.number, active.suspended_at or now)
             for active in self._table.suspended
@@ -288,10 +297,11 @@ class SlotKeeper:
         if self._is_draining:
             return
         if demand.wanted and not _is_allowed(session, number, handler):
-            # The caller is not allowed. Let it send its calls without reserving a slot, so that they get the error.
+            # The caller is not allowed. Let it send its calls without reserving a slot, so that they get the error. The
+            # offer is for all wanted calls. Its other fields, the numbers of slots and the cost of a call, are 0.
             session.send_offer(number, Offer(demand.wanted, 0, 0, 0.0))
             return
-        self._queue.shed += demand.refused
+        self._queue.shed += demand.refused  # The calls that the caller has refused itself count as shed here.
         is_idempotent = handler.definition.idempotent
         handler.slots.scheduler.on_demand(session, number, demand, self._now(), is_idempotent=is_idempotent)
         self._watch(handler.slots)
@@ -326,7 +336,7 @@ class SlotKeeper:
             # An offer says how long a call takes (`cost`), so that the caller can refuse its own late calls. Hide that
             # if this node is configured not to refuse late calls.
             session.send_offer(number, offer if self._config.refuse_late_calls else offer._replace(cost=0.0))
-        if not slots.scheduler.held:
+        if not slots.scheduler.held:  # The policy that refuses late calls has to know when its queue is empty.
             n_free = slots.policy.servers - slots.running - len(actions.start)
             slots.policy.on_empty(now, max(n_free, 0))
         for call in actions.start:
@@ -384,6 +394,7 @@ class SlotKeeper:
 
         before = self._cancelled
         self._check_at = now + _LINGERS_AFTER
+        # A handler is identified by its `id()` together with its start, because an `id()` may be reused.
         self._cancelled = {
             (id(active), active.suspended_at): active.handler.definition.full_name
             for active in self._table.suspended
@@ -401,8 +412,8 @@ class SlotKeeper:
 def _is_allowed(session: CallSession, number: int, handler: Handler) -> bool:
     """Return whether a method's guard, which checks permissions, would accept a dummy call from this connection."""
     if handler.guard is not None:
-        call = IncomingCall(session, 0, 0, number, b"")
-        call.own_stream = True
+        call = IncomingCall(session, 0, 0, number, b"")  # The zeros are the ids of the stream and of the call.
+        call.own_stream = True  # A streaming call without a QUIC stream of its own would be rejected for that reason.
         try:
             handler.guard(call)
         except StatusError:

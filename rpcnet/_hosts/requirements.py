@@ -87,7 +87,15 @@ class Closure:
         """The pins that pip only resolves on a host with another system, where their wheels may require more."""
 
     def _add(self, requirement: Requirement) -> None:
-        """Take an entry of ``install=[...]``. If it names no version and no URL, the script's own version applies."""
+        """Take an entry of ``install=[...]``.
+
+        For example, if the script has ``torch`` 2.9.0 from an index:
+
+        * ``"torch==2.8.0"`` or ``"torch @ URL"`` goes to pip as it is, and replaces the script's pin. An entry for a
+          distribution that the script lacks goes to pip as it is too.
+        * ``"torch"`` only makes the script's own version a part of the closure.
+        * ``"torch[extra]"`` does the same, and also lets pip resolve ``torch[extra]==2.9.0``.
+        """
         name = canonical(requirement.name)
         installed = self._installed.get(name)  # the script's own distribution of that name
         if name == "rpcnet" or (installed is not None and installed.is_copied):
@@ -95,7 +103,8 @@ class Closure:
         if installed is not None and installed.source is not Source.INDEX:
             _check_private(requirement, installed)
         if installed is None or requirement.url or (requirement.specifier and installed.source is not Source.URL):
-            # The entry chooses its own version or origin.
+            # The entry chooses its own version or origin. With a marker, it may not apply on every host, so the
+            # script's pin stays.
             if not requirement.marker:
                 self.replaced.add(name)
             self.added.append(str(requirement))
@@ -118,6 +127,7 @@ class Closure:
         distribution = self._installed[name]
         for requirement, marker in _required_by(distribution, extra):
             required = canonical(requirement.name)
+            # The requirement is needed under the condition of its requirer, together with its own marker.
             needed = markers | {marker} if marker else markers
             if _applies_here(requirement, extra) and not self._meets(requirement):
                 self._broken.add(name)
@@ -150,14 +160,14 @@ class Closure:
         """Yield an exact requirement for each distribution that a host can fetch, and warn of the others."""
         for name in sorted({name for name, _ in self._reached} - {"rpcnet", *self.replaced}):
             distribution = self._installed[name]
-            if distribution.source is Source.LOCAL:
+            if distribution.source is Source.LOCAL:  # It was installed from a file of this machine.
                 log.warning(
                     "the hosts do not get %s, which was installed from %s; install it in editable mode (pip's option "
                     "-e), so that it is copied, or pin it in install=[...] if their index has this very package",
                     name,
                     distribution.url or "an unknown place",
                 )
-            elif distribution.source is not Source.COPIED:
+            elif distribution.source is not Source.COPIED:  # An editable install is copied with the script's code.
                 yield _with_markers(_pin(distribution), self._reached[name, ""])
 
     def builds(self) -> Iterator[str]:
@@ -209,6 +219,7 @@ def _parsed(text: str) -> Requirement:
 
 
 def _normalized(version: str) -> str:
+    """Return a version in its standard spelling; "0" if it is not a valid version."""
     with contextlib.suppress(InvalidVersion):
         return str(Version(version))
     return "0"
@@ -235,6 +246,7 @@ def _required_by(distribution: Distribution, extra: str) -> Iterator[tuple[Requi
             if _applies_here(requirement, extra):
                 yield requirement, ""
             continue
+        # The name of the extra is in group 1 if its test ends the marker, and in group 2 if the test begins it.
         its_extra = canonical(match[1] or match[2] or "") if match else ""
         if its_extra == extra:
             yield requirement, rest

@@ -76,11 +76,13 @@ class HostedTimer:
         self._now = trio.lowlevel.current_clock().current_time
         self._timer: Handle | None = None
         self._context = copy_context()
+        """The context in which the timer fires; see :meth:`rearm`."""
         self._is_serving = True
         self._failed = trio.Event()
+        """Set when a callback has raised ``_error``. It wakes :meth:`run`, which raises that error in Trio."""
         self._error: Exception | None = None
         self.at: float = _NEVER
-        """When the timer will fire, in Trio time."""
+        """When the timer will fire, in Trio time; infinity if it is not set. The pump compares due times with it."""
 
     def stop(self) -> None:
         """Stop serving; does nothing the second time."""
@@ -98,8 +100,12 @@ class HostedTimer:
             raise self._error
 
     def rearm(self) -> None:
-        """Read the due time again, and move the timer if that is earlier."""
+        """Read the due time again, and move the timer if that is earlier.
+
+        The timer is never postponed. It then fires too early, finds nothing due, and is set again.
+        """
         at = self._due()
+        # If the new time is earlier by less than half of the loop's resolution, the existing timer is early enough.
         if at is not None and at < self.at - _RESOLUTION / 2 and self._is_serving:
             if self._timer is not None:
                 self._timer.cancel()
@@ -153,7 +159,9 @@ class HostedPort(HostedTimer):
         self._read = read
         self._flush = flush
         self._watching = ExitStack()
+        """Undoes what :meth:`start` has set up: it removes the reader from the loop, and closes the epoll object."""
         self._will_flush = False
+        """Whether a flush is already scheduled, so that many writes in a row cause only one flush."""
 
     def start(self, *, is_asyncio: bool) -> bool:
         """Start to serve the port; return False if the loop cannot."""

@@ -78,13 +78,14 @@ class HttpListener:
 
     async def serve(self, app: ASGIApp) -> None:
         """Serve an application until cancelled."""
-        scopes: dict[_Connection, trio.CancelScope] = {}  # The oldest connection comes first.
+        # The open connections, the oldest first. Cancelling a connection's scope closes that connection.
+        scopes: dict[_Connection, trio.CancelScope] = {}
 
         async def serve_one(stream: trio.SocketStream) -> None:
             if len(scopes) >= _MOST_CONNECTIONS:
                 oldest_idle = next((connection for connection in scopes if connection.is_idle), None)
                 if oldest_idle is None:
-                    return
+                    return  # All connections are busy. Trio closes the new stream when this handler returns.
                 scopes.pop(oldest_idle).cancel()
             stream.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _BUFFER_BYTES)
             connection = _Connection(app, stream)
@@ -93,7 +94,7 @@ class HttpListener:
                 try:
                     await connection.run()
                 finally:
-                    scopes.pop(connection, None)
+                    scopes.pop(connection, None)  # It is already gone if a newer connection has replaced it.
 
         await self.accept(serve_one)
 
@@ -116,6 +117,7 @@ class _PatientListener(trio.abc.Listener[trio.SocketStream]):
     listener: trio.SocketListener
     url: str
     log_at: float = -math.inf
+    """The earliest time for the next warning."""
 
     async def accept(self) -> trio.SocketStream:
         while True:
@@ -177,14 +179,18 @@ class _Connection:
 
     async def _answer(self, scope: Scope) -> None:
         """Let the application answer a request."""
-        self.http.next_event()  # the end of the request, unless it has a body
+        # Take the event that ends a request without a body. If there is a body, h11 does not see the request's end, and
+        # `run` closes the connection after the response. Either way, the application gets an empty body.
+        self.http.next_event()
         messages = iter([{"type": "http.request", "body": b"", "more_body": False}])
 
         async def receive() -> Message:
             """Return the request, and then wait until the other end has gone."""
             for message in messages:  # Only the first call gets a message.
                 return message
-            if data := await self.stream.receive_some(_CHUNK):  # The client is still there: this is its next request.
+            # An application calls again to learn of a disconnect, which shows as an empty read. Any data is kept for
+            # the next request, and shows that the client is still there, so no disconnect is reported.
+            if data := await self.stream.receive_some(_CHUNK):
                 self.http.receive_data(data)
                 del data  # It may contain a token, which must not appear among the variables of a stack.
                 await trio.sleep_forever()
@@ -218,5 +224,5 @@ def _scope_of(request: h11.Request) -> Scope:
         "root_path": "",
         "headers": list(request.headers),
     }
-    hide_authorization(scope)
+    hide_authorization(scope)  # The header keeps its value, but the repr of the scope no longer shows it.
     return scope

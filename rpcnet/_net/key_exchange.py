@@ -102,6 +102,7 @@ class KeyExchange:
         version, reply = self.ring_sync.untag(await session.exchange_state(self.ring_sync.tag(request)))
         if accepts is not None and not accepts(reply):
             raise Unavailable(f"{session.peer_name} belongs to another cluster of the same name")
+        # The version is None if the answer has no tag.
         if version is not None and self.ring_sync.should_compare(version) and self._is_node(session):
             try:
                 with trio.move_on_after(_COMPARE_TIMEOUT):
@@ -123,6 +124,7 @@ class KeyExchange:
         peer = session.peer_name or ""
         if not self._is_node(session):
             raise Unavailable(f"{peer} is not a node of a cluster", never_ran=True)
+        # An error that the caller is already handling becomes the context of a new error. It must keep its variables.
         handled = sys.exception()
         try:
             await self._exchange_notes(session, peer)
@@ -137,6 +139,7 @@ class KeyExchange:
             answer = await session.exchange_state(note)
             before = self.ring_sync.version
             try:
+                # This adopts the peer's ring if that is newer. It returns a note with keys if the own ring is newer.
                 next_note = self.ring_sync.handle_answer(answer, peer)
             except MessageError as error:
                 raise Unavailable(f"{peer} answered what cannot be read: {error}") from None
@@ -157,7 +160,7 @@ class KeyExchange:
         if not self._is_node(session):
             return None
         version, payload = self.ring_sync.untag(request.payload)
-        if version is None:
+        if version is None:  # A request without a tag gets a reply without a tag.
             return request
         return StateRequest(payload, lambda reply: request.reply(self.ring_sync.tag(reply)))
 
@@ -178,6 +181,7 @@ class KeyExchange:
         return answer
 
     def _is_node(self, session: Session) -> bool:
+        """Return whether the peer is a node: the id in its greeting must follow from the name that it has proved."""
         hello = session.peer_hello
         name = session.peer_name
         return hello is not None and name is not None and hello.node_id == node_id_of(self._security.cluster, name)

@@ -173,6 +173,7 @@ def _for_one(method: Callable[..., Any]) -> Callable[..., Any]:
     def call(*args: Any, **kwargs: Any) -> Any:
         return result_of(start(args, kwargs))
 
+    # The method may be wrapped by other decorators. It counts as async if any of its layers is an `async def`.
     is_async = inspect.iscoroutinefunction(inspect.unwrap(method, stop=inspect.iscoroutinefunction))
     for_one: Any = functools.wraps(method)(call_async if is_async else call)
     for_one.__signature__ = signature
@@ -243,12 +244,14 @@ def _rows(array: Any, annotation: Any) -> list[Any]:
     # Callers expect the array's own class, such as a tensor. It is cloned, because the handler may fill it again.
     if any(member.form is Form.CUSTOM and isinstance(array, member.type) for member in wanted):
         return list(array.clone() if hasattr(array, "clone") else array)
-    # Each row is a single value, and callers expect a Python object.
+    # Each row is a single value, which callers get as a Python object. Callers that only accept NumPy arrays are left
+    # to the next case, unless the array holds Python objects anyway.
     if array.ndim == 1 and (forms != {Form.ARRAY} or getattr(array.dtype, "hasobject", False)):
         return list(array.tolist())
     # Callers expect NumPy arrays, or accept anything.
     if forms & {Form.ARRAY, Form.ANY} and (numpy := sys.modules.get("numpy")) is not None:
         is_tensor = hasattr(array, "requires_grad")
+        # With `force`, a tensor is detached from its gradients and copied from the GPU if necessary.
         numbers = numpy.asanyarray(array.numpy(force=True) if is_tensor else array)
         return [numbers[index, ...] for index in range(len(numbers))]  # With `...`, a single number stays an array.
     # Callers expect lists or tuples, which may be nested. A RUN is a tuple of any length, `tuple[T, ...]`.
@@ -269,7 +272,8 @@ def item_annotations(hints: Mapping[str, Any], method: str) -> dict[str, Any]:
     for name, hint in hints.items():
         if typing.get_origin(hint) is typing.Annotated:
             raise ConfigError(f"{method}: {name!r}: put Annotated inside the list, where it describes one item")
-        # If the result is an array, each call gets one row, which is an array too.
+        # Two annotations stay as they are: that of `self`, and an array as the result, because each call gets one row
+        # of that array, which is an array too.
         if name == "self" or (name == "return" and _is_array_class(strip(hint))):
             items[name] = hint
             continue

@@ -141,7 +141,8 @@ def code_of(services: Iterable[object], *, is_worker: bool = False) -> Code | No
         source = _source_of(name)
         if source is None:
             continue
-        if is_worker and _began_at < source.stamp[-1] <= time.time_ns():  # The last value is the modification time.
+        # The last value of a stamp is the modification time. A time in the future is not taken for a recent edit.
+        if is_worker and _began_at < source.stamp[-1] <= time.time_ns():
             # The file was modified after the process had started, so the process may have imported either version.
             # Give the file a digest that matches neither version.
             source = source._replace(digest=_digest(source.digest.encode()), stamp=())
@@ -183,13 +184,15 @@ def stamps() -> Stamps:
         stamp_by_path[os.fsencode(working_directory)] = _stamp(working_directory)[:1]
     for source in _sources.values():
         # No file has the inode -1, so a file whose imported version is unknown always counts as changed.
-        # `source_of` returns the file that was really read. On a remote host, that is a temporary copy.
+        # `source_of` (from `layout.py`, unlike `_source_of`) returns the file that was really read. On a remote host,
+        # that is a temporary copy.
         stamp_by_path[os.fsencode(source_of(source.path))] = source.stamp or (-1,)
     return stamp_by_path
 
 
 def has_changed(earlier: Stamps) -> bool:
     """Return whether a new process might import other code than the process that has returned these stamps."""
+    # A stamp may consist of only the inode, so only as many values are compared as the earlier stamp has.
     return any(_stamp(path)[: len(stamp)] != tuple(stamp) for path, stamp in earlier.items())
 
 
@@ -263,6 +266,7 @@ def _imported_as(module: str) -> str:
     if module not in _MAIN:
         return module
     variables = _variables(module)
+    # With `python -m shop.train`, the spec has the module's real name. A plain script has no spec.
     return getattr(variables.get("__spec__"), "name", None) or Path(variables.get("__file__") or module).stem
 
 

@@ -202,6 +202,7 @@ def key_rule(key: object, threshold: int, parameters: Mapping[str, tuple[Any, An
 
 def _default_key(default: object, fields: Sequence[str]) -> str | None:
     """Return the key inside a default value, given the names of the fields that lead to the key."""
+    # Without a default, `default` is a marker that has no fields and cannot be a key, so the result is None.
     return key_text(functools.reduce(_field, fields, default))
 
 
@@ -214,7 +215,7 @@ def _members(annotation: Any) -> list[Any]:
 def _fields_in(annotation: Any, where: str) -> dict[str, tuple[Any, Any]]:
     """Return the annotation and the default of each field of a class. The annotation may also be ``Class | None``."""
     members = [member for member in map(describe, _members(annotation)) if member.type is not _NONE]
-    first = members[0] if members else describe(Any)
+    first = members[0] if members else describe(Any)  # For a plain None, `Any` leads to the last error below.
     if is_message_type(first.type):
         raise ConfigError(f"{where} is a protobuf message, whose fields cannot be keys; add a parameter for the key")
     if len(members) > 1 or first.form is not Form.CLASS or is_root_model(first.type):
@@ -225,10 +226,10 @@ def _fields_in(annotation: Any, where: str) -> dict[str, tuple[Any, Any]]:
 def _can_be_key(annotation: Any) -> bool:
     """Return whether the values of an annotation, apart from None, are all sent as just a string, integer or bytes."""
     members = _members(annotation)
+    # First rule out classes and containers. Then check the types as which the values are sent.
     is_simple = all(
         member.form in (Form.PLAIN, Form.ENUM, Form.LITERAL) or member.type is uuid.UUID
         for member in map(describe, members)
-        # Above, classes and containers are ruled out. Now check the types as which the values are sent.
     )
     if not is_simple:
         return False

@@ -131,6 +131,7 @@ def strip(annotation: Any) -> Any:
         elif typing.get_origin(annotation) is typing.Annotated:
             annotation = annotation.__origin__
         elif getattr(typing.get_origin(annotation), "_name", None) in QUALIFIERS:
+            # `Required[int]`, `ReadOnly[int]` and the like.
             (annotation,) = typing.get_args(annotation)
         elif is_alias(annotation):
             try:
@@ -205,8 +206,8 @@ def _describe_class(cls: type) -> Annotation:
     if has_fields(cls):
         parameters = getattr(cls, "__parameters__", ())
         if parameters:
-            # It is a generic class, so each parameter gets its default. Their constraints are only prepared for
-            # classes that pydantic does not check itself.
+            # A generic class without type arguments, such as `Page` for `Page[T]`. Each parameter gets what it stands
+            # for by default. rpcnet only prepares the constraints in that type if pydantic does not check the class.
             default_argument = unspecified if has_validator(cls) else _unspecified
             return _describe_generic(cls, tuple(map(default_argument, parameters)))
         return Annotation(Form.CLASS, cls)
@@ -221,6 +222,7 @@ def _describe_class(cls: type) -> Annotation:
 def _unspecified(parameter: Any) -> Any:
     """Return what a type variable stands for if no type is given, with its constraints ready for use."""
     annotation = unspecified(parameter)
+    # `with_constraints` returns None if there are no constraints. With `converts=False`, they only check values.
     return with_constraints(annotation, str(parameter), converts=False, default=attrs.NOTHING) or annotation
 
 
@@ -242,6 +244,7 @@ def _describe_container(cls: Any, arguments: tuple[Any, ...]) -> Annotation:
 
 def collection_maker(described: Annotation) -> Callable[[Any], Any]:
     """Return the function that creates one of the ``COLLECTIONS`` from a list or dict."""
+    # A `defaultdict` gets its value type as its factory: `defaultdict[str, list[int]]` is `defaultdict(list, data)`.
     factory = (_base(described.arguments[-1]),) if described.type is collections.defaultdict else ()
     return functools.partial(described.type, *factory)
 
@@ -257,6 +260,7 @@ def _describe_generic(cls: Any, arguments: tuple[Any, ...]) -> Annotation:
         raise Unsupported("generic msgspec structs cannot be sent; use a dataclass")
     if not all(isinstance(parameter, typing.TypeVar) for parameter in cls.__parameters__):
         raise Unsupported("the parameters of a generic class must be single types")
+    # With `class Base(Generic[T])`, a class may derive from `Base[T]`, but not from `Base[int]` or `Base[U]`.
     for base in getattr(cls, "__orig_bases__", ()):
         origin = typing.get_origin(base)
         if origin not in (None, typing.Generic) and typing.get_args(base) != getattr(origin, "__parameters__", ()):

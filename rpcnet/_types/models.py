@@ -4,6 +4,10 @@ For each such class, :func:`read_model` returns a ``Model``: its fields, a funct
 function that creates an object. ``fields.py`` does the same for attrs classes and dataclasses, and :func:`model_of`
 works for every kind of class.
 
+``Model(fields, build, content)`` has the two functions in this order: ``build`` creates an object from a dict of its
+fields, and ``content`` returns that dict for an object. ``Field(name, annotation, argument, default)`` describes one
+field, where ``argument`` is the name of the constructor's parameter.
+
 The rules of this file:
 
 * msgspec and pydantic are optional. Their classes are recognized by their attributes, and each library is only
@@ -140,6 +144,7 @@ def _typed_dict(cls: Any) -> Model:
     }
 
     def content(value: dict[str, Any]) -> dict[str, Any]:
+        """Return a typed dict as it is, after checking that it only has declared keys."""
         for key in value:
             if key not in fields:
                 raise ValueError(f"it has no key {key!r:.40}, which would be lost")
@@ -160,7 +165,7 @@ def _typed_dict(cls: Any) -> Model:
         return values
 
     if (extra := _extra_items(cls)) is not None:
-        aliases = _aliases_of_keys(cls, full)
+        aliases = _aliases_of_keys(cls, full)  # The two functions above use this variable.
         return Model(fields, open_build, open_content, extra=extra)
     return Model(fields, lambda values: values, content)
 
@@ -190,8 +195,9 @@ def _extra_items(cls: Any) -> Any:
     extra = getattr(cls, "__extra_items__", typing.Never)
     if getattr(cls, "__closed__", None):
         return None
+    # Without ``extra_items``, the attribute is missing or is the sentinel ``NoExtraItems``. ``Never`` allows no value.
     if extra not in (typing.Never, None) and not repr(extra).endswith("NoExtraItems"):
-        # Resolve forward references.
+        # Resolve forward references. `get_type_hints` only does that for the annotations of an object, hence `holder`.
         holder = types.SimpleNamespace(__annotations__={"it": extra})
         module_names = getattr(sys.modules.get(cls.__module__), "__dict__", {})
         try:
@@ -205,7 +211,11 @@ def _extra_items(cls: Any) -> Any:
 
 
 def _is_required(cls: Any, name: str, hint: Any) -> bool:
-    """Return whether a key is required; the class itself does not know it if its annotations are strings."""
+    """Return whether a key is required.
+
+    ``Required`` or ``NotRequired`` in the resolved ``hint`` decides first. The class's own ``__required_keys__``
+    overlooks these markers if its annotations are strings.
+    """
     while getattr(typing.get_origin(hint), "__name__", "") in ("Annotated", "ReadOnly"):
         hint = typing.get_args(hint)[0]
     origin = typing.get_origin(hint)
@@ -234,6 +244,7 @@ def _struct(cls: Any) -> Model:
     hints = type_hints(cls)
     fields = _struct_fields(msgspec, cls, hints)
     encoded_names = dict(zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True))  # msgspec's aliases
+    # For each field that may contain a member of an enum, at any depth: a function that replaces it by its number.
     enum_adapters = field_adapters(hints, _enum_number)
     defaults = [(name, field.default) for name, field in fields.items() if field.is_optional]
 
@@ -250,7 +261,8 @@ def _struct(cls: Any) -> Model:
                 setattr(source, name, adapt(values[name]))
         for name, default in defaults:
             if name in values and is_default(values[name], default):
-                delattr(source, name)  # msgspec does not validate defaults, so they may be invalid.
+                # Let msgspec fill the default in. It does not validate defaults, so a class may have an invalid one.
+                delattr(source, name)
         if needs_dict:
             by_encoded_name = {encoded_names[name]: value for name, value in vars(source).items()}
             return msgspec.convert(by_encoded_name, cls, from_attributes=True)

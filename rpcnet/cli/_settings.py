@@ -155,6 +155,7 @@ def _syntax_hint(text: str, problem: str) -> str:
 
 def _places() -> dict[str, str]:
     """Return for the name of each setting where it belongs in a file, in words such as "below [gossip]"."""
+    # For a name that exists both in a part and at the top level, the top level wins.
     parts = attrs.asdict(rpcnet.NodeConfig(), recurse=False)
     places = {field.name: f"below [{part}]" for part in _PARTS for field in attrs.fields(type(parts[part]))}
     return places | dict.fromkeys(_KNOWN, "above the first table")
@@ -289,7 +290,7 @@ class _File:
 
     def _as_written(self, value: Any, *origin: str) -> str:
         """Return a single value as text, spelled as it is in the file."""
-        if isinstance(self._single(value, *origin), str):
+        if isinstance(self._single(value, *origin), str):  # `_single` also rejects an array.
             return str(value)
         # Parsing loses spellings such as 0x1F or 1_000. So find a line with this key whose text has the same value.
         key = origin[-1]
@@ -333,7 +334,7 @@ class _File:
             # The message begins with the class and the field, as in "GossipConfig.max_members".
             if field := re.match(r"\w+\.(\w+)", str(error)):
                 self._refuse(str(error), *origin, field[1])
-            self._refuse(str(error), *origin)
+            self._refuse(str(error), *origin)  # `_refuse` always raises, so this is only reached without a field.
 
     def _strategy(self, value: Any) -> rpcnet.QuorumStrategy | None:
         """Return the quorum strategy that a value names; None for ``"none"``.

@@ -105,6 +105,7 @@ def issue(
     """
     [authority, *_] = read_certificates(directory / "ca.pem", "authority")
     signer = read_key(directory / "ca.key")
+    # `init` has stored the name of the cluster as the organisation of the authority.
     organisations = authority.subject.get_attributes_for_oid(NameOID.ORGANIZATION_NAME)
     if not organisations:
         raise SecurityError(f"{directory / 'ca.pem'}: names no cluster; create an authority with 'rpcnet cert init'")

@@ -87,6 +87,7 @@ def run(
 ) -> None:
     """Run one scenario and show the measured values next to the requirements."""
     chosen = _changed(_read(scenario), nodes, loss=loss, seconds=seconds)
+    # There is one report for each scenario, so just one here. For a plot, the run of the first seed is kept in full.
     reports = run_all([chosen], range(seed, seed + seeds), jobs=jobs, records_first=plot_to is not None)
     if as_json:
         typer.echo(json.dumps(report_data(reports[0])))
@@ -116,7 +117,7 @@ def run_every(
         typer.echo(f"{report.scenario.name}: {verdict}, {report.core_seconds:.0f} s of one core", err=True)
 
     reports = run_all(scenarios, range(seed, seed + seeds), jobs=jobs, on_report=tell)
-    comparisons = compare(reports)
+    comparisons = compare(reports)  # These are the requirements that relate the results of several scenarios.
     if as_json:
         for report in reports:
             own_comparisons = [row for row in comparisons if row.scenario == report.scenario.name]

@@ -178,7 +178,7 @@ class Processes(HostFaults):
     def _on_endpoint(self, endpoint: Any) -> CallRecorder:
         """Note that the calling process has opened a node, server or client, and return the recorder of its calls."""
         process = self._calling()
-        process.endpoints[endpoint] = None
+        process.endpoints[endpoint] = None  # The dict serves as an ordered set.
         name = endpoint.name if process is self._scenario else process.name  # This name appears in the trace.
         note = partial(self._note_detail, process, name, "call")
         report = partial(self._report, process, name)
@@ -190,11 +190,13 @@ class Processes(HostFaults):
         if state == "closed":
             process.nodes.pop(node, None)
         else:
-            process.nodes[node] = state == "open"
+            process.nodes[node] = state == "open"  # The value says whether the node has joined.
         # A program creates its nodes itself, so the cluster only learns about them here.
         if process.is_program and process.host is not None and not process.is_dead:
             if state == "open":
-                process.owes_node = False  # After a restart, `converged` has been waiting for this node.
+                # `owes_node` was set if the program had a node before its restart. `converged` has been waiting for
+                # that node to come back.
+                process.owes_node = False
                 process.background.start_soon(self._follow, process, node)
             # The test's handle of the host shows the first node of the program, once that node has joined.
             if (member := process.member) is not None:
@@ -273,6 +275,7 @@ class Processes(HostFaults):
         self._trees[process] = None
         self._nursery.start_soon(self._live, host, process)
         try:
+            # This event is set in three cases, which are told apart below: success, an error, or the process's end.
             await process.start.over.wait()
         except trio.Cancelled:
             # Nothing else will wait for this start, so do not leave the process behind.
@@ -306,7 +309,7 @@ class Processes(HostFaults):
             del self._trees[process]
             process.is_unwound.set()
             self._clocks.remove(root)
-            if not process.is_dead:
+            if not process.is_dead:  # For a killed process, `_finish_killing` does this.
                 self._mark_ended(host, process)
 
     async def _run_with_background(self, host: SimulatedNode, process: Process) -> None:
@@ -335,7 +338,7 @@ class Processes(HostFaults):
                     self._mark_running(host, tasks)
                     await self._follow(process, node)
             finally:
-                if not process.is_dead:
+                if not process.is_dead:  # A killed process unwinds late, when its host may have a new process.
                     host.tasks = None
 
     async def _run_program(self, host: SimulatedNode, process: Process, program: Callable[[], Awaitable[Any]]) -> None:

@@ -105,7 +105,9 @@ class Watchdog(trio.abc.Instrument):
         self._step_counter: _StepCounter | None = None
         """Counts the steps of each task; None unless there were too many turns at the current instant."""
         self._are_shields_open = False
+        """Whether the shields were opened. If the scenario still does not end, the next stage abandons the run."""
         self._is_abandoned = False
+        """Whether the clock has been made to raise. ``before_io_wait`` must not read it any more then."""
         self._done = threading.Event()
         """Tells the watching thread to end."""
         self._thread: threading.Thread | None = None
@@ -178,7 +180,10 @@ class Watchdog(trio.abc.Instrument):
         return "".join(f"\n{line}" for line in lines)
 
     def _on_time_limit(self, now: float) -> None:
-        """Escalate while the scenario outlives its limit: record where it waits, open its shields, abandon the run."""
+        """Escalate while the scenario outlives its limit. This is called up to three times, ``_MORE_TIME`` apart.
+
+        The first call records where the scenario waits, the second opens its shields, and the third abandons the run.
+        """
         if not self.position_at_limit:
             # The scenario's own deadline is about to cancel it.
             self.position_at_limit = self._describe_waits()
@@ -200,7 +205,7 @@ class Watchdog(trio.abc.Instrument):
     def _abandon_run(self) -> None:
         """Make the clock raise an error. That ends Trio's loop, which reads the clock in each turn."""
         self._is_abandoned = True
-        vars(self._clock)["current_time"] = self._raise
+        vars(self._clock)["current_time"] = self._raise  # This hides the method, on this one clock object.
 
     def _raise(self) -> float:
         raise self.error or ScenarioStuck("the scenario is over")

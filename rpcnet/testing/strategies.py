@@ -165,6 +165,7 @@ _BUILDERS: dict[type[ClusterFault], Callable[[_Numbers], ClusterFault]] = {
     BusyLoop: lambda n: BusyLoop(n.at, n.first, n.seconds, *_HOLD_AND_REST[n.amount]),
     Lag: lambda n: Lag(n.at, n.first, _LAGS[n.amount], n.seconds),
     ClockDrift: lambda n: ClockDrift(n.at, n.first, _RATES[n.amount], n.seconds),
+    # All nodes restart within `seconds`, and each stays down for a share of that time.
     Restart: lambda n: Restart(n.at, n.seconds, n.seconds * n.amount / _AMOUNTS),
 }
 """For each kind of fault, the function that builds such a fault from the drawn numbers."""

@@ -92,6 +92,7 @@ def first_uncrowded(loads: Sequence[int], spill_over: int) -> int:
         return 0
     total = sum(loads)
     others = len(loads) - 1
+    # The owner with the lowest load is at or below the average of the others, so this search always finds an owner.
     return next(position for position, load in enumerate(loads) if _has_room(load, total, others, spill_over))
 
 
@@ -160,6 +161,7 @@ class Owners:
     """Finds the nodes that own keys."""
 
     def __init__(self) -> None:
+        # A cache of one `_Slots` for each set of candidates. It calls `_divide` for a set that it does not know.
         self._slots = ByCandidates(self._divide, _MAX_SETS)
         self._latest: _Slots | None = None
 
@@ -171,9 +173,10 @@ class Owners:
         if spill_over == NEVER:
             return owner
         load = workers.load(owner.id)
-        if load < spill_over:
+        if load < spill_over:  # The owner is not crowded, however idle the others are.
             return owner
-        # The calls on all candidates, from this client and from others. Checking the first owner against this total is
+        # Add up the calls on all candidates. `workers.active` has this client's calls by node id, and `loads.others`
+        # those of other clients; `repeat(0)` is the default for `get`. Checking the first owner against this total is
         # far cheaper than ordering all nodes.
         total = sum([sum(map(calls.get, slots.hashes, repeat(0))) for calls in (workers.active, workers.loads.others)])
         if _has_room(load, total, len(slots.hashes) - 1, spill_over):

@@ -105,9 +105,14 @@ class Ejection:
     breaks: Tie = Tie.NONE
     """The strongest tie of the calls that avoid the node. Calls with a stronger tie still go to it."""
     due: float = attrs.Factory(lambda self: self.since + self.pause, takes_self=True)
-    """When :meth:`Ejections.on_time` must look at this ejection next."""
+    """When :meth:`Ejections.on_time` must look at this ejection next. That depends on its state:
+
+    * During the pause (no ``trials``, infinite ``restored_at``), it is the end of the pause.
+    * While a trial is offered (``trials`` above 0), it is when the unused offer expires.
+    * On trial (finite ``restored_at``), it is the time of the next trial, or the end of the probation if that is first.
+    """
     trials: int = 0
-    """How many calls the node may get now."""
+    """How many trial calls the node may get now. While this is above 0, the ejection diverts no call."""
     restored_at: float = math.inf
     """The end of the probation, when the node is restored unless a trial fails; infinite until a trial has begun."""
 
@@ -170,7 +175,8 @@ class Ejections:
             and not ejection.trials
         ]
 
-        # Sort the ejected nodes into three groups. An untimed ejection for one method is a pause from ``places.py``.
+        # Sort the ejected nodes into three groups: silent, broken and slow. An untimed ejection for one method is a
+        # pause from ``places.py``, for a node that fails long-running calls, so that node counts as broken too.
         silent = {ejection.node.id for ejection in in_force if ejection.reason is Reason.SILENT}
         broken = {
             ejection.node.id
@@ -178,6 +184,7 @@ class Ejections:
             if ejection.reason in _BROKEN or (ejection.method == method and not ejection.is_timed)
         }
         useless = broken | silent
+        # ``current`` is in the order of ejection, so the nodes that were ejected first lead this list.
         slow = list(dict.fromkeys([ejection.node.id for ejection in in_force if ejection.node.id not in useless]))
         max_slow = max(1, int((len(nodes) - len(useless)) * self._max_share))
 
@@ -203,6 +210,8 @@ class Ejections:
                 if ejection.is_timed:
                     # The probation lasts long enough for a failure like the last one to show.
                     probation = min(max(2 * ejection.fails_after, _MIN_PROBATION), _MAX_PROBATION)
+                    # The first trial starts the probation, and further trials do not prolong it. In case this trial
+                    # takes long, the node is offered another trial after one more pause.
                     ejection.restored_at = min(ejection.restored_at, now + probation)
                     ejection.due = min(now + ejection.pause, ejection.restored_at)
 
@@ -251,6 +260,7 @@ class Ejections:
         # The nodes for which some method has trials that cost nothing, because a failed trial is repeated elsewhere.
         has_free_trials = {ejection.node.id for ejection in self.current.values() if ejection.is_repeatable}
         for ejection in [ejection for ejection in self.current.values() if ejection.due <= now]:
+            # A failed trial of this method would fail a call, so a method with free trials should test the node first.
             can_wait = (
                 ejection.node.id in has_free_trials and not ejection.is_repeatable and ejection.method != ALL_METHODS
             )
@@ -258,7 +268,8 @@ class Ejections:
                 # The offered trial was never used, or the probation has passed without a failure.
                 self.remove(ejection)
             elif can_wait and now < ejection.since + MAX_PAUSE:
-                # Another method can test this node at no risk, and its success will bring this trial forward.
+                # Wait for that other method, but at most for the longest pause. If the other method's trial succeeds,
+                # `restore` offers this trial immediately.
                 ejection.due = ejection.since + MAX_PAUSE
             else:
                 self._offer_trial(ejection, now)

@@ -107,7 +107,7 @@ class RetryBudget:
         self._burst = float(policy.budget_burst)
         self._tokens = self._burst
         self.is_full: bool = True
-        """Whether :meth:`deposit` would change nothing."""
+        """Whether :meth:`deposit` would change nothing. The client does not call that method then."""
 
     @property
     def tokens(self) -> float:
@@ -189,19 +189,24 @@ class RetryState:
         self._waits_until = -math.inf
         """The end of the wait for workers."""
         self._uncounted = 0
-        """The attempts that have reached no node during that wait."""
+        """How many attempts have reached no node during that wait, apart from the refusals in ``_draining``."""
         self._avoided: list[str] = []
         """The id of the node of each attempt, in order."""
         self._draining: list[str] = []
-        """The nodes that have refused this call because they are draining."""
+        """The nodes that have refused this call because they are draining. Each excuses one failed attempt."""
         self._has_doubted = False
         """Whether an attempt has already failed with a doubtful error."""
         self.failures: int = 0
+        """How many attempts have failed, including the attempts that do not count towards ``max_attempts``."""
         self.hedges = 0
-        """The attempts that were started while another one still ran. Such a race counts as one failure."""
+        """How many attempts were started while another attempt still ran; ``_clients/hedging.py`` raises this number.
+
+        A race of several attempts only adds 1 to ``failures``, so its further attempts are counted here.
+        """
 
     def has_attempts_left(self) -> bool:
         """Return whether the policy and the budget allow an attempt after the current ones."""
+        # The failed attempts that count, plus the hedges, plus 1 for the attempt that is still running.
         n_attempts = self.failures - len(self._draining) - self._uncounted + self.hedges + 1
         return n_attempts < self._policy.max_attempts and self._budget.tokens >= 1
 
@@ -233,7 +238,8 @@ class RetryState:
             self._waits_until = now + self._wait_for_worker
         self.failures += 1
 
-        # Decide whether this attempt counts towards ``max_attempts``.
+        # Decide whether this attempt counts towards ``max_attempts``. Two kinds of attempt do not: the first refusal of
+        # each draining node, and an attempt that has reached no node while the call still waits for workers.
         has_reached = not (isinstance(error, (Unavailable, Unauthenticated)) and error.never_ran)
         is_uncounted = not has_reached and now < self._waits_until
         if _is_from_drain(error) and self._avoided and self._avoided[-1] not in self._draining:
@@ -253,11 +259,13 @@ class RetryState:
             self._has_doubted = True
         else:
             is_useful = may_retry(error, idempotent=idempotent)
+        # ``max_attempts=1`` is tested separately, because it also forbids a retry after an attempt that does not count.
         if counted + self.hedges >= policy.max_attempts or policy.max_attempts == 1 or not is_useful:
             return None
 
         # Choose the backoff, and pay for the retry from the budget.
         delay = rng.random() * policy.backoff(self.failures)
+        # The retry of a job takes nothing from the budget, but ``budget_burst=0`` still turns such retries off.
         is_free = is_uncounted or (prospect is Prospect.JOB and policy.budget_burst > 0)
         if now + delay >= deadline or not (is_free or self._budget.withdraw()):
             return None

@@ -48,7 +48,11 @@ class SendCredit:
         return self._credit <= 0
 
     def spend(self, size: int) -> bool:
-        """Deduct the cost of a value of ``size`` encoded bytes, if there is credit; return whether there was."""
+        """Deduct the cost of a value of ``size`` encoded bytes, if there is credit; return whether there was.
+
+        Any credit is enough for a value of any size, so the credit may become negative. A value that is larger than the
+        window could otherwise never be sent.
+        """
         if self._credit <= 0:
             return False
         self._credit -= size + ITEM_OVERHEAD
@@ -155,13 +159,15 @@ class ReceiveWindow:
             rtt: the round-trip time of the connection in seconds.
         """
         growth = 0
+        # The first call only starts a measurement. Each finished measurement starts the next one, at the end below.
         if self._since is not None:
             self._read += granted
             if self._read < self._size:
                 return 0  # The measurement goes on until a whole window has been read.
-            # The product says: one window is read in less than four round trips.
+            # Reading one window has taken ``(now - _since) * _size / _read``. Compare that with four round trips.
             is_limiting = self._ran_empty and (now - self._since) * self._size < 4 * rtt * self._read
             if is_limiting and self._budget is not None:
+                # Double the window, as far as its own limit and the connection's budget allow.
                 growth = min(self._size, MAX_GROWTH_FACTOR * self._initial - self._size, self._budget.left)
                 self._budget.left -= growth
                 self._size += growth

@@ -78,6 +78,7 @@ class QueuePolicy:
     def __init__(self, servers: int, durations: defaultdict[int, Durations] | None = None) -> None:
         self.servers: int = servers
         self._durations = defaultdict(Durations) if durations is None else durations
+        # The times of the last review, of the last refusal, and of the last update of ``_idle``.
         self._reviewed_at = self._refused_at = self._counted_at = -math.inf
         self._busy_since = math.inf
         """Since when the queue has not been empty; infinite while it is empty."""
@@ -140,6 +141,7 @@ class QueuePolicy:
 
         # Simulate the queue. ``free_at`` is a heap with the time at which each server is expected to be free.
         free_at = [_expected_end(begun, costs.get(method, _UNKNOWN).mean, now) for method, begun in running]
+        # Add the servers that are free now, but no more than the waiting calls can use.
         free_at += [now] * max(min(self.servers - len(free_at), len(waiting)), 0)
         heapq.heapify(free_at)
         queued: dict[int, float] = {}  # By method: the seconds for which its calls so far keep all servers busy.
@@ -151,6 +153,7 @@ class QueuePolicy:
                 refused[call] = free_at[0] - now
                 self._refused_at = now
             else:
+                # The call is kept: it takes the server that is free first, and occupies that server for its cost.
                 heapq.heapreplace(free_at, free_at[0] + cost.mean)
                 queued[call.number] = ahead + cost.mean / self.servers
 
@@ -161,6 +164,7 @@ class QueuePolicy:
     def _check_standing(self, now: float) -> None:
         """Stop keeping the queue short if that leaves servers idle, or is no longer needed."""
         self._count_idle(now)
+        # A review only happens while calls wait. So the queue is not empty, and no server is free from now on.
         self._busy_since = min(self._busy_since, now)
         self._free = 0
         if self._idle > _SHORT_QUEUE or now - self._refused_at > max(_CALM_AFTER, self._standing_timeout):
@@ -179,19 +183,21 @@ class QueuePolicy:
         since = now if call.waits_since is None else call.waits_since
         timeout = call.deadline - since
         margin = _MARGIN * timeout
+        # A queue that has only just formed gets a period of grace, unless calls were still refused a moment ago.
         is_new_queue = now < self._busy_since + GRACE * timeout and now - self._refused_at > _CALM_AFTER
         hardly_waits = start - since <= margin
         if is_new_queue or hardly_waits:
             return False
 
+        # ``cost.least`` is the duration of a fast call of the method.
         if start + cost.least > call.deadline - margin:
             # The call would be late. If the queue has lasted for a whole timeout, it is a standing queue.
             if now - self._busy_since >= timeout:
                 self._standing_timeout = max(self._standing_timeout, timeout)
             return True
 
-        # The call would be in time, but a standing queue is kept short by refusing the calls that have just arrived.
-        # Calls with much more time than the refused ones are not affected by the overload.
+        # The call would be in time, but a standing queue is kept short. Only calls that have arrived since the last
+        # review are refused for that. Calls with much more time than the refused ones are not affected by the overload.
         is_affected = timeout <= self._standing_timeout * _SIMILAR_TIMEOUT
         return is_affected and since >= self._reviewed_at and ahead > _SHORT_QUEUE
 

@@ -125,7 +125,7 @@ DECLINING: Codec = _Declining()
 
 @attrs.frozen
 class Native:
-    """The native codecs for one kind of message."""
+    """The native codecs for one kind of message. ``NativeCodecs._of`` chooses them; by default, all decline."""
 
     writer: Codec = DECLINING
     """Encodes whole values."""
@@ -159,7 +159,8 @@ class NativeCodecs:
         depth = min(max_depth, _MAX_DEPTH)
         self._limits = Limits(max_depth=depth, max_bytes=sizer.max_bytes, bulky_elements=sizer.max_count)
         if engine is not None:
-            # These three are only used for messages on which the two codecs split the work.
+            # The next three attributes are only used for messages on which the two codecs split the work. `AnyData` is
+            # the plan for plain data of any shape, which is what the Python codec has packed.
             limits = attrs.evolve(self._limits, max_bytes=min(sizer.max_bytes, PIECES_BYTES))
             self._packed = engine(AnyData(), limits)
             self._split_planner = SplitPlanner(self._planner)
@@ -180,7 +181,11 @@ class NativeCodecs:
     def _of(
         self, annotations: list[Any], join: Callable[[list[Plan]], Plan], *, has_zones: bool
     ) -> tuple[Native, list[Conversion]]:
-        """Create the codecs for a message. ``join`` combines the plans of its annotations into the message's plan."""
+        """Create the codecs for a message, and the Python codec's conversion for each of its annotations.
+
+        ``join`` combines the plans of the annotations into the message's plan. The fields of the resulting ``Native``
+        are, in order: the writer, the reader, the writer of packed data, and the conversions that finish what was read.
+        """
         conversions = list(map(self._whole.of, annotations))
         if self.engine is None:
             return Native(), conversions
@@ -195,6 +200,7 @@ class NativeCodecs:
 
         # Some parts can only be sent by the Python codec. It gets conversions that hand the pieces to the native codec.
         split = self._split.of_each(annotations)
+        # Only `pack` is taken from the split conversions. The Python codec still unpacks whole values by itself.
         conversions = [attrs.evolve(whole, pack=shared.pack) for whole, shared in zip(conversions, split, strict=True)]
         if decodes_everything:
             return Native(codec, codec, self._packed), conversions

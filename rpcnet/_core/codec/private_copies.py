@@ -8,6 +8,9 @@ The rules of this file:
 
 * A copy has the same classes as its original, and shares no mutable part that is sent. Objects are copied slot by slot,
   through the *layout* of their class (see ``copies.py``), so that no code of the class runs.
+* Long arrays in arguments are copied with ``shared_copy``. That copy is read-only, so all calls that pass an equal
+  array can use the same copy. It shares no memory that could change with the original. ``own_copy`` makes an ordinary,
+  writable copy instead.
 * A value that is not known to be data stays as it is: middleware may convert it, or else the codec reports it. An
   object with a ``__del__`` stays too, because its finalizer would run twice.
 * A *bulky* value has so many elements that copying all of them would block the event loop. There, only its outer parts
@@ -54,7 +57,7 @@ def _copy_or_keep(copy_of: Callable[[Any], Any], value: Any) -> Any:
     """Return ``copy_of(value)``, or the value itself if it cannot be copied."""
     try:
         return copy_of(value)
-    except (Bulky, _LongBuffer):
+    except (Bulky, _LongBuffer):  # These are not failures: they tell the outermost caller to copy in another way.
         raise
     except Exception:  # noqa: BLE001 - the value nests too deep, or its class refuses
         return value
@@ -91,6 +94,7 @@ class OuterCopy:
         self._left -= len(value)
         clone = value.copy()
         is_mapping = isinstance(clone, dict)
+        # The keys of a dict count as immutable, so only its values are copied.
         is_short = kind is not set and len(clone) <= _FEW_ELEMENTS  # The elements of a set are immutable.
         if is_short and not are_immutable(clone.values() if is_mapping else clone):
             for key, inner in list(clone.items() if is_mapping else enumerate(clone)):
@@ -158,11 +162,13 @@ class _DeepCopy:
         if custom.least_bytes(value) > _MOST_TEXT_BYTES:
             return _copy_or_keep(copy.deepcopy, value)
         usual_copy_buffer = self._copy_buffer
-        self._copy_buffer = own_copy  # `decode` may write to the buffers, so they must not be shared.
+        # `decode` may write to the buffers that it gets. So until the `finally`, they get writable copies of their own.
+        self._copy_buffer = own_copy
         try:
             sent = custom.encode(value)
             clone = custom.decode(self.of(sent))
-            # rpcnet's own conversions are known to be faithful. Those of the application are checked.
+            # rpcnet's own conversions, which have a `library_name`, are known to be faithful. A conversion of the
+            # application is checked: the clone must encode to the same data as the original.
             if type(clone) is type(value) and (custom.library_name or difference(custom.encode(clone), sent) is None):
                 return clone
         except Bulky:
@@ -180,7 +186,8 @@ class _DeepCopy:
             raise Bulky
         if isinstance(value, tuple):
             kind = type(value)
-            # Any other subclass of tuple may have data that a copy of its elements would lose.
+            # A named tuple, or a tuple without a constructor or attributes of its own, can be rebuilt from its
+            # elements. Any other subclass of tuple may have data that such a copy would lose, so it stays as it is.
             is_known = is_model(kind) or (kind.__new__ is tuple.__new__ and not getattr(value, "__dict__", None))
             return tuple.__new__(kind, self._each(value)) if is_known and not are_immutable(value) else value
         clone = copy.copy(value) if isinstance(value, (list, dict, set, deque)) else dict(value)
@@ -232,6 +239,7 @@ def copy_of_result(held: list[Any], *, may_block: bool) -> Any:
         return _copy_or_keep(_DeepCopy(_short_copy, may_block=may_block).of, held[0])
     except _LongBuffer:
         pass  # Leave this block first: the traceback refers to the value, which would distort the reference counts.
+    # A buffer that can only be reached through the result cannot be changed by the application, so it needs no copy.
     is_owned = ownership(held)
     copier = _DeepCopy(lambda buffer: buffer if is_owned(buffer) else own_copy(buffer), may_block=may_block)
     return _copy_or_keep(copier.of, held[0])

@@ -80,6 +80,7 @@ class LossModel:
     @property
     def recent_one_way(self) -> float:
         """Like :attr:`one_way`, but higher if the latest probes have lost more, so that gossip can react in seconds."""
+        # The 2 is a prior of two answered pings. It also keeps the divisor above 0 before the first probe.
         round_trip = self._recently_lost / (self._recently_lost + self._recently_arrived + 2.0)
         return max(1.0 - math.sqrt(1.0 - round_trip), self.one_way)
 
@@ -112,6 +113,7 @@ def silence_probability(model: RoundTripModel, peer: str, trials: Iterable[Trial
     """Return m(t): the probability that a live ``peer`` has answered none of the trials by ``now``."""
     product = 1.0
     for trial in trials:
+        # ``late`` is 1 - F(t - t_e). With 0 hops, a helper has reported its failure, so no answer can still be late.
         late = 1.0 - model.probability_answered(peer, now - trial.at, trial.hops) if trial.hops else 0.0
         product *= trial.loss + (1.0 - trial.loss) * late
     return product
@@ -151,6 +153,7 @@ class Credibility:
         Args:
             accused_by_others: targets that other nodes accuse too, which say nothing about this node.
         """
+        # One entry for each tested target: 0 if it answered, 1 if not, and 1.5 if the helpers were silent too.
         failures = [count for target, count in self._outcomes.items() if target not in accused_by_others]
         # Silent helpers count as half a target, both among the failed targets and among the tested ones.
         tested = len(failures) + sum(max(count - 1.0, 0.0) for count in failures)
@@ -167,6 +170,7 @@ def needed_evidence(phi: float, n_members: int) -> float:
     """Return the accusers' total evidence that is enough for a verdict.
 
     That is the required ``phi``, unless too few nodes could accuse: a phi of 2 from half of the other nodes is enough.
+    For example, in a cluster of three, a single accuser with a phi of 2 is enough.
     """
     return min(phi, 2.0 * math.ceil(max(n_members - 1, 1) / 2))
 
@@ -198,7 +202,8 @@ def conviction_time(phi: float, evidence: float, need: float, min_timeout: float
         slowness: the factor by which this node extends that time, because it is overloaded.
     """
     latest = MOST_TIMEOUTS * min_timeout
-    # Solve ``joint_phi = phi`` for the time. If the evidence is too weak, there is no solution.
+    # Solve ``joint_phi = phi`` for the time: ``10 ^ -by_time = 2 * 10 ^ -phi - 10 ^ -by_evidence``, and ``rest`` is the
+    # right side. If the evidence is too weak, ``rest`` is not positive, and there is no solution.
     rest = 2.0 * 10.0**-phi - 10.0 ** (-phi * evidence / need)
     if rest <= 0.0:
         return latest

@@ -84,11 +84,11 @@ class Refresh:
     key: str
     """The first 16 hexadecimal digits of its id."""
     boot: int
-    """The lowest 16 bits of its boot id; a refresh of another boot is ignored."""
+    """The lowest 16 bits of its boot id, which changes with each start. A refresh from another start is ignored."""
     epoch: int
     """The number of this report; 32 bits."""
     stall: float
-    """Seconds for which its event loop occasionally stops, rounded to a class."""
+    """Seconds for which its event loop occasionally stops, rounded to one of a few fixed values (``stalls.py``)."""
     coordinates: Coordinates | None
     """Its network coordinates; their error is not sent, and assumed to be average."""
     age: float = 0.0
@@ -96,7 +96,7 @@ class Refresh:
     is_halted: bool = False
     """Whether its side of a partition may not continue."""
     is_following: bool = False
-    """Whether it is halted only because others are."""
+    """Whether it is halted only because other nodes are halted."""
 
 
 @attrs.frozen
@@ -127,8 +127,9 @@ class Ack:
     asked: str | None = None
     """The id that the ping was meant for, if a different node now has that port and has answered."""
     stall: float = 0.0
-    """Seconds for which the answering node's event loop occasionally stops, rounded to a class."""
+    """Seconds for which the answering node's event loop occasionally stops, rounded as in :class:`Refresh`."""
     coordinates: Coordinates | None = None
+    """The answering node's network coordinates, from which other nodes estimate round-trip times."""
 
 
 @attrs.frozen
@@ -168,6 +169,7 @@ class Claim:
     started: int
     """The boot id with which the sender's process started. Its current boot id may be higher, after a refutation."""
     address: str
+    """The sender's address. If both nodes started at the same time, the lower address keeps the name."""
 
 
 @attrs.frozen
@@ -203,6 +205,8 @@ Head = Ping | Ack | PingReq | Nack | Claim | ShortPing | ShortAck
 
 @attrs.frozen
 class Datagram:
+    """The content of one datagram: at most one head, and whatever is piggybacked on it."""
+
     head: Head | None
     """None if the datagram neither asks nor answers anything."""
     updates: tuple[Update, ...] = ()

@@ -48,8 +48,9 @@ _MAX_STORE_BYTES = 64 << 20
 _MAX_FETCHES = 4  # Concurrent requests.
 _MANY = 8  # If more bodies than this are due at once, the node first asks one member for all of them.
 _MAX_ATTEMPTS = 6
-_MAX_SILENT = 64
+_MAX_SILENT = 64  # How many of the nodes that did not answer are remembered.
 _FETCH_TIMEOUT = 15.0
+# The range of the backoff between two attempts, in seconds.
 _FIRST_PAUSE = 1.0
 _LONGEST_PAUSE = 30.0
 _SOON = 0.1  # Seconds after which a body is considered again if no request had room for it.
@@ -136,6 +137,7 @@ class MetadataStore:
         self._bodies: dict[bytes, Body] = {}
         self._held_bytes = 0
         self._wants: dict[bytes, _Wanted] = {}
+        """By digest, the missing bodies that a record needs, including the bodies that are being requested."""
         self._asked: dict[str, tuple[Fetch, float]] = {}
         """The requests in progress and their deadlines, by the id of the asked node."""
         self._silent: BoundedDict[str, None] = BoundedDict(_MAX_SILENT)
@@ -183,6 +185,7 @@ class MetadataStore:
         if old and node_id in self._owners.get(old, ()):
             del self._owners[old][node_id]
             self._release(old)
+        # A digest is ignored if its body is above the limit, or so small that it should have been sent inline.
         if new and MAX_INLINE_BYTES < size_of(new) <= self._max_body_bytes:
             self._owners.setdefault(new, {})[node_id] = None
             self.want(new, now)
@@ -193,6 +196,7 @@ class MetadataStore:
             return
         known = self.body(digest)
         if known is not None:
+            # The body may be this node's own, which others share. It must stay even if this node's tags change.
             self._keep(digest, known)
         else:
             self._wants[digest] = _Wanted(now)
@@ -227,6 +231,7 @@ class MetadataStore:
         if not self._wants and not self._asked:
             return None
         times = [deadline for _, deadline in self._asked.values()]
+        # A body only needs the timer if another request may begin, and no request in progress covers that body.
         if len(self._asked) < _MAX_FETCHES:
             asked = frozenset(self._asked_digests())
             times += [want.at for digest, want in self._wants.items() if want.at is not None and digest not in asked]
@@ -239,6 +244,7 @@ class MetadataStore:
             now: Trio time.
             peers: the ids of the other nodes that are alive.
         """
+        # End the requests that have timed out, and then collect the bodies whose next attempt is due.
         for fetch, deadline in tuple(self._asked.values()):
             if deadline <= now:
                 self.failed(fetch, now)
@@ -270,6 +276,8 @@ class MetadataStore:
     def _take(self, fetch: Fetch, bodies: Mapping[bytes, Body], now: float) -> list[str]:
         """End a request: keep the received bodies, postpone the others, and return the owners of the received ones."""
         asked = self._asked.get(fetch.node_id)
+        # The answer may be late: the request has timed out, and the node may have been sent another one since. The
+        # bodies of a late answer are still used, but the missing ones were already postponed at the timeout.
         in_time = asked is not None and asked[0] is fetch
         if in_time:
             del self._asked[fetch.node_id]
@@ -308,6 +316,7 @@ class MetadataStore:
         if not ready:
             return {}
         responsive = [node_id for node_id in peers if node_id not in self._silent] or peers
+        # All bodies that need not come from an owner are requested from the same member, so that they share a request.
         any_member = self._rng.choice(responsive) if responsive else None
         alive = frozenset(peers)
         chosen: dict[str, list[bytes]] = {}

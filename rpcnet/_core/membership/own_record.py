@@ -95,6 +95,7 @@ class Claims:
 
     def is_lost_to(self, claim: Claim, address: str) -> bool:
         """Return whether the sender of a claim keeps the name it shares with this node at ``address``."""
+        # The earlier start wins, and the lower address breaks a tie.
         return (claim.started, claim.address) < (self.started, address)
 
 
@@ -110,14 +111,23 @@ def _may(table: BoundedDict[str, tuple[int, float]], address: str, now: float) -
 
 
 _REBOOT_INTERVAL = 1.0
+"""The least seconds between two times that the node raises its boot id to outbid news."""
 _JITTER = 0.2
+"""The share by which the pause between two refreshes is randomly longer or shorter."""
 _REFRESHES_PER_UPDATE = 32
+"""On average, one in this many refreshes is sent as news."""
 
 
 class OwnRecord:
     """This node's own record, which is kept in the member table (``roster``).
 
     Args:
+        roster: the member table. ``roster.local`` is this node's record.
+        queue: the news that waits to be gossiped.
+        refreshes: the refreshes that wait to be piggybacked.
+        store: keeps tags and services that are too large for gossip, so that other nodes can fetch them.
+        builder: turns a message into the effect that sends it.
+        origins: numbers the causes of changes, for the ``cause`` of the events.
         started: the boot id with which this process started.
     """
 
@@ -145,6 +155,7 @@ class OwnRecord:
         self._rng = rng
         self._claims = Claims(started)
         self._may_reboot_at = now
+        """The earliest time at which the node may raise its boot id again to outbid news. No process restarts."""
         self.has_lost_name = False
         """Whether another node keeps this node's name; this node then sends nothing more."""
         self._set(self._with_digest(roster.local), now)
@@ -186,7 +197,10 @@ class OwnRecord:
         return self._set_vitals(new, now)
 
     def set_halted(self, now: float, *, is_halted: bool, is_following: bool) -> list[Effect]:
-        """Publish whether this node's side of a partition is halted; a change is news."""
+        """Publish whether this node's side of a partition is halted; a change is news.
+
+        ``is_following`` says that this node is only halted because other nodes are.
+        """
         return self._set_vitals(
             attrs.evolve(self._roster.local.vitals, is_halted=is_halted, is_following=is_following), now
         )
@@ -199,6 +213,7 @@ class OwnRecord:
             self._roster.set_local(attrs.evolve(old, vitals=vitals))
             return []
         local = _with_new_epoch(attrs.evolve(old, vitals=vitals))
+        # The boot id changes if the epochs are exhausted. A refresh cannot carry a new boot id, so that is always news.
         if local.boot_id == old.boot_id and self._is_minor(old.vitals, vitals):
             self._roster.set_local(local)
             # A node with stalls of ``DEGRADED_STALL`` or more is *degraded*: callers avoid it. In a large cluster, a
@@ -213,7 +228,8 @@ class OwnRecord:
     def _is_minor(self, old: Vitals, new: Vitals) -> bool:
         """Return whether only the stall class has changed, and other nodes need not learn that soon.
 
-        They need to if the stall has grown and makes the node degraded, unless much other news waits.
+        Other nodes must learn it soon if the stall has grown and is at least ``DEGRADED_STALL``, because callers then
+        avoid this node. Even that can wait while much other news is queued.
         """
         can_wait = new.stall < max(old.stall, DEGRADED_STALL) or len(self._queue) > MUCH_NEWS
         return can_wait and attrs.evolve(new, stall=old.stall, coordinates=old.coordinates) == old
@@ -239,6 +255,7 @@ class OwnRecord:
             return
         local = _with_new_epoch(old)
         self._roster.set_local(local)
+        # Send some refreshes as news. A new boot id, which follows the last epoch, can only be sent as news.
         if self._rng.random() * _REFRESHES_PER_UPDATE < 1 or local.boot_id != old.boot_id:
             self.publish(now)
         else:
@@ -257,11 +274,13 @@ class OwnRecord:
         theirs = (claimed.boot_id, claimed.incarnation)
         if theirs < ours:
             return  # The node's own record already outbids the news.
+        # With equal numbers, the state of the higher rank wins: for example, "suspect" wins against "alive".
         if theirs == ours and rank(claimed.state) <= rank(local.state):
-            # The status is right, but the news may still have a higher meta version.
+            # The node's own state wins or is the same, but the news may still have a higher meta version.
             if claimed.meta_version > local.meta_version:
                 self._set(_with_new_metadata(local, claimed.meta_version), now)
             return
+        # The news would win. Raise the incarnation if that is enough, and otherwise the boot id.
         if claimed.boot_id == local.boot_id and claimed.incarnation < MAX_INCARNATION:
             self._set(attrs.evolve(local, incarnation=claimed.incarnation + 1), now)
         elif claimed.boot_id < MAX_BOOT_ID and now >= self._may_reboot_at:
@@ -271,6 +290,7 @@ class OwnRecord:
     def receive(self, record: MemberRecord, now: float) -> list[Effect]:
         """Process news about this node; if it may be about another node of the same name, send a claim there."""
         local = self._roster.local
+        # A record with this node's id at another address may belong to a second live node with the same name.
         is_rival = record.address != local.address and record.is_present
         if record.boot_id == local.boot_id and record.vitals.epoch > local.vitals.epoch:
             # Continue from the higher epoch, or other nodes would ignore this node's next reports.
@@ -348,7 +368,10 @@ def _with_new_epoch(record: MemberRecord) -> MemberRecord:
 
 
 def _with_new_boot(record: MemberRecord) -> MemberRecord:
-    """Return the record with the next boot id, used when a 32-bit number is exhausted; the last boot id stays."""
+    """Return the record with the next boot id; unchanged if there is no higher boot id.
+
+    This is used when a 32-bit number of the record is exhausted, and to differ from another node of the same name.
+    """
     if record.boot_id == MAX_BOOT_ID:
         return record
     # The epoch starts again, but keeps its high bits, which announce the features of this version.

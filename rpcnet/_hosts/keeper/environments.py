@@ -33,13 +33,17 @@ from typing import IO, NamedTuple
 from .copies import StartFailure, try_lock, unpack
 
 _UNUSED_SECONDS = 30 * 86400
+"""A complete environment is removed when it has not been used for this long."""
 _INTERRUPTED_SECONDS = 86400
+"""An incomplete environment is removed after this time."""
 _SHOWN_LINES = 15
+"""How many of the last lines of a failed command's output an error shows."""
 _NOT_INSTALLED = (
     "cannot install packages; make them available to its pip, choose other versions with install=[...], "
     "or install them and omit install=:"
 )
 _METADATA = re.compile(r"([^-]+)-([^-]+)(-.*)?\.(dist|egg)-info")
+"""Matches a directory such as ``trio-0.30.0.dist-info``. The first two groups are the name and the version."""
 Run = Callable[[Sequence[str], IO[bytes]], tuple[int, str]]
 """Runs a command that inherits a file, and returns its exit code and its output."""
 
@@ -56,6 +60,7 @@ class Installation(NamedTuple):
     private: list[tuple[str, str, str]]
     """The name, the version and perhaps the URL of each distribution that must not come from an index."""
     rpcnet_digest: str
+    """Identifies the script's rpcnet. It is only a part of the environment's digest, so other code gets a new one."""
     platform: tuple[str, str]
     """The script's :func:`this_platform`. The native engine in the script's rpcnet only runs on that system."""
     compiled: Sequence[str] = ()
@@ -94,6 +99,7 @@ def make_private(directory: Path) -> bool:
     if sys.platform == "win32":
         raise NotImplementedError
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    # If the directory is a link, both the link and its target must belong to this user or to root.
     return {directory.lstat().st_uid, directory.stat().st_uid} <= {os.geteuid(), 0}
 
 
@@ -115,7 +121,7 @@ class Environment:
         script_system, _ = installation.platform
         if script_system != sysconfig.get_platform():
             unresolved += installation.compiled
-        private = installation.private if unresolved else []
+        private = installation.private if unresolved else []  # These only matter when pip resolves dependencies.
         self._installation = installation._replace(added=unresolved, foreign=[], private=private)
         wanted = repr((tuple(self._installation), sys.base_prefix, this_platform()))
         digest = hashlib.sha256(wanted.encode()).hexdigest()[:16]
@@ -138,15 +144,16 @@ class Environment:
                 raise StartFailure(
                     f"cannot install into {directory}, which belongs to another user; set XDG_CACHE_HOME"
                 )
+        # Each iteration uses the environment, creates it, or waits. The stack releases the lock at the iteration's end.
         while True:
             with contextlib.ExitStack() as stack:
                 lock = stack.enter_context(self.directory.with_suffix(".lock").open("ab+"))
                 if (complete := self._find_complete()) is not None:
                     # It exists. Check again with the lock, because another keeper may have been removing it.
                     if _may_proceed(lock, is_shared=True) and complete.exists():
-                        complete.touch()
+                        complete.touch()  # Its modification time tells `_remove_unused` when it was last used.
                         self.directory = complete.parent
-                        stack.pop_all()
+                        stack.pop_all()  # Keep the lock file open for the caller.
                         return lock
                 elif _may_proceed(lock) and self._find_complete() is None:
                     # Create it. The next iteration then takes the shared lock.
@@ -162,6 +169,7 @@ class Environment:
     def _find_complete(self) -> Path | None:
         """Return the file ``complete`` of an environment with the same digest; None if there is none."""
         marks = [path / "complete" for path in self.directory.parent.iterdir() if path.stem == self.directory.stem]
+        # The stem of a name is its digest. If there are several such environments, all keepers choose the same one.
         return min(filter(os.path.exists, marks), default=None)
 
     def _remove_unused(self) -> None:
@@ -178,7 +186,7 @@ class Environment:
                 else:
                     expires_at = directory.stat().st_mtime + _INTERRUPTED_SECONDS
                 if expires_at < time.time():
-                    complete.unlink(missing_ok=True)
+                    complete.unlink(missing_ok=True)  # First, so that a half-removed environment is never used.
                     shutil.rmtree(directory)
 
     def _create(self, run: Run, lock: IO[bytes], fetch_packages: Callable[[], bytes]) -> None:
@@ -232,7 +240,8 @@ def _pip_arguments(installation: Installation, scratch: Path) -> Iterator[list[s
     if from_urls:
         yield [*uncached, "--no-deps", "--", *from_urls]
     if installation.added:
-        # pip asks no index for a name that a constraint ties to a URL.
+        # Tie each private name to a URL: its own, or else that of an empty placeholder. pip asks no index for a name
+        # that a constraint ties to a URL.
         lines = [
             f"{name} @ {url or _empty_wheel(name, version, scratch)}" for name, version, url in installation.private
         ]

@@ -69,7 +69,9 @@ ABANDONED_AFTER = 3600.0
 STOP_TIMEOUT = 7.0
 """Seconds for the node to leave its services, after which it is killed."""
 _FAREWELL_TIMEOUT = 1.0
+"""Seconds that an exiting keeper waits for the node's last output. All its last frames together get twice as long."""
 _INSTALL = "pass install=True, or choose another Python with Host(python=...)"
+"""The advice at the end of errors about missing packages."""
 
 
 class Settings(NamedTuple):
@@ -94,17 +96,18 @@ class Settings(NamedTuple):
     mirror: tuple[Any, ...] | None
     """The fields of :class:`MirrorSettings`; None without ``mirror=``."""
     variables: list[str]
-    """The names of environment variables whose absence the script wants to know."""
+    """Names of environment variables. The keeper reports which of them are not set on the host."""
     is_local: bool
     """Whether the host is the script's machine, so that it already has the script's own ``PATH``."""
     is_activated: bool
-    """Whether a subprocess of the script finds the script's Python."""
+    """Whether ``python3`` in the script's ``PATH`` is the script's own Python, as in an activated environment."""
 
 
 class MirrorSettings(NamedTuple):
     """The part of the settings for ``mirror=``; also sent as a plain tuple."""
 
     project: tuple[Any, ...]
+    """The description of the files to mirror, which is passed on to the agent unread."""
     places: list[str]
     """The directories that a host must share with the script to use them directly, without copies."""
     owner: str
@@ -112,6 +115,7 @@ class MirrorSettings(NamedTuple):
     slot: str
     """The cache directory that the previous keeper has used for the copies; empty if there was none."""
     workers: int | None
+    """The number of the host's worker processes, if the script has chosen it; also for the agent."""
 
 
 class Keeper:
@@ -170,6 +174,8 @@ class Keeper:
 
     def _end(self, reason: str = "") -> NoReturn:
         """Stop the child, clean up, tell the script, and exit. An empty reason means that the input has ended."""
+        # The lock is never released. So no other thread can store files or start a process after the cleanup, and a
+        # second thread that calls this method waits here until the process exits.
         self._changing.acquire()
         try:
             if (child := self._child) is not None and child.poll() is None:
@@ -177,6 +183,7 @@ class Keeper:
             notices = [] if self._mirror is None else self._mirror.close()
             if self._directory is not None:
                 notices.append(remove_copy(self._directory))
+            # A write may block forever, so another thread sends the last frames, and is only given a limited time.
             self._start(self._say_farewell, notices, reason).join(2 * _FAREWELL_TIMEOUT)
         finally:
             os._exit(1 if reason else 0)
@@ -187,14 +194,15 @@ class Keeper:
         self._write(encode_frame(kind, content.encode(errors="replace") if isinstance(content, str) else content))
 
     def _write(self, data: bytes) -> None:
-        with self._sending, contextlib.suppress(OSError):  # The input has then ended too, which ends the keeper.
+        # If the write fails, the script is gone. The input has then ended too, which ends the keeper.
+        with self._sending, contextlib.suppress(OSError):
             rest = memoryview(data)
             while rest:
                 rest = rest[os.write(1, rest) :]
 
     def _receive(self) -> None:
         """Pass each frame of the script to the node, the mirror or :meth:`_serve`. Exit when the input ends."""
-        reader = FrameReader(1 << 32)
+        reader = FrameReader(1 << 32)  # The argument is the size limit of a frame.
         buffer = memoryview(bytearray(READ_BYTES))
         with contextlib.suppress(OSError):
             while size := sys.stdin.buffer.readinto1(buffer):  # type: ignore[union-attr]
@@ -233,7 +241,11 @@ class Keeper:
     # --- the node
 
     def _serve(self) -> None:
-        """Prepare the host step by step, start the node, and wait until it ends."""
+        """Prepare the host step by step, start the node, and wait until it ends.
+
+        A ``STEP`` frame tells the script which step begins. The script's frames are taken from ``_messages`` in this
+        order: the settings, the shared directories (if asked for), and the packages to install (if asked for).
+        """
         settings = Settings(*pickle.loads(self._messages.get()))  # noqa: S301 - from the script
         self._send(Kind.STEP, Step.ENTER.name)
         _enter_directory(settings)
@@ -251,7 +263,8 @@ class Keeper:
         self._send(Kind.DIRECTORY, os.fsencode(directory))
         tree = "" if settings.mirror is None else self._open_mirror(settings, shared, python, directory)
         self._send(Kind.STEP, Step.START.name)
-        # The node reads two pickles: the script's settings, and where the project's files are on this host.
+        # The node reads two pickles: the script's settings, and where the project's files are on this host. `shared`
+        # has the script's directories that the host has too, and `tree` is the directory with the mirror's copies.
         node, report = self._start_node(python, directory, settings.node + pickle.dumps((shared, tree)))
         versions = installed_versions([] if settings.installation is None else _packages_of(python))
         missing = [name for name in settings.variables if name not in os.environ]
@@ -262,7 +275,11 @@ class Keeper:
         self._end(f"has lost its node ({_status(node.wait())})")
 
     def _find_shared(self, places: list[str]) -> list[str]:
-        """Return which of the script's directories this host shares. The script decides that; see ``sharing.py``."""
+        """Return which of the script's directories this host shares with it, as on a network file system.
+
+        The keeper only reports what it sees at these paths. The script compares that with its own directories, and
+        answers with the result; see ``sharing.py``.
+        """
         if not (seen := look(places)):
             return []
         self._send(Kind.SHARING, json.dumps(seen))
@@ -277,14 +294,18 @@ class Keeper:
         self._send(Kind.STEP, Step.MIRROR.name)
         mirror = MirrorSettings(*settings.mirror or ())
         notices = []
-        if settings.installation is not None:  # the environment was made from this Python
+        # The agent is a part of rpcnet, and perhaps only the new virtual environment has rpcnet. That environment
+        # was made from the keeper's Python, so the keeper can import its packages.
+        if settings.installation is not None:
             sys.path[:0] = _packages_of(python)
         try:
             module = importlib.import_module("rpcnet._hosts.mirror.agent")
             send = functools.partial(self._send, Kind.FILES)
             self._mirror = module.Agent(mirror.project, directory / RUNNING, send, mirror.workers)
+            # If the host already works in the script's own directories, no copies are needed.
             works_in_place = set(mirror.places) <= set(shared) and Path().samefile(settings.script_directory)
             if not works_in_place:
+                # The copies go below the directory that the user has chosen, or else into the user's cache.
                 below = None if settings.directory is None else Path.cwd()
                 notices = self._mirror.open_tree(mirror.owner, mirror.slot, settings.code, below=below)
                 os.chdir(self._mirror.prefix + settings.script_directory)
@@ -316,7 +337,7 @@ class Keeper:
                     self._locks.append(lease)
                 finally:
                     self._directory = directory  # not earlier, because `run` exits if the lease is missing
-                hold(lease)
+                hold(lease)  # Lock it, so that other keepers do not take the directory for abandoned.
                 unpack(code, directory / CODE)
         except OSError as error:
             place = tempfile.tempdir or "a temporary directory"
@@ -331,11 +352,13 @@ class Keeper:
         environment = Environment(Installation(*installation))
 
         def fetch_packages() -> bytes:
+            """Ask the script for the packages, and wait for its answer."""
             self._send(Kind.PACKAGES)
             self._send(Kind.STDERR, f"installing packages into {environment.directory}\n")
             return self._messages.get()
 
         def run(command: Sequence[str], lock: IO[bytes]) -> tuple[int, str]:
+            """Run one command of the installation, which inherits the lock. Return its exit code and its output."""
             child = self._spawn(command, lock.fileno(), stdin=subprocess.DEVNULL, stderr=subprocess.STDOUT)
             output = child.communicate()[0].decode(errors="replace")
             return child.returncode, output
@@ -359,6 +382,7 @@ class Keeper:
         os.close(theirs)
         pipes = {Kind.STDOUT: node.stdout, Kind.STDERR: node.stderr}
         self._output = [self._start(self._send_output, *kind_and_pipe) for kind_and_pipe in pipes.items()]
+        # Write the settings to the node's stdin. The pipe stays open afterwards, because closing it stops the node.
         with contextlib.suppress(OSError, ValueError):  # it has ended, or was stopped
             rest = memoryview(settings)
             while rest and node.stdin is not None:
@@ -375,11 +399,15 @@ class Keeper:
 
 
 def _packages_of(python: str) -> list[str]:
+    """Return the ``site-packages`` directories of a virtual environment, given the path of its ``bin/python``."""
     return list(map(str, Path(python).parents[1].glob("lib/*/site-packages")))
 
 
 def _add_programs(python: str, *, first: bool) -> None:
-    """Let jobs find the programs of their environment, which a login through ssh has not activated."""
+    """Let jobs find the programs of their environment, which a login through ssh has not activated.
+
+    The directory of ``python`` is added to ``PATH``: at the front if ``first`` is true, and otherwise at the end.
+    """
     programs = str(Path(python).parent)
     path = os.get_exec_path()
     if programs not in path:
@@ -403,7 +431,7 @@ def _stop(child: subprocess.Popen[bytes]) -> None:
     if sys.platform == "win32":
         raise NotImplementedError
     with contextlib.suppress(OSError, subprocess.TimeoutExpired):
-        if child.stdin is None:
+        if child.stdin is None:  # Only the node has a pipe as its input, so this is a step of the installation.
             os.killpg(child.pid, signal.SIGINT)
         else:
             child.stdin.close()
@@ -431,7 +459,7 @@ def _enter_directory(settings: Settings) -> None:
             with contextlib.suppress(OSError):
                 os.chdir(directory)
                 break
-    os.environ.pop("PWD", None)
+    os.environ.pop("PWD", None)  # `chdir` does not update this variable, so it may name the old directory.
 
 
 def _check_rpcnet(wanted: str) -> None:

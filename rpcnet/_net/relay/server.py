@@ -74,13 +74,16 @@ _PUNYCODE = re.compile(rb"xn--", re.IGNORECASE)
 """The relay ignores ``Host``, but wsproto would decode such a label, which takes quadratic time."""
 _MAX_HEAD_LINES = 128
 _CHECK_INTERVAL = 5.0
+"""Seconds between two checks of an open tunnel."""
 _MAX_SILENT_CHECKS = 12
+"""A tunnel ends if its client has sent nothing during this many checks in a row."""
 _LOG_INTERVAL = 10.0
 _BURST = 64
 """How many datagrams are read from a UDP port at a time."""
 _BURST_SECONDS = 0.25
 """A client may be ahead of its rate limit by the bytes of this many seconds."""
 _QUIC_BIT = 0x40
+"""The bit that is set in the first byte of every QUIC packet (RFC 9000, 17.2 and 17.3)."""
 
 
 @attrs.frozen(kw_only=True)
@@ -220,6 +223,7 @@ class Relay:
                 return None
             finally:
                 self.unauthenticated.pop(scope, None)
+        # The scope was cancelled: by its timeout, or by a newer connection that has made room above.
         self._note_refusal(host, "slow", "it has sent no proof in time, or before others needed its place")
         return None
 
@@ -230,12 +234,15 @@ class Relay:
         tunnel.write(accept_upgrade(head, is_ready=bool(self.members.addresses) and not is_expired, is_full=is_full))
         key = X25519PrivateKey.generate()
         tunnel.write_message(challenge_of(key))
+        # The answer is the client's own public key, followed by its proof. Both sides derive the tunnel's keys from the
+        # two public keys.
         answer = await tunnel.read_message()
         tunnel.keys = TunnelKeys(key, answer[:CHALLENGE_BYTES], is_client=False)
         return tunnel.keys.check(self.security, answer[CHALLENGE_BYTES:])
 
     async def _lend_port(self, tunnel: Tunnel, host: str, name: str, chain: list[bytes]) -> None:
         """Bind a UDP port for a client that has proved its name, and forward its datagrams until the tunnel ends."""
+        # The tunnel is counted for the name, or for the prefix if the certificate covers many names.
         holder = holder_of(self.security, name, chain[0])
         self.counters.clients += 1
         self._clients_by_name[holder] += 1
@@ -251,7 +258,7 @@ class Relay:
             tunnel.close(CLOSE_FULL)
         else:
             self.counters.connections["accepted"] += 1
-            tunnel.write_message(tunnel.keys.prove(self.security, self.name))
+            tunnel.write_message(tunnel.keys.prove(self.security, self.name))  # Now the relay proves its own identity.
             await _Forwarder(self, tunnel, port).run(host, name, chain)
         finally:
             ports.close()  # First, so that the port is never open without its mark; see `marks.py`.
@@ -285,6 +292,7 @@ class _Forwarder:
         self._tunnel = tunnel
         self._port = port
         self._addresses = relay.members.addresses
+        """The IP address and port of each verified member, by its text. The relay updates this dict in place."""
         self._counters = relay.counters
         self._written_to: dict[Address, bytes] = {}
         """The text of each member that the client has written to, by its IP address and port."""
@@ -305,7 +313,7 @@ class _Forwarder:
     async def _watch(self, chain: list[bytes]) -> None:
         """Check the tunnel regularly, and raise TunnelError when it has to end."""
         while self._tunnel.silent_checks < _MAX_SILENT_CHECKS:
-            self._tunnel.silent_checks += 1
+            self._tunnel.silent_checks += 1  # The tunnel resets this to 0 for every message of the client.
             await trio.sleep(_CHECK_INTERVAL)
             name_in(self._relay.security, chain)  # This raises if the certificate is no longer valid.
             if not self._addresses:
@@ -341,7 +349,7 @@ class _Forwarder:
             wanted_name = None
             for kind, text, data in self._tunnel.receive():
                 if kind == FIND:
-                    wanted_name = data
+                    wanted_name = data  # Of several questions that arrive together, only the last is answered.
                 elif kind != DATAGRAM:
                     continue
                 elif (address := self._addresses.get(text)) is None:

@@ -47,6 +47,7 @@ MAX_KNOWN = 1024
 
 _SCHEME = "rpcnet://"
 _CLAIM = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "rpcnet name claim")])
+"""The subject and issuer of every name claim, by which :func:`split_claim` recognizes a claim."""
 _LEAST_RSA_BITS = 2048
 _CURVES = (ec.SECP256R1, ec.SECP384R1)
 _NAMES = {
@@ -169,6 +170,7 @@ def proved_name(identity: NodeIdentity, claim: x509.Certificate | None) -> str:
     Raises:
         SecurityError: the peer has claimed a name that the leaf does not cover, or has a prefix and claims no name.
     """
+    # Without a claim, the peer has the name in its leaf. That fails the check below if the leaf is for a prefix.
     claimed = identity if claim is None else identity_in(claim, "the peer's name claim")
     if claimed.is_prefix or claimed.cluster != identity.cluster or not identity.covers(claimed.name):
         raise SecurityError(f"the peer's certificate belongs to {identity}, and does not prove {claimed.uri}")
@@ -288,6 +290,7 @@ def issue_leaf(
         begins: seconds since 1970.
         expires: seconds since 1970.
     """
+    # Ed25519 has its hash built in, so `sign` must get None in place of a hash for such a key.
     return (
         _draft_leaf(identity, key, begins, expires)
         .subject_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "rpcnet node")]))
@@ -298,6 +301,7 @@ def issue_leaf(
 
 def with_claim(credentials: Credentials, identity: NodeIdentity) -> Credentials:
     """Return the credentials for a prefix, with a claim of the name in ``identity`` appended to their chain."""
+    # A certificate needs a key and a signature, but those of a claim prove nothing, so a throwaway key will do.
     key = ed25519.Ed25519PrivateKey.generate()
     draft = _draft_leaf(identity, key, *validity_of(credentials.certificate))
     claim = draft.subject_name(_CLAIM).issuer_name(_CLAIM).sign(key, None)

@@ -82,8 +82,11 @@ class Lookups:
     def __init__(self, environment: Environment) -> None:
         self._environment = environment
         self._known: BoundedDict[str, Sequence[str]] = BoundedDict(_MAX_NAMES)
+        """The addresses from the last successful lookup of each name."""
         self._lookups: dict[str, _Lookup] = {}
+        """The lookups in progress, by name."""
         self._nursery: trio.Nursery | None = None
+        """Runs the lookups; None outside of :meth:`in_background`."""
 
     @asynccontextmanager
     async def in_background(self) -> AsyncGenerator[trio.Nursery, None]:
@@ -114,6 +117,7 @@ class Lookups:
             await lookup.is_over.wait()
         if lookup.ips:
             return lookup.ips
+        # The lookup has failed, or is late. In the second case, `error` still has its default, which has no `errno`.
         if known is None or lookup.error.errno in _NO_SUCH_NAME:
             raise copy.copy(lookup.error)  # Each waiting task needs its own traceback.
         return known
@@ -134,6 +138,7 @@ class Lookups:
         lookup = self._lookups.get(host)
         if lookup is not None:
             await lookup.is_over.wait()
+        # This loop never repeats: it either waits forever, or is skipped because the host has moved.
         while lookup is None or not lookup.ips or ip in lookup.ips:
             await trio.sleep_forever()
         return lookup.ips[0]
@@ -147,6 +152,7 @@ class Lookups:
             if self._nursery is None:  # Outside in_background(), only the caller can run the lookup.
                 await self._run_lookup(host, lookup)
             else:
+                # The lookup is shared, and outlives this task, so it gets none of the task's context variables.
                 Context().run(self._nursery.start_soon, self._run_lookup, host, lookup)
         return lookup
 
@@ -179,6 +185,7 @@ class HostNames(Lookups):
         """The names that :meth:`run` should look up. ``_want`` wakes it."""
         self._want = trio.Event()
         self._is_on_one_link = is_link_local(bound)
+        """Whether the port is bound to a link-local address, so that its interface never changes."""
         self._interface = bound.partition("%")[2]
         """The interface to use for link-local addresses; empty while it is unknown."""
 
@@ -238,7 +245,7 @@ class HostNames(Lookups):
         if is_literal(host):
             return (self._on_this_link(host), port) if is_link_local(host) else address
         now = trio.current_time()
-        if now >= self._stale_at.get(host, now):
+        if now >= self._stale_at.get(host, now):  # A name that was never looked up is stale too.
             self._stale_at[host] = now + _FRESH_SECONDS
             self._wanted[host] = None
             self._want.set()

@@ -113,6 +113,7 @@ def _watch_queue(queue: GossipQueue) -> None:
         counts[subject] = 0
         deaths[subject] = is_death
         put(subject, update, published_at, is_death=is_death, is_arrival=is_arrival)
+        # `_levels` sorts the queued updates by how often they were sent, and `len(queue)` counts their subjects.
         if sum(map(len, queue._levels)) != len(queue):
             raise InvariantBroken(f"more than one update about {subject} is queued")
 
@@ -140,7 +141,7 @@ def _watch_refreshes(queue: RefreshQueue) -> None:
     counts: dict[bytes, int] = {}
 
     def checked_put(subject: str, refresh: bytes, published_at: float) -> None:
-        counts.pop(refresh, None)
+        counts.pop(refresh, None)  # An equal refresh that is queued again starts a new count.
         put(subject, refresh, published_at)
 
     def checked_take(budget_bytes: int, now: float) -> list[bytes]:
@@ -200,7 +201,8 @@ class Order:
             # The position of a known node must not go back.
             boot_id, incarnation, meta_version = before
             is_right = (node.boot_id, node.incarnation) >= (boot_id, incarnation)
-            if not isinstance(event, NodeJoined) and node.boot_id == boot_id:  # A restart resets the metadata version.
+            # The metadata version is not compared after a restart, which resets it, nor for a `NodeJoined`.
+            if not isinstance(event, NodeJoined) and node.boot_id == boot_id:
                 is_right = is_right and node.meta_version >= meta_version
         # The class of the event must agree with the node that it carries.
         if isinstance(event, NodeReplaced):

@@ -381,6 +381,7 @@ class World:
     def unite(self) -> None:
         """End a partition. Links that :meth:`block` has blocked stay blocked."""
         self.network.unite()
+        # The excuse was infinite during the partition. Without a partition, `min` keeps this from starting an excuse.
         self._cut_until = min(self._cut_until, self.now + _HINDSIGHT)
 
     def block(self, source: int, destination: int) -> None:
@@ -499,6 +500,7 @@ class World:
         if not host.is_up:
             return
         host.is_paused = False
+        # `_fire` may have dropped the timer entry during the pause, so `_arm` must add a new entry.
         host.armed = math.inf
         host.gaps.excuse(self.now)  # Probes that the pause has delayed do not break an invariant.
         self.perform(host, host.machines.on_timer(self.now))
@@ -520,7 +522,7 @@ class World:
         receiver = self._by_address.get(address)
         if receiver is None or (network.is_cut and not network.reaches(host.number, receiver.number)):
             return
-        for delay in network.arrivals():
+        for delay in network.arrivals():  # A lost datagram never arrives, and a duplicated one arrives twice.
             self._count += 1
             heapq.heappush(self._heap, (self.now + delay, self._count, receiver, payload, host))
 
@@ -710,7 +712,7 @@ class Streams:
                     address,
                     ("fetch", address),
                     request,
-                    take=lambda reply, _: fetched(reply),
+                    take=lambda reply, _: fetched(reply),  # This returns None, so the exchange ends after one reply.
                     fail=lambda: fetched(None),
                 )
                 if not is_open:
@@ -737,6 +739,7 @@ class Streams:
                 if not is_recognized:
                     return None
             request = exchange.handle(reply, now)
+            # `exchange.records` has the peer's records from this reply.
             self._world.perform(host, swim.receive(exchange.records, now, address))
             return request
 

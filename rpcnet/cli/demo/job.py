@@ -153,6 +153,7 @@ def analyse(root: Path, path: str) -> FileReport:
 def _repeats(block: bytes) -> int:
     """Return how many passages of a block have occurred earlier in that block."""
     starts = range(len(block) - PASSAGE_BYTES + 1)
+    # All passages, minus the distinct passages.
     return len(starts) - len({block[start : start + PASSAGE_BYTES] for start in starts})
 
 

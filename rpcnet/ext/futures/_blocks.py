@@ -71,12 +71,13 @@ def shared(pieces: Iterable[bytes]) -> Iterator[bytes | Block]:
             yield piece
             continue
         # Look the piece up by a few evenly spaced bytes. Only a block that is found is compared in full.
-        odd_step = len(piece) // _SAMPLES | 1
+        odd_step = len(piece) // _SAMPLES | 1  # `| 1` makes the step odd.
         sample = len(piece), piece[::odd_step]
         ranks[sample] += 1
         key = (*sample, ranks[sample])
         block = _blocks.get(key)
         if block is None or block.data != piece:
+            # If the key belongs to a different piece, the new block takes it over. Older streams keep their block.
             block = _blocks[key] = Block(piece)
         yield block
 
@@ -92,6 +93,7 @@ def joined(pieces: Iterable[Any]) -> Iterator[Any]:
     short_pieces: list[bytes] = []
     size = 0
     for piece in plain_pieces:
+        # End the current run of short pieces before a long piece, and when the run is full.
         if short_pieces and (len(piece) >= SHARED_BYTES or size >= _JOINED_BYTES):
             yield b"".join(short_pieces)
             short_pieces = []
@@ -129,10 +131,12 @@ class Reader(io.RawIOBase):
 def one_copy_of(piece: Any) -> Any:
     """Let tasks that are being sent share the memory of their equal parts.
 
-    If :func:`joined` has filled a part up to ``_JOINED_BYTES``, return the one copy that ``unchanging`` keeps of that
-    content. Return any other piece unchanged.
+    If :func:`joined` has filled a part up to ``_JOINED_BYTES``, return a read-only copy that all equal parts share for
+    as long as it is in use; ``unchanging`` keeps the table of such copies. Return any other piece unchanged.
     """
+    # A full part ends with the short piece that has reached the limit, so it exceeds the limit by less than that piece.
     if type(piece) is bytes and _JOINED_BYTES <= len(piece) < _JOINED_BYTES + SHARED_BYTES:
+        # `unchanging` would return a view of `bytes` as it is, without looking for an equal copy. Hence the bytearray.
         return unchanging(memoryview(bytearray(piece)))
     return piece
 

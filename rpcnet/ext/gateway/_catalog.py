@@ -131,10 +131,12 @@ class Catalog:
         self._described: dict[_Worker, _Version] = {}
         """What each worker has answered. The next worker to be renewed comes first."""
         self._renewing: list[asyncio.Task[None]] = []
+        """The tasks of the latest renewal, which has begun at ``_renewed_at``."""
         self._renewed_at = asyncio.get_running_loop().time()
         self._asking: dict[_Worker, asyncio.Task[None]] = {}
         """The workers that are being asked for the first time."""
         self._tasks: set[asyncio.Task[None]] = set()
+        """All background tasks that have not ended, for :meth:`aclose`."""
         self._retry_at: dict[_Worker, float] = {}
         """The workers that have failed to answer, and when to ask them again."""
         self._versions: dict[str, list[_Version]] = {}
@@ -144,7 +146,9 @@ class Catalog:
         self._incomplete: set[str] = set()
         """The services with a worker that has not described the service yet."""
         self._slots = asyncio.Semaphore(_AT_ONCE)
+        """Limits how many workers are asked for their first description concurrently."""
         self._appearances = itertools.count()
+        """Provides ``_Rank.appearance``."""
         self._is_closed = False
 
     def known_versions(self, service: str, method: str) -> list[Method]:
@@ -174,6 +178,8 @@ class Catalog:
         if service not in self._versions:
             raise rpcnet.NoWorkers(f"no worker has described {service}")
         usable = self._methods(service, method)
+        # The method may exist although `_methods` has left out all its versions. That happens if the version to try
+        # first is from an older node, while a worker that may be a current node has not answered yet.
         if not usable and any(method in version.methods for version in self._versions[service]):
             raise rpcnet.NoWorkers(f"only older nodes have described {service}, and they hide nothing")
         return usable
@@ -250,6 +256,7 @@ class Catalog:
         self._nodes = nodes
         workers = self.workers()
         self._described = {worker: version for worker, version in self._described.items() if worker in workers}
+        # A worker whose retry is due leaves `_retry_at` here, so that the last loop below asks it again.
         self._retry_at = {worker: at for worker, at in self._retry_at.items() if worker in workers and at > now}
         for worker in self._asking.keys() - workers:
             self._asking.pop(worker).cancel()
@@ -273,6 +280,7 @@ class Catalog:
             for worker in list(self._described)[:_AT_ONCE]:
                 self._described[worker] = self._described.pop(worker)  # Move it to the end.
                 self._renewing.append(self._start(self._renew(worker)))
+        # All requests share one wait, which ends `_RENEW_WAIT` after the start of the renewal.
         if self._renewing and (seconds := self._renewed_at + _RENEW_WAIT - now) > 0:
             await asyncio.wait(self._renewing, timeout=seconds)
 
@@ -282,7 +290,7 @@ class Catalog:
         except Exception as error:  # noqa: BLE001 - one worker must not stop the gateway
             log.info("node %s has not described %s again: %r", worker.node_id, worker.service, error)
             return
-        if worker in self._described:
+        if worker in self._described:  # Otherwise the worker has gone meanwhile.
             self._described[worker] = version
             self._sort_versions()
 
@@ -344,5 +352,6 @@ class Catalog:
             running.setdefault(worker.service, set()).add(version)
         self._running = set(running)
         self._incomplete = {worker.service for worker in (*self._asking, *self._retry_at)}
+        # A service that has lost all its workers is not in `running`, and so keeps its last versions.
         for service, versions in running.items():
             self._versions[service] = sorted(versions, key=lambda version: version.rank, reverse=True)

@@ -72,6 +72,7 @@ class Metric(Generic[S_contra]):
             histogram = HistogramMetricFamily(self.name, self.help, labels=self.labels)
             for labels, (counts, total) in values:
                 bounds = (*(f"{bound:g}" for bound in self.buckets), "+Inf")
+                # rpcnet counts each bucket by itself, but the buckets of Prometheus include all lower buckets.
                 histogram.add_metric(labels, list(zip(bounds, accumulate(counts), strict=True)), total)
             return histogram
         kind = CounterMetricFamily if self.kind == "counter" else GaugeMetricFamily
@@ -176,6 +177,7 @@ def _process_states(statistics: Statistics) -> Reading:
 
 
 def _process_calls(statistics: Statistics) -> Reading:
+    """Read the calls in progress, by pool and index of the worker process."""
     calls = Counter[tuple[str, str]]()
     for process in statistics.processes:  # While a process is being replaced, two processes have the same index.
         calls[process.pool, str(process.index)] += process.calls
@@ -436,6 +438,7 @@ NODE: tuple[Metric[NodeSeen], ...] = (
     Metric(
         "rpcnet_client_calls_waiting",
         "Calls of the node and its worker processes that wait for a worker or a slot, unless a worker counts them.",
+        # `reported_calls` are the waiting calls that the client has reported to a worker, which then counts them.
         _each(lambda n: Counter(n.statistics.client.waiting_calls) - Counter(n.statistics.client.reported_calls)),
         ("service",),
     ),

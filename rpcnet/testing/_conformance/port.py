@@ -100,7 +100,11 @@ async def check_datagram_port(
 
 
 class _Port:
-    """Wraps a user's port and checks every call. ``text`` is the port's address as a string, ``address`` as a pair."""
+    """Wraps a user's port and checks every call. ``text`` is the port's address as a string, ``address`` as a pair.
+
+    ``checked_call(method, is_right, rule, *arguments)`` calls a method of the port, and returns its result. It reports
+    a broken rule if the method blocks or raises, or if ``is_right`` rejects the result.
+    """
 
     def __init__(self, inner: DatagramPort) -> None:
         self.inner = inner
@@ -134,7 +138,7 @@ class _Port:
         return checked_call(self.inner.max_datagram_bytes, lambda size: size in sizes, rule, host)
 
     def close(self) -> None:
-        checked_call(self.inner.close, lambda _: True, "")
+        checked_call(self.inner.close, lambda _: True, "")  # Any result is right, so there is no rule to state.
 
     def statistics(self) -> Any:
         return checked_call(self.inner.statistics, _is_counted, "it returns PortStatistics with numbers from 0")
@@ -192,7 +196,10 @@ class _Bench:
         return await self.port(), await self.port()
 
     async def read(self, port: _Port, count: int | None = None) -> list[tuple[bytes, Address]]:
-        """Read until ``count`` datagrams have arrived, or until no more arrive."""
+        """Read until ``count`` datagrams have arrived, or until no more arrive.
+
+        The two checks inside keep a faulty port from making these loops run forever.
+        """
         got: list[tuple[bytes, Address]] = []
         empty_wakeups = 0
         while count is None or len(got) < count:
@@ -251,6 +258,7 @@ async def _check_addresses(bench: _Bench) -> None:
 async def _check_cancelling(bench: _Bench) -> None:
     """Check cancellation. This comes before all checks that use timeouts, since these cancel too."""
     port = await bench.port()
+    # Cancel a call that is already waiting, and then a call that is cancelled from its start.
     for at_once in (False, True):
         await must_end("wait_readable()", port.inner.wait_readable, bench.within, at_once=at_once)
 
@@ -343,7 +351,7 @@ async def _check_closing(bench: _Bench) -> None:
     taken = b.send([(b"from nobody", a.address)])
     require(taken == 0, "send() of a closed port", f"took {taken} datagram", _GONE)
     require(not b.refused(), "refused() of a closed port", "returned an address", _GONE)
-    b.statistics()
+    b.statistics()  # The wrapper checks that this still works.
     await bench.carry(a, a, b"alive", why=" by a port to itself after another was closed")
 
 
@@ -370,6 +378,7 @@ async def _check_binding(bench: _Bench) -> None:
     new = await bench.port(old.text)
     require(new.address == old.address, f"bind({old.text!r})", f"bound {new.text}", "it binds the given address")
     await bench.carry(a, new, b"first", why=" to an address that was closed and bound again")
+    # A faulty port might close the same file descriptor or address again, which now belongs to the new port.
     old.close()
     try:
         await bench.carry(a, new, b"second")
@@ -420,6 +429,7 @@ async def _check_refusals(bench: _Bench) -> None:
     for port in closed:
         port.close()
     a, b = await bench.ports()
+    # `a` and `b` may have got the addresses of closed ports, so their addresses are left out.
     addresses = {port.address: None for port in closed if port.address not in (a.address, b.address)}
     for address in addresses:
         a.send([(b"anybody", address)])

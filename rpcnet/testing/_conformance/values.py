@@ -147,6 +147,7 @@ class Maker:
             elif not field.is_optional:
                 required[field.argument] = self.of(field.annotation, depth - 1)
             elif depth > 0 and field.argument is not None and not is_delegated:
+                # `field.argument` is None for a field that the constructor does not take, which cannot be generated.
                 optional[field.argument] = self.of(field.annotation, depth - 1)
         return self._st.fixed_dictionaries(required, optional=optional).map(functools.partial(_build, cls))
 
@@ -155,7 +156,7 @@ class Maker:
         st = self._st
         constraints = constraints_of(annotation)
         kind = describe(annotation).type
-        options = [self.of(annotation.__origin__, depth)]
+        options = [self.of(annotation.__origin__, depth)]  # `__origin__` is the type inside `Annotated`.
         # Random values rarely satisfy a narrow range, a pattern or a length, so add values that are aimed at them.
         for marker in (marker for constraint in constraints for marker in constraint.metadata):
             bounds = [bound for name in ("gt", "ge", "lt", "le") if (bound := getattr(marker, name, None)) is not None]
@@ -359,7 +360,9 @@ def _build(cls: Any, values: dict[str, Any]) -> Any:
         instance = cls(**values)
         is_delegated = any(field.delegate for field in fields_of(describe(cls)).values())
         if model is not None and model.is_validated and not is_delegated:
-            # The constructors of msgspec check nothing, so validate the values as a receiver would.
+            # The constructors of msgspec check nothing, so validate the values as a receiver would: take the instance
+            # apart, and build it again. Only an error matters. The fields are copied, because validators may modify
+            # them; the empty dict collects information that is not needed here.
             model.build(copied(model.content(instance), {}))
     except Exception:  # noqa: BLE001 - raised by the user's validator
         return reject()
@@ -392,6 +395,7 @@ def difference(annotation: Any, sent: Any, read: Any, place: str = "") -> str:
         case Form.CUSTOM if _are_both(sent, read, described.type):
             # Compare what is sent for the two values.
             custom = CUSTOM_TYPES[described.type]
+            # For a protobuf message, `content` is a deterministic encoding, which is equal for equal messages.
             encode = custom.encode if custom.message is None else custom.message.content
             return difference(arguments[0], encode(sent), encode(read), place)
         case Form.LIST | Form.RUN if _are_both(sent, read, list, tuple, deque):
@@ -413,6 +417,7 @@ def difference(annotation: Any, sent: Any, read: Any, place: str = "") -> str:
             read_array = pack_array(read)
             is_same = sent_array == read_array and bytes(sent_array.data) == bytes(read_array.data)
             return "" if is_same else _mismatch(place, sent, read)
+    # Any other form, or values that do not have the types of their form.
     return "" if sent == read and isinstance(sent, type(read)) else _mismatch(place, sent, read)
 
 

@@ -120,6 +120,7 @@ class ReceivingConnection(QuicConnection):
 
     def _renew_streams(self) -> None:
         """Start without any streams."""
+        # `_streams` is aioquic's attribute for its dict of streams, and `_table` is the same object with its real type.
         self._streams = self._table = StreamTable(max(_OUT_OF_ORDER_BYTES, 4 * self._configuration.max_data))
         self._streams_queue.clear()
 
@@ -127,7 +128,7 @@ class ReceivingConnection(QuicConnection):
         established = self._established
         if established is None or not self._receive_fast(established, data, addr, now):
             super().receive_datagram(data, addr, now)
-            if established is None:
+            if established is None:  # This datagram may have completed the handshake.
                 self._established = self._establish()
         if self._table.finished:
             self._discard_finished()
@@ -178,8 +179,8 @@ class ReceivingConnection(QuicConnection):
     def _receive_fast(self, established: Established, data: bytes, addr: NetworkAddress, now: float) -> bool:
         """Process a datagram on the fast path. Return False, with nothing changed, if aioquic must handle it."""
         host_cid = self.host_cid
-        offset = 1 + len(host_cid)
-        path = self._network_paths[0]
+        offset = 1 + len(host_cid)  # A short header is one byte of flags and the connection id, and then the number.
+        path = self._network_paths[0]  # aioquic keeps the current path first.
         if (
             len(data) < offset + _LEAST_SEALED
             or data[0] & HEADER_FORM != SHORT_HEADER
@@ -195,7 +196,7 @@ class ReceivingConnection(QuicConnection):
         opened = established.keys.open(data, offset, space.expected_packet_number)
         if opened is None:
             return False
-        first, number, frames = opened
+        first, number, frames = opened  # The unprotected byte of flags, the packet number, and the plain payload.
         largest = space.largest_received_packet
         if number <= largest and number in space.received_packets:
             return True  # a duplicate (RFC 9000, 12.3)
@@ -227,6 +228,7 @@ class ReceivingConnection(QuicConnection):
         space.received_packets.add(number)
         if is_eliciting:
             established.unanswered += 1
+            # Acknowledge immediately if the packet is out of order, or if enough packets have gone unanswered.
             if number != largest + 1 or established.unanswered >= _MAX_UNANSWERED:
                 space.ack_at = now
             elif space.ack_at is None:
@@ -263,6 +265,7 @@ class ReceivingConnection(QuicConnection):
         end = len(frames)
         is_eliciting = False
         while position < end:
+            # `after` is the position after the frame, or None if the frame is left to aioquic.
             kind = frames[position]
             if _FIRST_STREAM <= kind <= _LAST_STREAM:
                 after = self._take_stream_frame(frames, position, kind)
@@ -281,6 +284,7 @@ class ReceivingConnection(QuicConnection):
             position = after
         # aioquic handles the remaining frames. It also reports the error for a packet without any frames.
         if position < end or not end:
+            # The arguments are the epoch, the connection id, the path, the log's frames, the time and the version.
             context = QuicReceiveContext(_ONE_RTT, self.host_cid, path, None, now, None)
             is_rest_eliciting = self._payload_received(context, frames[position:])[0]
             is_eliciting |= is_rest_eliciting
@@ -295,8 +299,10 @@ class ReceivingConnection(QuicConnection):
         if acknowledgement is None:
             return None
         ranges, delay, after = acknowledgement
-        if ranges[-1].stop > self._packet_number:  # It acknowledges a packet that was never sent.
+        # `_packet_number` is the number of the next packet to send, so this acknowledges a packet that was never sent.
+        if ranges[-1].stop > self._packet_number:
             return None
+        # The delay is sent in microseconds, divided by a power of two that the peer has announced (RFC 9000, 19.3).
         delay <<= self._remote_ack_delay_exponent
         established.loss.acknowledge(ranges, delay / 1_000_000, now, established.space)
         return after
@@ -328,9 +334,10 @@ class ReceivingConnection(QuicConnection):
         receiver = stream.receiver
         stop = start + after - position  # The offset in the stream after this frame.
         grown = stop - receiver.highest_offset  # How much flow-control credit the frame uses.
-        limit = self._local_max_data
+        limit = self._local_max_data  # The credit of the whole connection.
         if receiver.is_finished or receiver._final_size is not None:
-            return None
+            return None  # The end of the stream has already arrived.
+        # `_buffer_start` is the offset of the next byte to deliver, and `_buffer` has the bytes behind a gap.
         if start != receiver._buffer_start or receiver._buffer or grown != after - position:
             return None  # This frame or an earlier one is out of order.
         if stop > stream.max_stream_data_local or limit.used + grown > limit.value:
@@ -338,7 +345,7 @@ class ReceivingConnection(QuicConnection):
 
         # Use up the credit, and deliver the bytes.
         limit.used += grown
-        if GRANTS_BY_DELIVERY:
+        if GRANTS_BY_DELIVERY:  # From 1.8 on, aioquic grants new credit for the bytes that it has delivered.
             self._local_max_data_consumed += grown
         self._append(stream, receiver, frames[position:after], stop, ends=bool(kind & _FIN))
         return after
@@ -350,10 +357,11 @@ class ReceivingConnection(QuicConnection):
         if ends:
             receiver._final_size = stop
             receiver.is_finished = True
-            if stream.sender.is_finished:
+            if stream.sender.is_finished:  # Both directions have ended, so `_discard_finished` can remove the stream.
                 self._table.finished.append(stream)
             return
-        # This repeats `Stream.is_half_used`, to save a call for each frame.
+        # The peer gets more credit on this stream once it has used half of it, and `has_received` notes that. This
+        # repeats `Stream.is_half_used`, to save a call for each frame.
         if GRANTS_BY_DELIVERY:
             is_half_used = (stream.max_stream_data_local - stop) * 2 < stream.max_stream_data_local_window
         else:
