@@ -204,7 +204,7 @@ def connect(
     relay = check_relay("address", address) if is_relay(address) else None
     if relay is None:
         check_setting("address", address, is_dialled=True)
-    checked("server", server or "", str)
+    checked("server", server or "", str)  # This only raises if the value has another type.
     assembly = ClientAssembly(name=name, security=security, config=config, retry=retry, middleware=middleware)
     opened = _connected(assembly, OnePeer(address, server or ""), relay)
     # `Block` shows the correct usage to a user who forgets the `async with`.

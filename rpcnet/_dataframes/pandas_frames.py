@@ -76,7 +76,10 @@ class PandasSeries(TypedDict, total=False):
 
 
 def _pack_head(value: Any, cls: type) -> tuple[Any, Any]:
-    """Pack what frames and series have in common: their ``attrs`` and their index."""
+    """Pack what frames and series have in common: their ``attrs`` and their index.
+
+    Here and below, ``naming`` adds the name of a part to any error in its block.
+    """
     check_class(value, cls)
     if not value.flags.allows_duplicate_labels:
         raise TypeError("its flags would be lost; use set_flags(allows_duplicate_labels=True)")
@@ -116,11 +119,13 @@ def _encode_frame(frame: Any) -> PandasFrame:
     with naming("the labels of the columns"):
         labels = pack_axis(frame.columns)
     dtypes = column_dtypes(frame)
-    numbers = block_numbers(frame, dtypes)  # These say which columns pandas stores together; see pandas_blocks.py.
+    # pandas stores columns of one dtype together, in *blocks*. `numbers` has the block of each column, or is None if
+    # the receiver should simply make one block for each dtype; see pandas_blocks.py.
+    numbers = block_numbers(frame, dtypes)
     may_be_one_block = numbers is None or len(dtypes) > MAX_BLOCKS
     if may_be_one_block and len(frame) and len(dtypes) > 1 and _has_one_numeric_dtype(dtypes):
         # Send a single array. The codec would copy a slice row by row, which makes its columns slow to use, so a slice
-        # is copied column by column here.
+        # is copied column by column here. `forc` says that the array is contiguous, in Fortran's order or in C's.
         values = frame.to_numpy()
         return {"pandas": (*head, labels, values if values.flags.forc else np.asfortranarray(values))}
     _check_shape(*frame.shape)
@@ -140,7 +145,7 @@ def _has_one_numeric_dtype(dtypes: Any) -> bool:
 
 
 def _decode_frame(sent: PandasFrame) -> Any:
-    if "pandas" not in sent:
+    if "pandas" not in sent:  # This is the JSON form.
         columns = list(map(_json_column, columns_of(sent)))
         return _frame(columns, None, _json_index(sent), _json_labels(sent["columns"]))
     attributes, index, axis, values = sent["pandas"]
@@ -149,10 +154,12 @@ def _decode_frame(sent: PandasFrame) -> Any:
         labels = unpack_axis(axis)
     if isinstance(values, list) and len(values) == len(labels):
         _check_shape(len(index), len(values))
+        # In the exact form, the field "columns" has the numbers of the blocks; see `_encode_frame`.
         frame = _frame(_each_column(unpack_values, values, labels), sent.get("columns"), index, labels)
     elif isinstance(values, list) or not values.size or not is_numeric(values.dtype) or values.ndim != 2:
         raise ValueError("its values do not match its labels")
     else:  # The values are a single array.
+        # `detached` copies the array if it would otherwise keep a much larger message in memory.
         frame = pd.DataFrame(detached(values), index, labels, copy=False)
     frame.attrs = attributes
     return frame
@@ -165,6 +172,7 @@ def _each_column(convert: Callable[[Any], Any], columns: list[Any], labels: Any)
     try:
         converted.extend(map(convert, columns))
     except Exception as error:  # noqa: BLE001 - pandas and pyarrow raise many kinds
+        # `extend` keeps what it had converted before the error, so the length of the list is the failing position.
         raise ValueError(f"column {_shown(labels, len(converted))}: {error}") from None
     return converted
 
@@ -235,6 +243,7 @@ def _least_bytes(value: Any) -> int:
     Many rows can share one string in memory, but each row is sent in full. So a small frame can have a huge encoding.
     """
     dtypes = column_dtypes(value) if value.ndim == 2 else [value.dtype]
+    # Collect what may contain text: the index, and the columns unless they all have plain dtypes of numpy.
     columns = [] if isinstance(value.index, (pd.RangeIndex, pd.MultiIndex)) else [value.index]
     if not all(isinstance(dtype, np.dtype) and dtype.kind != "O" for dtype in dtypes):
         columns += column_arrays(value) if value.ndim == 2 else [value]
@@ -248,7 +257,7 @@ def _text_bytes(column: Any) -> int:
         if isinstance(dtype, pd.ArrowDtype):
             return viewed_bytes(pa.array(getattr(column, "array", column)))
         if isinstance(dtype, np.dtypes.ObjectDType) or getattr(dtype, "storage", None) == "python":
-            return sum(map(operator.length_hint, np.asarray(column)))
+            return sum(map(operator.length_hint, np.asarray(column)))  # A cell without a length counts as 0.
     return 0
 
 
@@ -256,6 +265,7 @@ def _text_bytes(column: Any) -> int:
 
 
 def _frame_json(frame: Any) -> FrameRows:
+    # Refuse the frame first if its JSON would be far larger than the frame, as with many free values.
     spend_on([frame.columns, frame.index, *column_arrays(frame)])
     columns = [json_cell(column) for _, column in frame.items()]
     rows = [[column[row] for column in columns] for row in range(len(frame))]
@@ -285,6 +295,7 @@ def _json_label(label: Any) -> Any:
 
 
 def _json_labels(labels: list[Any]) -> Any:
+    """Return an axis for labels from JSON. Tuples stay single labels, and do not become a ``MultiIndex``."""
     return pd.Index(_json_column(list(map(_json_label, labels))), tupleize_cols=False)
 
 

@@ -173,7 +173,9 @@ class Batcher:
         self._by_key: dict[Hashable, OrderedDict[_Member, None]] = {}
         """The same calls by key. A method without a key uses None."""
         self._leader: _Member | None = None
+        """The call that is collecting or running a batch now; None if no call may lead. See :meth:`_pass_lead`."""
         self._running: _Batch | None = None
+        """The batch that has the turn to run; None while the leader collects, or there is no leader."""
         self._aside: dict[Hashable, _Batch] = {}
         """The batches that have stepped aside, by key."""
         self._returning: dict[_Batch, trio.Event] = {}
@@ -209,6 +211,7 @@ class Batcher:
         Both of these batches have the key of the next leader. ``stays`` returns True for a call that is kept in any
         case, for example because it cannot go to another node.
         """
+        # A leader that is still collecting is in the queue. Otherwise the oldest waiting call will lead next.
         first = self._leader if self._leader in self._waiting else next(iter(self._waiting), None)
         if first is None:
             return
@@ -236,6 +239,7 @@ class Batcher:
             self._by_key[key] = OrderedDict()
         self._by_key[key][member] = None
         try:
+            # Either lead at once, or wait. The wait ends with an outcome from another call's batch, or with the lead.
             can_lead = self._leader is None and key not in self._aside and len(self._aside) <= _MAX_ASIDE
             if can_lead:
                 self._leader = member
@@ -268,7 +272,7 @@ class Batcher:
             if member in self._waiting and self._leader is not member:
                 why = f"the call entered no batch within {self._timeout:g} s (queue_timeout)"
                 raise overloaded(member.call, f"{self._method.full_name} is full: {why}")
-        if not member.woken.is_set():
+        if not member.woken.is_set():  # There is no timeout, or it has passed while the call's batch is running.
             await member.woken.wait()
 
     def _dequeue(self, member: _Member) -> None:
@@ -302,7 +306,9 @@ class Batcher:
     @asynccontextmanager
     async def stepping_aside(self, batch: _Batch) -> AsyncIterator[None]:
         """Let batches of other keys run during a block. Leaving waits for the running batch, even if cancelled."""
-        if self._running is batch:  # even above `_MAX_ASIDE`, since the batches that are aside may hold all values
+        # The batch is not the running one if another of its tasks has already made it step aside. A batch may step
+        # aside even above `_MAX_ASIDE`, because the batches that are aside may hold all values that it waits for.
+        if self._running is batch:
             self._aside[batch.members[0].key] = batch
             self._running = None
             self._pass_lead()
@@ -313,6 +319,8 @@ class Batcher:
 
     async def _return(self, batch: _Batch) -> None:
         """Wait until a batch that has stepped aside is the running batch again."""
+        # `_pass_lead` takes the batch out of `_aside`, and sets the event. The loop repeats if another task of the
+        # batch has made it step aside again before this task has woken up.
         while batch in self._aside.values():
             has_turn = self._returning.setdefault(batch, trio.Event())
             if self._leader is None:
@@ -338,10 +346,11 @@ class Batcher:
                     self._shorten_wait(member)
                     if self._collecting.cancel_called:
                         break
-                await trio.sleep_forever()
+                await trio.sleep_forever()  # This ends when `_shorten_wait` cancels the scope, or at its deadline.
         now = trio.current_time()
         if not leader.is_live(now):
-            return
+            return  # The leader takes no batch. `_leave` passes the lead on to the next call.
+        # A draining node starts no batch that might outlast the drain, judging by the longest of the recent batches.
         if self._drain.has_end and self._drain.is_too_late(leader.call.session.peer_name, self._durations.longest):
             leader.outcome = leader.capture.error(overloaded(leader.call, DRAINING))
             return
@@ -352,6 +361,7 @@ class Batcher:
         # The batch gets a context of its own, with only what the blocking clients of its handler need.
         context = clean_context()
         context.run(served_call.set, batch)
+        # The depth counts the plain handlers that are waiting for a call. The batch inherits that of its deepest call.
         context.run(call_depth.set, max([member.call.note.depth for member in batch.members], default=0))
         context.run(serving_run.set, serving_run.get())
         async with trio.open_nursery() as nursery:
@@ -359,6 +369,7 @@ class Batcher:
             try:
                 await leader.woken.wait()
             finally:
+                # If the leader was cancelled, the shielded batch goes on for the other calls, and the nursery waits.
                 self._abandon(leader)
 
     def _shorten_wait(self, member: _Member) -> None:
@@ -381,6 +392,7 @@ class Batcher:
         members = list(itertools.islice(live, self._max_size))
         for member in members:
             self._handler_timeouts.start(member.call, self._method.timeout)
+        # `start` may have moved a call's own deadline forward, to the end of the method's timeout.
         deadline = max(min(member.deadline, member.call.deadline) for member in members)
         batch = _Batch(self, members, deadline, trio.CancelScope(deadline=deadline, shield=True))
         for member in members:
@@ -427,6 +439,8 @@ class Batcher:
     def _call(self, batch: _Batch) -> list[Captured[Any]]:
         """Run a plain ``def`` handler in the current thread."""
         try:
+            # `in_thread` opens the blocks of `@around_calls`, and is None without any. Inside these blocks, a result
+            # that cannot be sent must raise, so that the blocks see the error; `result_inside` does that.
             with batch.span(self._method.full_name), (self._around.in_thread or nullcontext)():
                 rows = self._rows(self._function(*batch.columns()), batch)
                 return _captured(batch, rows, _capture_in_thread if self._around.in_thread else Capture.result)

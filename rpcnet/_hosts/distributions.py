@@ -57,6 +57,7 @@ class Distribution:
     def __init__(self, path: Path, *, is_in_environment: bool) -> None:
         self.path = path
         self._is_in_environment = is_in_environment
+        # An egg keeps its metadata in `name-1.0.egg/EGG-INFO`, so its name is in the parent directory.
         directory = path.parent if path.name == "EGG-INFO" else path
         self.name = canonical(re.split(r"-(?:py)?\d", directory.stem)[0])  # the part before the version
 
@@ -78,6 +79,7 @@ class Distribution:
 
     @property
     def is_of_system(self) -> bool:
+        """Whether a package of the operating system has installed it."""
         return str(self.path).startswith(_SYSTEM)
 
     @property
@@ -89,10 +91,12 @@ class Distribution:
     @property
     def is_compiled(self) -> bool:
         """Whether an index has another wheel for each platform, perhaps with other requirements."""
+        # A pure wheel has a tag that ends with the platform "any", as in `py3-none-any`. Look for any other tag.
         return self.source is Source.INDEX and bool(re.search(r"^Tag: (?!.*-any$)", self._read("WHEEL"), re.MULTILINE))
 
     @functools.cached_property
     def requirements(self) -> list[str]:
+        """Its requirements, as written in its metadata; empty if the metadata is missing or has no version."""
         from importlib.metadata import PathDistribution  # noqa: PLC0415 - most runs do without it
 
         return (PathDistribution(self.path).requires or []) if self.version else []
@@ -132,17 +136,21 @@ class Distribution:
         """Whether it is an editable install, or is outside the installed packages."""
         if not self._is_in_environment or self._origin.get("dir_info", {}).get("editable"):
             return True
-        # Older versions of Poetry and Flit record no origin for an editable install, only this file.
+        # Older versions of Poetry and Flit record no origin for an editable install. They only write `name.pth` beside
+        # the metadata, with the absolute path of the project, and install no modules.
         return self._read(f"../{self.path.name.partition('-')[0]}.pth").startswith("/") and not self.modules
 
     @functools.cached_property
     def source(self) -> Source:
+        """Where it came from. In case of doubt the answer is ``LOCAL``, so that no host asks an index for it."""
         if self.is_copied:
             return Source.COPIED
         installer = self._read("INSTALLER").strip()
         # In a package of conda, `direct_url.json` only names the place where it was built.
         if installer != "conda" and (self.path / "direct_url.json").exists():
             return Source.LOCAL if self._origin.get("url", "file:").startswith("file:") else Source.URL
+        # There is no URL. Look for evidence that an installer has put it here, and check that the metadata agrees with
+        # the name of its directory.
         is_recorded = self.path.suffix == ".dist-info" and (installer or (self.path / "RECORD").exists())
         is_published = is_recorded or self.is_of_system or self._belongs_to_conda()
         is_intact = self.version and canonical(self._field("Name")) == self.name
@@ -151,6 +159,7 @@ class Distribution:
     def _belongs_to_conda(self) -> bool:
         """Return whether conda's own records list this metadata among the files of a package."""
         records = Path(sys.base_prefix, "conda-meta").glob(f"*-{self.version}-*.json")
+        # A record is called `name-version-build.json`. Search those of all packages that have this version.
         with contextlib.suppress(OSError):
             return any(os.fsencode(f"/{self.path.name}") in record.read_bytes() for record in records)
         return False

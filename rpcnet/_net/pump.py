@@ -325,7 +325,11 @@ class PortPump(Corkable):
         self.read_burst()
 
     def finish(self) -> None:
-        """Stop being busy, and send what was written meanwhile."""
+        """Stop being busy, and send what was written meanwhile.
+
+        Usually the flush happens here. After :meth:`expect_writers`, it is handed over to the flusher instead: this
+        method turns ``_expects_writers`` into ``_waits_for_writers``, which makes the flusher wait one more turn.
+        """
         self.busy = False
         if self._expects_writers:
             self._expects_writers = False
@@ -335,7 +339,7 @@ class PortPump(Corkable):
             self.flush()
         elif self._quic_dirty:
             self._wake_flusher()  # Only QUIC's own output waits, which may yet share a packet with the next write.
-        if self._quic.next_due < self._timer.at:
+        if self._quic.next_due < self._timer.at:  # QUIC now needs its timer earlier than the timer is set.
             self._timer.rearm()
 
     def read_burst(self) -> None:
@@ -358,7 +362,7 @@ class PortPump(Corkable):
 
     def _read_others(self, now: float) -> None:
         """Read the datagrams that QUIC has not read by itself, and route each one by its first byte."""
-        receive = self._quic.reader(now)
+        receive = self._quic.reader(now)  # A function that returns the next datagram, or None. It takes `held` first.
         quic_receive = self._quic.receive
         # QUIC has taken these from the socket and left them to this loop. They must all be handled now, whatever the
         # limit, because they no longer make the socket readable.
@@ -386,7 +390,7 @@ class PortPump(Corkable):
             elif _SEALED_FIRST <= first <= _SEALED_LAST:
                 payload = self._sealer.open(data)
                 if payload is not None:
-                    self._unknown_sources.know(source)
+                    self._unknown_sources.know(source)  # The source has the cluster's key, so do not limit it.
                     self._on_membership(payload, source, now)
             else:
                 self._receive_other(data, source)
@@ -407,6 +411,7 @@ class PortPump(Corkable):
     def _adapt(self, count: int, limit: int) -> None:
         """Adapt the size of the next burst, after ``count`` datagrams were read out of a possible ``limit``."""
         was_full = count == limit
+        # A full burst of the largest size means a flood. `limit` can exceed that size, by the dropped datagrams.
         self._is_crowded = was_full and limit >= _MAX_BURST
         if was_full:
             self._burst = min(_MAX_BURST, self._burst * 2)
@@ -437,7 +442,7 @@ class PortPump(Corkable):
         try:
             while True:
                 await self.wait_and_read()
-                self.finish()
+                self.finish()  # No handler has run yet, so the answers to this burst go out with a later flush.
                 if self.on_calls is not None:
                     # `on_calls` may call `take_reading`, which succeeds only while this attribute is set. If it does,
                     # this task sleeps until `release_reading`.
@@ -501,6 +506,7 @@ class PortPump(Corkable):
             if only_output is None:
                 for writer in writers:
                     writer.write_out()
+            # If `send_at_once` succeeds, the data is on the wire, and nothing is left for the flush below.
             elif not quic.send_at_once(*only_output, now):
                 # The fast path was not possible, so pass the data to QUIC for the flush below.
                 link, stream_id, data = only_output
@@ -520,15 +526,17 @@ class PortPump(Corkable):
 
     def send_sealed(self, payload: bytes, address: Address) -> None:
         """Seal a membership payload and send it immediately."""
-        self._unknown_sources.know(address)
+        self._unknown_sources.know(address)  # The answer must not be dropped as coming from an unknown source.
         self._port.send([(self._sealer.seal(payload), address)])
 
     def _on_quic_dirty(self) -> None:
+        """Note that QUIC has packets to send, and make sure that a flush follows."""
         self._quic_dirty = True
         if not self.busy:
             self._wake_flusher()
 
     def _wake_flusher(self) -> None:
+        """Ask for a flush soon. If the flusher is awake already, it will find the output by itself."""
         if self._parked_flusher is not None:
             task = self._parked_flusher
             self._parked_flusher = None
@@ -548,7 +556,7 @@ class PortPump(Corkable):
             if not self.has_output:
                 self._parked_flusher = current_task()
                 await wait_task_rescheduled(self._abort_flusher)
-            if self._waits_for_writers:
+            if self._waits_for_writers:  # Give the tasks that were just woken one turn to write; see `finish`.
                 self._waits_for_writers = False
                 if self.has_output:  # otherwise, a writer has flushed already
                     await trio.lowlevel.checkpoint()

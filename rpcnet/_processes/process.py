@@ -217,7 +217,10 @@ class WorkerProcess:
     last_call = 0
     """The pool's count of calls when this process last got a call. A smaller number means a longer rest."""
     least_time_left: float | None = None
-    """The fewest seconds that any of its jobs had left until its deadline on arrival; None before its first job."""
+    """The fewest seconds that any of its jobs had left until its deadline on arrival; None before its first job.
+
+    The supervisor reads this to decide whether jobs could wait for the start of a successor.
+    """
     _last_keyed = 0
     """The claim of the latest call with a key; 0 if there has been none."""
     _plain_calls = 0
@@ -238,7 +241,7 @@ class WorkerProcess:
     is_frozen = False
     """Whether the stall is so long that the process does not count as ready."""
     has_given_back = False
-    """Whether its waiting calls went back to their callers during this stall."""
+    """Whether its waiting calls went back to their callers during this stall. The supervisor does that only once."""
     _n_taken_back = 0
     """How many claims the node has ever taken back."""
     _n_started_at_check = 0
@@ -318,7 +321,10 @@ class WorkerProcess:
         return self._was_told_to_stop and self._process is not None and self._process.returncode == 0
 
     def has_current_files(self) -> bool:
-        """Return whether the files that the process has imported are unchanged, so that a successor can start too."""
+        """Return whether the files that the process has imported are unchanged, so that a successor can start too.
+
+        Once a change was seen, the answer stays False, and the files are not examined again.
+        """
         if self.stamps is not None and has_changed(self.stamps):
             self.stamps = None
         return self.stamps is not None
@@ -446,6 +452,7 @@ class WorkerProcess:
         self, launch: Launch, stack: contextlib.ExitStack
     ) -> tuple[trio.Process | AdoptedProcess, ProcessSocket]:
         """Start the process, and return it together with the socket of its log. The stack closes the descriptors."""
+        # A `Child` has the sockets and pipes of one process. The launch has one if it has spawned the process early.
         child = launch.child or Child(has_journal=launch.has_journal)
         stack.enter_context(contextlib.closing(child))
         self._journal = child.journal
@@ -496,7 +503,7 @@ class WorkerProcess:
             self.failure = ""  # The process had already ended for another reason when the node tried to kill it.
         has_timed_out = self.failure == _OVERDUE
         self.failure = self.failure or cause_of_exit(code)
-        self.take_back()
+        self.take_back()  # This ends the calls that have not started. All calls that remain were running.
         self._take_metrics(None)  # wakes the tasks in `fetch_metrics`
         cause = self.failure.partition(":")[0]  # the rest can be a traceback, which is only for the log
         self.lost = [sent.route for sent in self.calls.values()]
@@ -504,7 +511,8 @@ class WorkerProcess:
             error = Unavailable(f"{self} {cause} (on {node})")
             result = None
             if self._journal is not None and len(self.lost) == 1:
-                # The call succeeds with what the journal has, so that the executor keeps the finished results.
+                # The call succeeds with what the journal has, so that the executor keeps the finished results. The
+                # process of an executor runs one call at a time, so the journal belongs to this call.
                 result = journals.as_result(self._journal, error.message, has_timed_out=has_timed_out)
             if result is not None:
                 self._end_call(call_id, error).succeed(result)
@@ -551,6 +559,7 @@ class WorkerProcess:
             # process must be for the call to go to another one (`spill_over`).
             key_slot, spill_over = call.affinity
             key = key_slot << 16 | spill_over
+            # This is the claim of the present call, for `has_keyed_backlog`.
             self._last_keyed = self._claims.issued
         prefix = header(call, claim).encode()
         request: object = call.body
@@ -563,6 +572,7 @@ class WorkerProcess:
         if route.is_unary:
             response = UnaryResponse()
         else:
+            # The credit for the call's stream of requests is 0 until the process grants some; see `_take`.
             response = self._socket.open_stream(call_id, credit=0, window=self._window)
         sent = self.calls[call_id] = SentCall(self, call_id, route, call, response, self._now())
         if route.method.concurrency is not None:
@@ -583,7 +593,8 @@ class WorkerProcess:
     def busy_threads(self, route: Route) -> int:
         """Return the number of calls that have a thread or wait for one, and so are ahead of a new call of a method."""
         busy = self._plain_calls - self._without_thread
-        if route.method.concurrency:  # A job waits at its caller, and may be a nested call.
+        # A job waits at its caller until it gets a slot, and may be a nested call, which overtakes the lendable calls.
+        if route.method.concurrency:
             busy -= self._lendable
         return max(busy, 0)  # the reported numbers may be out of date
 
@@ -636,6 +647,7 @@ class WorkerProcess:
 
     def forwarded(self) -> list[tuple[IncomingCall, int, bool]]:
         """Return each unanswered call, with its id in the process and whether the process has started it."""
+        # Claims are read in their order, so the started calls are the oldest calls.
         n_started = len(self.calls) - self._claims.unclaimed if self.calls else 0
         return [
             (sent.call, call_id, position < n_started) for position, (call_id, sent) in enumerate(self.calls.items())
@@ -651,6 +663,7 @@ class WorkerProcess:
             frozen_after: the seconds of a stall after which the process is frozen.
         """
         unclaimed = self._claims.unclaimed
+        # Each claim that has left the pipe was either read by the process, or taken back by the node.
         n_started = self._claims.issued - unclaimed - self._n_taken_back
         has_progressed = n_started != self._n_started_at_check
         had_backlog = self._had_backlog_at_check
@@ -739,6 +752,7 @@ class WorkerProcess:
                 sent.response.grant(frame.b)  # credit for more requests
 
     def _take_result(self, call: IncomingCall, frame: Frame) -> None:
+        """End a call with its result, and record which version of the code has computed it."""
         call.code = self.digest
         if frame.b and call.arrived_at is not None:
             # The field `b` is the run time of the handler. The node's clock may have stood still while the handler ran,
@@ -788,6 +802,7 @@ class WorkerProcess:
         self.loaded = {name: LoadedStatistics(*counts) for name, counts in loaded.items()}
         # A cancelled call cannot stop while other calls wait for its batch. So its time to stop begins again, and it
         # moves to the end of the dict, which stays sorted by time.
+        # `_batch_owners` still has the owners of the previous report here, whose batches may have ended only now.
         for call_id in self._batch_owners:
             if self.cancelled.pop(call_id, None) is not None:
                 self.cancelled[call_id] = trio.current_time()
@@ -805,9 +820,9 @@ def why_not_started(process: WorkerProcess | None) -> str:
         return "a new worker process was not started"
     if process.is_misconfigured:
         return f"the new {process} cannot start: {process.failure}"
-    if "\n" not in process.failure:
+    if "\n" not in process.failure:  # There is no traceback, only a phrase such as "exited with code 1".
         return f"the new {process} {process.failure}"
-    classes = _RAISED.findall(process.failure)
+    classes = _RAISED.findall(process.failure)  # In a chain of exceptions, the last one has ended the start.
     raised = classes[-1] if classes else "an exception"
     return f"the new {process} has failed with {raised}, whose traceback is in the node's log"
 

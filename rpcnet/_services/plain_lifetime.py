@@ -69,6 +69,7 @@ def lifetime_of(service: Any, home: HomeThread | None = None) -> AbstractAsyncCo
 
 def _is_entered_by_application(service: object) -> bool:
     """Guess whether the application enters an object itself: it has done so, or a method contains ``with self``."""
+    # Each class's dict is copied, because a node that starts in another thread may store a definition on the class.
     members = (member for cls in type(service).__mro__ for member in vars(cls).copy().values())
     return id(service) in _entered or any(map(_enters_self, members))
 
@@ -88,7 +89,7 @@ def count_entries(cls: Any) -> None:
 
     @functools.wraps(leave)
     def counting_exit(self: Any, *error: Any) -> Any:
-        _entered[id(self)] -= 1
+        _entered[id(self)] -= 1  # This goes below 0 if `__exit__` is called without `__enter__`.
         if _entered[id(self)] <= 0:
             del _entered[id(self)]
         return leave(self, *error)
@@ -147,6 +148,7 @@ async def _in_thread(service: AbstractContextManager[Any], home: HomeThread | No
     entered = trio.Event()  # Also set if entering has failed.
     leaving = trio.Event()
     errors: list[BaseException] = []
+    """The errors of `__enter__`, of the block and of `__exit__`, in their order. All three parts below share it."""
 
     async def stay() -> None:
         """Wait while the service is in use. Then raise the error of the block, so that ``__exit__`` sees it."""
@@ -175,7 +177,7 @@ async def _in_thread(service: AbstractContextManager[Any], home: HomeThread | No
         nursery.start_soon(run, name=f"lifetime of {type(service).__name__}")
         try:
             await entered.wait()
-            if not errors:
+            if not errors:  # Otherwise `__enter__` has failed, and its error is raised below, without a block.
                 yield
         except Exception as error:  # noqa: BLE001 - as above
             errors.append(error)
@@ -204,6 +206,7 @@ async def _live_at_home(
             thread.start(f"rpcnet exit of {type(service).__name__}")
         return await thread.run(context.run, entered.__exit__, *error)
 
+    # If the task is cancelled already, do not enter the service at all. Once it is entered, `leave` is certain to run.
     await trio.lowlevel.checkpoint_if_cancelled()
     async with AsyncExitStack() as stack:
         await home.run(context.run, enter)

@@ -110,7 +110,9 @@ def library_type(name: str) -> CustomType:
 def _library_name(cls: type) -> str:
     """Return the full name of a class if it is listed in ``_LIBRARIES``; otherwise the empty string."""
     for library, names in _LIBRARIES.items():
-        is_candidate = cls.__name__ in names and cls.__module__.startswith(library)  # numpy 1 warns about `np.bool`
+        # Compare the names first, so that `getattr` only sees the names of real candidates. For example, numpy 1 would
+        # warn about `np.bool` if this function were called with the builtin `bool`.
+        is_candidate = cls.__name__ in names and cls.__module__.startswith(library)
         if is_candidate and getattr(sys.modules.get(library), cls.__name__, None) is cls:
             return f"{library}.{cls.__name__}"
     return ""
@@ -119,6 +121,7 @@ def _library_name(cls: type) -> str:
 def _is_generated_message(cls: type) -> bool:
     """Return whether ``protoc`` has generated a class."""
     module = sys.modules.get("google.protobuf.message")  # Without it, no such class exists.
+    # Without the module, the default is an empty tuple, for which `issubclass` is always false.
     return issubclass(cls, getattr(module, "Message", ())) and getattr(cls, "DESCRIPTOR", None) is not None
 
 
@@ -167,6 +170,7 @@ def sent_as(annotation: Any) -> Any | None:
     cls = typing.get_origin(annotation) or annotation
     if not isinstance(cls, type):
         return None
+    # `setdefault` keeps the first entry if two threads add one at the same time.
     if any((base.__module__, base.__name__) == ("pydantic.types", "Secret") for base in cls.__mro__):
         if cls not in CUSTOM_TYPES:
             CUSTOM_TYPES.setdefault(cls, _secret(cls))
@@ -203,6 +207,7 @@ def _secret(cls: type) -> CustomType:
     bases = getattr(cls, "__orig_bases__", ())  # as in `class Salary(Secret[PositiveFloat])`
     content = next((argument for base in bases for argument in typing.get_args(base)), Any)
     content = Any if isinstance(content, typing.TypeVar) else content
+    # Keep the constraints of the content, such as "positive". The result is None if it has no constraints.
     checked = with_constraints(content, cls.__name__, converts=False, default=attrs.NOTHING)
     return CustomType(checked or content, lambda secret: secret.get_secret_value(), cls, is_secret=True)
 
@@ -216,4 +221,5 @@ def custom_type_of(value: object) -> CustomType | None:
     if not CUSTOM_TYPES:
         return None
     custom = next(filter(None, map(CUSTOM_TYPES.get, type(value).__mro__)), None)
+    # That is the entry of the nearest class that has one. Only the scalars have `stands_for`.
     return None if custom is None or custom.stands_for else custom

@@ -155,6 +155,7 @@ def is_default(value: Any, default: Any) -> bool:
     if value is default:
         return True
     try:
+        # An array, which has a `shape`, only counts if it is the default itself, because its `==` returns an array.
         is_equal = type(value) is type(default) and not hasattr(value, "shape") and value == default
         return is_equal and (type(value) in (int, str, bytes) or _has_same_details(value, default))
     except (ValueError, ArithmeticError, RecursionError):  # The value contains arrays, a signalling NaN, or itself.
@@ -164,7 +165,7 @@ def is_default(value: Any, default: Any) -> bool:
 def _has_same_details(value: Any, other: Any) -> bool:
     """Return whether two equal values of one class also agree in what comparisons ignore."""
     if isinstance(value, (set, frozenset)):
-        elements = {element: element for element in other}
+        elements = {element: element for element in other}  # This finds the element of `other` that equals a given one.
         return all(is_default(element, elements[element]) for element in value)
     parts = _parts(value)
     other_parts = _parts(other)
@@ -181,7 +182,7 @@ def _parts(value: Any) -> Sequence[Any] | None:
     if isinstance(value, Mapping):
         return list(value.items())
     if is_pydantic_model(type(value)):
-        return [value.__pydantic_fields_set__, *value]
+        return [value.__pydantic_fields_set__, *value]  # Which fields were set, and then the pairs of name and value.
     if attrs.has(type(value)):
         names = [field.name for field in attrs.fields(type(value)) if field.init or field.eq]
     elif dataclasses.is_dataclass(value):
@@ -355,7 +356,8 @@ def own_code(cls: Any, fields: Iterable[Field]) -> OwnCode | None:
     if not is_error and (not _is_generated(cls.__init__) or hasattr(cls, "__attrs_pre_init__")):
         return OwnCode(_written_constructor(cls, fields), is_in_constructor=False)
 
-    # The constructor is generated. It may still run converters, validators, setters and a hook.
+    # The constructor is generated. It may still run converters, validators, setters and a hook. Calling it is not
+    # enough if it would convert a field again, or if there is a field that it does not take.
     stores_unchanged = all(field.convert is None and field.argument is not None for field in fields)
     if is_error and cls.__init__ is not ApplicationError.__init__:
         stores_unchanged = False
@@ -390,6 +392,7 @@ def plain_model(cls: type, fields: Mapping[str, Field]) -> Model:
     nothing = attrs.NOTHING
 
     def content(value: Any) -> dict[str, Any]:
+        """Return the fields that are set. A field with ``init=False`` may never have been assigned."""
         return {name: inner for name in fields if (inner := getattr(value, name, nothing)) is not nothing}
 
     return Model(fields, build, content, has_code=code is not None, can_restore=True)
@@ -440,6 +443,7 @@ def empty_object(cls: type) -> Callable[[], Any]:
 
 def caches_hash(cls: type) -> bool:
     """Return whether the constructor of an attrs class also prepares the cache for its hash."""
+    # Look for the name of the cache in the code of the generated constructor.
     constructors = (getattr(getattr(cls, name, None), "__code__", None) for name in ("__init__", "__attrs_init__"))
     return any(code is not None and _HASH in (*code.co_consts, *code.co_names) for code in constructors)
 
@@ -468,6 +472,7 @@ def _written_constructor(cls: Any, fields: Iterable[Field]) -> Callable[[Any], o
         if is_required and (parameter.name not in names or parameter.kind is parameter.POSITIONAL_ONLY):
             raise Unsupported(f"its __init__ needs {parameter.name!r}, which is not a field, so it cannot be recreated")
     if not any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters):
+        # Without `**kwargs`, pass only the fields for which `__init__` has a parameter.
         names = {parameter.name: names[parameter.name] for parameter in parameters if parameter.name in names}
     return lambda self: self.__init__(**{argument: getattr(self, name) for argument, name in names.items()})
 
@@ -500,6 +505,7 @@ def _generated_constructor(fields: Iterable[Field], hook: Callable[[Any], object
         return hook
 
     def run(instance: Any) -> None:
+        # A field with `init=False` and without a default is not set yet, so it is skipped. The hook may set it.
         for name, convert in converters:
             if hasattr(instance, name):
                 object.__setattr__(instance, name, convert(getattr(instance, name), instance))

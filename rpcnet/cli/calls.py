@@ -81,6 +81,7 @@ def calls(
         if errors:
             raise errors[-1]
 
+    # A node only sends stacks to a client that has `tracebacks` in its own config too.
     question.ask_members(ask, where=where, config=rpcnet.RpcConfig(tracebacks=stacks))
 
 

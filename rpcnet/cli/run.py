@@ -123,7 +123,7 @@ def run(
     """
     if reload:
         _restart_on_changes()  # This ends the command.
-    if ends_with is not None:
+    if ends_with is not None:  # This process is the child of a command with `--reload`; see `_Supervisor`.
         _end_with(ends_with)
     source = ArgumentSource(options.file, words)  # This has the application's arguments, and rereads them at a reload.
     limits = {"kill_after": kill_after, "max_calls": max_calls, "max_calls_jitter": max_calls_jitter}
@@ -190,7 +190,7 @@ def _load(
             raise ApplicationConfigError(f"{source}: needs --workers, because only a worker process can be replaced")
         return import_application(application)
     search_current_directory()  # Worker processes inherit `sys.path` from their node.
-    count: Any = int(workers) if workers.isdecimal() else workers
+    count: Any = int(workers) if workers.isdecimal() else workers  # The pool checks any other text, such as "auto".
     pool_options |= {"middleware": requests.middleware, "client_middleware": requests.client_middleware}
     pool = rpcnet.ProcessPool(application, arguments=arguments.reveal(), workers=count, **pool_options)
     # The pool forwards the records of this handler to the log of the worker processes. `set_default_log` has made
@@ -279,7 +279,7 @@ def _middleware_for(
 
 def _restart_on_changes() -> None:
     """Watch the files, and run the same command without ``--reload`` in a child process, until a signal arrives."""
-    release_hangup()
+    release_hangup()  # The command holds SIGHUP back for a node's reload, but this process will run no node.
     arguments = [word for word in sys.argv[1:] if word != "--reload"]
     run_until_signal(partial(_run_and_reload, arguments))
 
@@ -295,7 +295,7 @@ def _end_with(pipe: int) -> None:
                     signal.raise_signal(number[0])
             signal.raise_signal(signal.SIGTERM)
         else:
-            os.read(pipe, 1)
+            os.read(pipe, 1)  # The parent never writes here, so this only returns when the parent's end is closed.
             os.kill(os.getpid(), signal.SIGTERM)
 
     threading.Thread(target=wait, name="rpcnet reload", daemon=True).start()
@@ -342,6 +342,7 @@ class _Supervisor:
     _is_stale: trio.Event = attrs.field(factory=trio.Event)
     """Set when the present child should end, because of a changed file or a signal. Each child gets a new event."""
     _changed_files: set[str] = attrs.field(factory=set)
+    """The paths of the files that have changed since the present child was started."""
 
     async def forward_signals(self, signals: AsyncIterator[int]) -> None:
         """Forward signals to the child."""
@@ -405,6 +406,7 @@ class _Supervisor:
                 self._process = await self._start()
                 code = await self._process.wait()
                 if not self._is_stale.is_set():
+                    # The child has ended on its own. Starting it again would fail in the same way, so wait for an edit.
                     typer.echo(f"ended with {code}; it restarts when a Python file changes", err=True)
                     await self._is_stale.wait()
                 if self._is_over:

@@ -69,8 +69,6 @@ class Ended:
 
 
 class SessionTicket(Protocol):
-    """An engine's half of a ticket: the secret, and what it must remember of the connection."""
-
     """The engine's part of a ticket: the secret, and what the engine must remember of the earlier connection."""
 
     @property
@@ -154,7 +152,7 @@ class Connection(Protocol):
     def paced_until(self) -> float | None:
         """When the pacer, which spreads packets over time, allows the next burst.
 
-        None unless that may be within the same flush.
+        None if the pacer is not holding packets back, or if that time is too far away for the current flush to wait.
         """
         ...
 
@@ -167,7 +165,7 @@ class Connection(Protocol):
         ...
 
     def send_ping(self, uid: int) -> None:
-        """Ask the peer for an acknowledgement."""
+        """Ask the peer for an acknowledgement. ``uid`` is aioquic's label for the answer, which rpcnet does not use."""
         ...
 
     # --- the end

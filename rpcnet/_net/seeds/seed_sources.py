@@ -140,6 +140,7 @@ class ServiceSeed:
             for target in dict.fromkeys(record.target for record in records):
                 nursery.start_soon(look_up, target, name=f"rpcnet lookup of {target}")
         if errors and not ips:
+            # All lookups have failed. Raise the error of the first record, whichever lookup has ended first.
             raise next(errors[record.target] for record in records)
         return [format_address((ip, record.port)) for record in records for ip in ips.get(record.target, ())]
 
@@ -151,6 +152,8 @@ def in_order(records: Sequence[ServiceRecord], rng: Random) -> list[ServiceRecor
     its weight. Returns at most one record more than the limit of addresses.
     """
     ordered: list[ServiceRecord] = []
+    # Sorting by all fields makes the result independent of the order of the DNS answer. It also puts the records with
+    # the weight 0 first, as the RFC requires.
     left = sorted(records, key=lambda record: (record.priority, record.weight, record.target, record.port))
     while left and len(ordered) < _MAX_FOUND:
         equals = [record for record in left if record.priority == left[0].priority]
@@ -182,11 +185,12 @@ class FileSeed:
             EmptyFile: the file cannot be read, or has lines but no valid address.
         """
         try:
-            content = await environment.read_head(self.path, _MAX_FILE_BYTES + 1)
+            content = await environment.read_head(self.path, _MAX_FILE_BYTES + 1)  # One more byte reveals a long file.
         except OSError as error:
             raise self._empty(f"cannot be read: {error.strerror or error}") from error
         is_cut = len(content) > _MAX_FILE_BYTES
         try:
+            # With `is_cut`, the incomplete last line is dropped, because a part of an address may look valid.
             text = decode_text(content[:_MAX_FILE_BYTES], errors="replace", is_cut=is_cut)
         except ValueError as error:
             raise self._empty(str(error)) from None
@@ -291,7 +295,7 @@ def check_seed(setting: str, seed: object) -> Seed:
             )
         return CustomSeed(repr(seed)[:_MAX_LABEL], seed)  # type: ignore[arg-type] # the signature is checked by the first call
     scheme, mark, rest = seed.partition("://")
-    if not mark or is_relay(seed):
+    if not mark or is_relay(seed):  # The URL of a relay is not valid here, and `check_setting` explains why.
         check_setting(setting, seed, is_dialled=True)
         return AddressSeed(seed)
     where = f"{setting} = {seed!r}"

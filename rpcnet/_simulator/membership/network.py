@@ -143,7 +143,7 @@ class Network:
     def transfer(self, size: int) -> float:
         """Return how long ``size`` bytes take over an open stream, and count them."""
         packets = 1 + size // _PACKET_BYTES
-        acknowledgements = 1 + packets // 2
+        acknowledgements = 1 + packets // 2  # QUIC acknowledges every second packet.
         self.traffic.stream_bytes += size + packets * _PACKET_OVERHEAD + acknowledgements * _ACKNOWLEDGEMENT_BYTES
         return self._transfer(packets)
 
@@ -156,9 +156,9 @@ class Network:
         seconds = one_way_trips * self.delay()
         if not self.loss:
             return seconds
-        # Send the lost packets again, until none is lost.
+        # Send the lost packets again, until none is lost. At most 1,000 packets are drawn in each round.
         timeout = _FIRST_TIMEOUT
-        lost = packets
+        lost = packets  # In the first round, all packets still have to be sent.
         while lost:
             lost = sum(self._rng.random() < self.loss for _ in range(min(lost, 1000)))
             if lost:
