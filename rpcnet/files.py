@@ -106,6 +106,7 @@ def _blocks_of_one_version(file: IO[bytes], raw: io.FileIO) -> Iterator[bytes]:
 
     after = os.fstat(raw.fileno())
     name = os.path.basename(str(file.name))  # noqa: PTH119 - it may also be a number
+    # The file may have been truncated after it was read, or before the reading got to its former end.
     size = min(end, after.st_size)
     if size < before.st_size:
         raise DataLoss(f"{name}: became shorter while it was sent: {size} bytes instead of {before.st_size}")
@@ -176,6 +177,7 @@ class FileBlocks(AsyncIterator[bytes]):
         self._progress = progress
         self._owned = owned
         self._is_begun = False
+        """Whether a block has been requested before."""
         self._is_closed = False
 
     async def __anext__(self) -> bytes:
@@ -200,7 +202,7 @@ class FileBlocks(AsyncIterator[bytes]):
         try:
             return next(self._blocks, b"")
         except BaseException:
-            self._is_closed = True
+            self._is_closed = True  # A generator that has raised would look like the end of the file from now on.
             raise
 
     def _close(self) -> None:
@@ -313,6 +315,7 @@ class _Transfer:
         self._output = output
         self._progress = progress
         self._stalled_after = _STALLED_AFTER
+        """Seconds of waiting after which this transfer counts as stalled; see ``_take_over``."""
         self._waiting_since: float | None = None
         """Since when the transfer has been waiting for its next block; None while it does something else."""
         self._scope = trio.CancelScope()
@@ -338,7 +341,7 @@ class _Transfer:
         except StreamClosed:
             raise Aborted(f"{output.name}: the stream was closed before its end; save it inside its block") from None
         except DataLoss:
-            output.is_damaged = True
+            output.is_damaged = True  # `close` then deletes the partial file.
             raise
         except OSError as error:
             if error.errno in _FULL:  # Unlike other errors of the system, a full disk may be revealed to a caller.
@@ -425,6 +428,7 @@ def _output_for(path: Path, start: int, sha256: str | None) -> _Output:
     # A regular file can only be replaced if it has a name. /dev/stdout, for example, may lead to a deleted file.
     if stat.S_ISREG(status.st_mode) and (status.st_nlink or target.exists()):
         return _PartialFile(target, path.name, start, sha256)
+    # Anything else is written directly.
     return _Output(path, path.name, start, sha256, status)
 
 
@@ -452,14 +456,14 @@ class _Output:
         self._file: io.FileIO | None = None
 
     def open(self) -> None:
-        if self.size:
+        if self.size:  # At this point, `size` is the position at which the stream starts. This output cannot resume.
             raise OutOfRange(f"{self.name}: is not a regular file, and the stream starts at {self.size}")
         expected = cast("os.stat_result", self._expected)
         self._check_owner(self.path, expected)
         self._file = file_system.open_for_writing(self.path)
         if sys.platform != "win32" and not os.path.samestat(expected, os.fstat(self._file.fileno())):
             raise FailedPrecondition(f"{self.name}: was replaced while it was opened")
-        if stat.S_ISREG(expected.st_mode):
+        if stat.S_ISREG(expected.st_mode):  # This is a file without a name.
             self._file.truncate(0)
 
     def _check_owner(self, path: Path, status: os.stat_result) -> None:
@@ -489,6 +493,7 @@ class _PartialFile(_Output):
     """A regular file that is being written, under another name until it is complete."""
 
     def open(self) -> None:
+        """Open the partial file, and cut it to ``size``, the position at which the stream starts."""
         self._file = file = self._open_locked()
         saved_bytes = os.fstat(file.fileno()).st_size
         if saved_bytes < self.size:
@@ -526,7 +531,7 @@ class _PartialFile(_Output):
         os.fsync(file.fileno())
         if not file_system.has_name(file, partial) or os.fstat(file.fileno()).st_size != self.size:
             raise DataLoss(f"{self.name}: {partial.name} was changed by something else while it was written")
-        file_system.copy_permissions(self.path, file)
+        file_system.copy_permissions(self.path, file)  # This time without the owner's extra permissions from `open`.
         self._before_renaming(file)
         partial.replace(self.path)
         file_system.unlock_and_close(file)

@@ -97,6 +97,7 @@ class HedgingCaller(Caller[NodeInfo]):
         breaker = policy_or_none("breaker", breaker, CircuitBreaker)
         self._hedging = None if hedge is None else Hedging(hedge)
         self.watch: Watch = Watch(self, endpoint, rng, breaker, self._workers_changed)
+        # `Caller` calls this at the start of each attempt.
         self._on_begin = self.watch.begin if self._hedging is None else partial(self._begin_hedged, self._hedging)
         self._dial_order = DialOrder()
         self.hedges: int = 0
@@ -169,7 +170,8 @@ class HedgingCaller(Caller[NodeInfo]):
                 method = session.methods.get(name)
                 has_no_key = self.tie_of(attempt.target, attempt.body) is Tie.NONE
                 if has_no_key and method is not None and method.concurrency and method.slots:
-                    await let_oldest_pass(method.slots.slots)  # the oldest jobs get the slots of the new connection
+                    # Several jobs may have waited for this dial. The oldest get the slots of the new connection.
+                    await let_oldest_pass(method.slots.slots)
             finally:
                 attempt.leave_dial = None
             attempt.begun = self.pump.clock.current_time()  # a handshake does not make a call late
@@ -196,6 +198,7 @@ class HedgingCaller(Caller[NodeInfo]):
             if delay is not None:
                 attempt.hedge_delay = delay
                 timer = self._add_expiry(attempt.begun + delay, attempt.wake)
+            # `judge` is called when the attempt ends. `_end_hedged` passes the outcome on to the watch.
             attempt.judge = partial(self._end_hedged, hedging, timer)
 
     def _end_hedged(
@@ -222,13 +225,16 @@ class HedgingCaller(Caller[NodeInfo]):
         """Wait for the encoded result of an attempt, or of a hedge that wins against it."""
         if self._hedging is None:
             return await super()._result_of(attempt, peer)
+
+        # Find out whether a race is needed. Without a delay, wait for the attempt alone, until it ends or is overdue.
         is_hedged = attempt.hedge_delay != inf  # the policy has a delay for this call
         if attempt.is_in_flight and not (attempt.is_overdue or is_hedged):
             await attempt.wait_end()  # also returns if the attempt becomes overdue
-        has_ended = attempt.count_end is None
-        # Without such a delay, a hedge only starts for an overdue attempt, and only if the call has a deadline.
+        has_ended = attempt.count_end is None  # Only an active attempt has this callback.
+        # Without a delay, a hedge only starts for an overdue attempt, and only if the call has a deadline.
         if has_ended or not (is_hedged or (attempt.deadline != inf and self._can_race(attempt.target))):
             return await super()._result_of(attempt, peer)
+
         # This task waits for the first attempt, while a child task adds the hedges.
         try:
             async with trio.open_nursery() as nursery:
@@ -237,7 +243,7 @@ class HedgingCaller(Caller[NodeInfo]):
                 nursery.start_soon(self._add_attempts, self._hedging, race, attempt, peer)
                 await self._take_part(race, attempt, peer)
         except BaseExceptionGroup:  # the caller was cancelled, and all attempts with it
-            await trio.lowlevel.checkpoint_if_cancelled()
+            await trio.lowlevel.checkpoint_if_cancelled()  # Raise a plain `Cancelled` instead of the group.
             raise
         attempt.peer, outcome = race.outcome.pop()  # The call now counts as answered by the deciding node.
         if isinstance(outcome, BaseException):
@@ -255,11 +261,13 @@ class HedgingCaller(Caller[NodeInfo]):
         # The times at which the policy starts hedges, as a stack: the next time is last, and infinity always remains.
         times = [inf, *[first.begun + number * first.hedge_delay for number in range(count, 0, -1)]]
         try:
+            # An attempt may already have its result although its task has not ended the race yet.
             while not race.outcome and all(attempt.result is None for attempt in race.running):
                 await trio.lowlevel.checkpoint_if_cancelled()
-                if trio.current_time() >= times[-1]:
+                if trio.current_time() >= times[-1]:  # The policy's delay has passed, and the policy's budget pays.
                     times.pop()
                     self._add_attempt(race, hedging.may_hedge)
+                # If all attempts are overdue, the retry budget pays.
                 if all(attempt.is_overdue for attempt in race.running) and race.request.state.has_attempts_left():
                     self._add_attempt(race, self._budget.withdraw)
                 race.changed = trio.Event()
@@ -287,13 +295,15 @@ class HedgingCaller(Caller[NodeInfo]):
             result = await super()._result_of(attempt, peer)
         except (Exception, KeyboardInterrupt) as error:  # noqa: BLE001 - raised for the caller, without a group
             status = status_of(error)
+            # While other attempts run, an error that may be this node's fault does not end the race.
             if len(race.running) > 1 and (status.never_ran or isinstance(status, (Unavailable, Internal))):
                 race.request.failed.add(peer.name, status)  # another attempt may still succeed
             else:
                 race.end(peer, error)
             del status  # its traceback refers to this frame
         else:
-            self.watch.overtaken(race.running[0])  # does nothing if the oldest attempt is the winner
+            # If a hedge has won, the oldest attempt counts as late. Nothing happens if that attempt is the winner.
+            self.watch.overtaken(race.running[0])
             race.end(peer, result)
         finally:
             attempt.on_wake = None

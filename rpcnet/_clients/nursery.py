@@ -58,7 +58,7 @@ class ChildSettings:
     async def run(self, call: Callable[[], Awaitable[_T]]) -> _T:
         """Make a child's call when it is its turn, and return when the handler has ended, whatever ended the call."""
         cleanup = Cleanup(self.cleanup_timeout)  # collects the cancelled calls whose handlers are still running
-        cleanup.open()
+        cleanup.open()  # This applies to the calls that the current task makes from now on.
         async with self.limiter:
             try:
                 return await call()
@@ -121,6 +121,7 @@ class RemoteTask(Generic[_T]):
         return self.result()
 
     async def _run(self, call: Callable[[], Awaitable[_T]], settings: ChildSettings) -> None:
+        """Make the call in the child's task, and store its outcome. An error also goes on to the nursery."""
         try:
             with self.cancel_scope:
                 self._values.append(await settings.run(call))
@@ -145,7 +146,9 @@ class StartingChild:
         self._values: list[Any] = []
         """Empty until the child has yielded its first value, which may be None."""
         self._error: Exception | None = None
+        """The error with which the child has ended before its first value. :meth:`wait` raises it."""
         self._scope = trio.CancelScope()
+        """Surrounds the child. :meth:`wait` cancels it if the caller of ``start`` is cancelled."""
 
     async def wait(self) -> Any:
         """Return the first value of the child; cancelling this cancels the child."""
@@ -172,6 +175,7 @@ class StartingChild:
             with self._scope:
                 await settings.run(partial(self._listen, call))
         except Exception as error:
+            # If the child has started, or the caller of `start` has given up, nobody waits for the error any more.
             if self._values or self._scope.cancel_called:
                 raise
             self._error = error
@@ -204,6 +208,7 @@ class ClusterNursery:
         self._where = where
         self._settings = settings
         self._methods: dict[object, RemoteMethod] = {}
+        """The cache of :meth:`_remote`."""
         self._copies = ArgumentCopies()
         """Keeps the arguments of each child as they were when the child was requested."""
 
@@ -250,6 +255,8 @@ class ClusterNursery:
             raise ConfigError(f"{remote.name} returns a stream: use `await nursery.start(...)`, or enter it yourself")
         call = self._copies.capture(remote, (args, kwargs))
         task: RemoteTask[Any] = RemoteTask(remote.name)
+        # The child runs `task._run(call.start, settings)`. `_copies.run` does that, and then releases the call's share
+        # of the memory for copied arguments.
         self._nursery.start_soon(self._copies.run, task._run, call, self._settings, name=remote.name)  # noqa: SLF001 - one component
         return task
 
@@ -295,6 +302,7 @@ class ClusterNursery:
             )
         call = self._copies.capture(remote, (args, kwargs), caller_waits=True)
         starting = StartingChild(remote.name)
+        # As in `start_soon`, the child runs `starting.run(call.start, settings)`.
         self._nursery.start_soon(self._copies.run, starting.run, call, self._settings, name=remote.name)
         return await starting.wait()
 
@@ -352,5 +360,5 @@ async def _opened(stub_of: StubMaker, where: Selector, settings: ChildSettings) 
         async with trio.open_nursery() as nursery:
             yield ClusterNursery(nursery, stub_of, where, settings)
     except BaseException as error:
-        clear_own_frames(error)
+        clear_own_frames(error)  # Otherwise a reference cycle could keep the arguments of the children in memory.
         raise

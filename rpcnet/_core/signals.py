@@ -98,6 +98,7 @@ class OwnVitals(Signal):
 
     coordinates: Coordinates
     stall: float
+    """Seconds for which this node's event loop occasionally stops."""
     loss: float = 0.0
     """The measured probability that a datagram is lost. It is not published, but decides how often news is repeated."""
 
@@ -176,7 +177,7 @@ class SuspectHeard(Signal):
 
 @attrs.frozen
 class LeaseExpired(Signal):
-    """A member has been silent for so long that it should be probed now."""
+    """A member's *lease* has expired: no sign of its life has arrived for so long that it should be probed now."""
 
     node_id: str
 

@@ -87,7 +87,7 @@ class Board:
     _reports: list[MemberReport] = attrs.field(factory=list, init=False)
     """The latest reports about the members, from which the tables are computed."""
     _joined: set[str | None] = attrs.field(factory=set, init=False)
-    """The members whose ``NodeJoined`` has been received."""
+    """The members whose ``NodeJoined`` has been received, and that have not failed or left since; see :meth:`knows`."""
 
     def take_cluster(self, cluster: Mapping[str, Any]) -> None:
         """Update the data about the cluster as a whole, and about the node that reports it."""
@@ -105,7 +105,7 @@ class Board:
         current = {member.id: member for member in members}
         for gone in [node_id for node_id in self.members if node_id not in current]:
             del self.members[gone]
-            self._next_change()
+            self._next_change()  # No part stores this number. It only makes the readers look for members that are gone.
         for member in current.values():
             self._take_member(member, now - member.age)
         self._reports = list(current.values())
@@ -121,7 +121,7 @@ class Board:
         """Add or update one member. ``since`` is the time at which the member entered its state."""
         known = self.members.get(member.id)
         if known is not None and abs(known.record["since"] - since) < _SAME_MOMENT:
-            since = known.record["since"]
+            since = known.record["since"]  # Keep the old time, so that the record does not count as changed.
         vitals = self._vitals(member)
         record = {
             "id": member.id,
@@ -183,7 +183,7 @@ class Board:
         if busiest_first:
             total_row = sum((rates_of[name] for name in busiest_first), Rates()).row()
         self.samples.append((self._next_change(), {"time": round(now, 1), "all": total_row, "services": rows}))
-        self._update_services()
+        self._update_services()  # The tables show call rates too.
 
     def _next_change(self) -> int:
         """Count a change of the board, and return its number."""
@@ -234,4 +234,5 @@ class Reader:
         }
         self._members = frozenset(members)
         self._seen = board.change
+        # The parts that are empty or unchanged are left out.
         return {"now": round(now, 3), **{key: value for key, value in news.items() if value}}

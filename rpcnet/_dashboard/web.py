@@ -126,6 +126,8 @@ class _Feed(Response):
                 news = reader.news(current_environment().wall_clock())
                 await send({"type": "http.response.body", "body": _event(news), "more_body": True})
                 await trio.sleep(_PACE)
+                # Unless the board has changed during that pause, wait for a change. After `_SILENCE`, `news` returns
+                # None, and the page gets an empty message.
                 if not reader.is_behind:
                     with trio.move_on_after(_SILENCE):
                         await self._watcher.wait_changed()

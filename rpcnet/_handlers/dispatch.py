@@ -87,11 +87,19 @@ def _ends_the_task(error: BaseException) -> bool:
 
 
 async def _raise(error: BaseException) -> None:
+    """Raise an error in a task of the nursery, on behalf of a callback, which has no nursery to raise it in."""
     raise error
 
 
 class Dispatcher:
     """Takes calls from the port's queue and starts them.
+
+    The lead passes to a task in two steps, because a woken task only runs in the next turn of the scheduler:
+
+    1. ``_wake_leader`` wakes one or more tasks. It sets ``lead.is_taken``, which keeps everybody else from leading
+       meanwhile, and ``_offers_lead``.
+    2. The first of these tasks to run clears ``_offers_lead`` in :meth:`claim_lead`, and is the leader. If its handler
+       suspends, the lead is offered again, and the next woken task claims it. A task that finds no offer parks.
 
     Args:
         nursery: runs the tasks.
@@ -138,14 +146,14 @@ class Dispatcher:
             on_room=self.on_calls,
         )
         self.lead = Lead(pump, queue.waiting, self.calls)
-        self._callbacks = current_callback_loop()
+        self._callbacks = current_callback_loop()  # None unless Trio runs inside a `CallbackLoop`.
         self._is_hosted = host_loop.get() is not None
         """Whether Trio runs as the guest of an asyncio loop."""
         self._idle: list[trio.lowlevel.Task] = []
         """The parked followers."""
         self._tasks: dict[trio.lowlevel.Task, _HandlerTask] = {}
-        self._n_tasks = 0
-        self._ended = trio.Event()
+        self._n_tasks = 0  # Unlike `_tasks`, this includes the new tasks that have not run yet.
+        self._ended = trio.Event()  # Set when the last task ends. `end` replaces the event, and then waits for it.
         self._offers_lead = False
         """Whether the lead is reserved for the next woken task that claims it."""
         self._woken = 0
@@ -177,6 +185,8 @@ class Dispatcher:
         """Find a leader if calls are waiting. The pump's reader calls this, and hands over the reading role."""
         if not self._waiting or self.lead.is_taken:
             return
+        # The leader is the asyncio dispatcher if the first call is for asyncio, a callback if that call needs no task,
+        # and otherwise a Trio task.
         if self.asyncio is not None and self.asyncio.lead():
             return
         if self._callbacks is not None and self._can_offload_next() and self.lead.take():
@@ -214,13 +224,18 @@ class Dispatcher:
             return
         finally:
             self._threads.is_paced = False
+
+        # Pass the lead on, according to why the slice has ended.
         if running is not None:
+            # A call has to wait after all.
             self._continue_in_task(running)
             self.hand_over_lead(running.call.number)
         elif is_paced:
+            # The one call of this iteration has started. `on_calls` schedules the next leader.
             self.lead.give_up()
             self.on_calls()
         elif is_behind:
+            # Calls remain. Keep the lead during a pause, in which the pump reads the port.
             self.lead.release_port()
             self.base.run(self._nursery.start_soon, self._hand_over_after_pause)
         else:
@@ -238,6 +253,7 @@ class Dispatcher:
 
     def start_own(self, call: IncomingCall) -> None:
         """Start one of the node's periodic calls in a new task, since the leader may be asleep on the port."""
+        # The call passes through the queue, like any call, but is taken from its end immediately.
         self._queue.accept((call,))
         self._start_task(self._waiting.pop())
 
@@ -267,6 +283,7 @@ class Dispatcher:
         It does not if another task has been faster, or if the slice is over, so that the scheduler should get a turn.
         """
         self._woken -= 1
+        # The last of the woken tasks ignores the end of the slice, or the offered lead would be left to nobody.
         if not self._offers_lead or (self._woken and self.calls.watch.clock() > self._slice_ends):
             return False
         self._offers_lead = False
@@ -280,6 +297,7 @@ class Dispatcher:
         if self._is_hosted and not self._waiting and not self.lead.reads:
             self.lead.give_up()  # a new leader would have nothing to do
             return
+        # Unlike `give_up`, this neither flushes nor returns the reading role: the next leader takes both duties over.
         self.lead.is_taken = False
         self.lead.pump.uncork()
         if not self._wake_leader(method):
@@ -301,9 +319,9 @@ class Dispatcher:
         clock = calls.watch.clock
         running = None
         if shedder.is_behind:
-            self.lead.review()
+            self.lead.review()  # Refuse the waiting calls that would be late.
         if not self.lead.pump.busy:
-            self.lead.pump.cork()
+            self.lead.pump.cork()  # Hold the answers back, so that they share one flush.
         now = clock()
         pause_at = now + SLICE_SECONDS
         try:
@@ -319,8 +337,12 @@ class Dispatcher:
                     threads.wait_briefly()
                     now = clock()
         finally:
+            # Block the loop for a moment for the short calls that this slice has started in threads, which is cheaper
+            # than being woken by them.
             if threads.has_short_calls:
                 threads.wait_briefly(may_block=running is None)
+
+        # The leader must pause if calls remain, or if it has used up its slice. Tell the shedder if that has changed.
         is_behind = bool(waiting) or (running is None and now > pause_at)
         if is_behind and not shedder.is_behind:
             shedder.fall_behind()
@@ -351,6 +373,7 @@ class Dispatcher:
         if self.calls.room <= 0:
             return False
         self.lead.is_taken = self._offers_lead = True
+        # If tasks have been woken already and have not run yet, one of them will claim the lead.
         if not self._woken:
             self._woken = 1
             if suspending is not None and self._waiting:
@@ -410,8 +433,11 @@ class _HandlerTask:
         self._calls = dispatcher.calls
         self._first = first
         self._leads = first is None and dispatcher.claim_lead()
+        """Whether this task is the leader."""
         self._running: RunningCall | None = None
+        """The suspended call that occupies this task. ``_drive`` sets it, and ``_let_go`` clears it."""
         self._scope = trio.CancelScope()
+        """Cancels the running call. A cancelled scope cannot be used again, so each ``turn`` has a new one."""
 
     async def turn(self) -> bool:
         """Serve calls inside one cancel scope, until that is cancelled. Return False if this task is not needed."""
@@ -424,6 +450,8 @@ class _HandlerTask:
                         return False
                     await self._lead()
         except BaseException as error:
+            # `_drive` handles most errors of a handler itself. An error that passes it is examined again here, outside
+            # of the call's scope, where only a cancellation from outside still counts.
             if self._running is None or _ends_the_task(error):
                 raise
             self._calls.fail(self._let_go(self._running), error)
@@ -449,7 +477,7 @@ class _HandlerTask:
         first = self._first
         self._first = None
         if isinstance(first, IncomingCall):
-            first = self._dispatcher.start_alone(first)
+            first = self._dispatcher.start_alone(first)  # The result is None if the handler has already ended.
         if first is not None:
             await self._drive(first)
 
@@ -472,20 +500,22 @@ class _HandlerTask:
         while not (dispatcher.asyncio is not None and lead.waiting and dispatcher.asyncio.takes(lead.waiting[0])):
             running, is_behind = dispatcher.run_slice()
             if running is not None:
+                # A handler has suspended. It keeps this task, and `_drive` hands the lead over.
                 await self._drive(running)
                 return
-            if calls.room <= 0:
+            if calls.room <= 0:  # The node is full.
                 self._leads = False
                 dispatcher.hand_over_lead(None)
                 return
-            if is_behind:
+            if is_behind:  # Let the pump and other tasks run before the next slice.
                 lead.release_port()
                 await pause()
-            elif lead.reads:
+            elif lead.reads:  # The queue is empty. Flush the answers, and wait for further calls as their reader.
                 lead.pump.finish()
                 await lead.pump.wait_and_read()
             else:
                 break
+        # Either the queue is empty and the pump reads the port, or `on_calls` lets the asyncio dispatcher lead.
         self._leads = False
         lead.give_up()
         dispatcher.on_calls()

@@ -84,6 +84,7 @@ class NodeCodec(VariantCodec):
         self._limit = max_bytes
         self._depth = max_depth
         self._once = validate_once
+        """The option ``validate_once``; ``model_inputs.py`` explains it."""
         self._compile = functools.partial(compile_method, max_depth=max_depth, max_bytes=max_bytes, engine=engine)
         self._readers: dict[str, Callable[[str | bytes], Any]] = {}
         """The function that reads the JSON text of each parameter, by name."""
@@ -104,6 +105,7 @@ class NodeCodec(VariantCodec):
         _, is_separate = head
         if not is_separate:  # The arguments are one ordinary list.
             return self._inputs.arguments.decode(rest)  # type: ignore[no-any-return]
+        # Each argument was encoded separately, as JSON text or as CBOR. `_untyped` only unpacks the list of them.
         return list(map(self._argument, self.definition.parameters, self._untyped.decode_arguments(rest)))
 
     @functools.cached_property
@@ -188,6 +190,8 @@ class NodeCodec(VariantCodec):
 
     def _reader_with_messages(self, name: str, annotation: Any) -> Callable[[str | bytes], Any]:
         """Return a reader that converts the JSON and encodes it as a gateway would, and then decodes that."""
+        # `values` converts parsed JSON to plain data, as in a gateway. `sender` encodes that data, and `receiver`
+        # decodes it with the real annotation.
         receiver = self._codec_for_one(name, annotation)
         sender = self._compile(attrs.evolve(self._untyped.definition, parameters=(Parameter(name, Any),)))
         method, names = method_with_names(receiver.definition)
@@ -226,7 +230,7 @@ class NodeCodec(VariantCodec):
         size = len(self.result.encode(value, may_block, False))  # noqa: FBT003 - keywords are slower
         if size > _LONG_BYTES and not may_block:
             raise Bulky
-        with JsonBudget(self.definition.full_name, size, self._limit):
+        with JsonBudget(self.definition.full_name, size, self._limit):  # It limits how much JSON may be written.
             return self._result_as_json(value, size, may_block=may_block)
 
     def _result_as_json(self, value: object, size: int, *, may_block: bool) -> bytes:
@@ -235,14 +239,15 @@ class NodeCodec(VariantCodec):
             return self._untyped.encode_result(str(self._write(value)).encode())
         if self._dump is not None:
             return self._embedded(self._dump(value), "result")
-        data = self._write(value)
+        data = self._write(value)  # Plain data, which has yet to become JSON text.
         fits_as_json = size * _MOST_GROWTH < self._limit
         if fits_as_json and not (size > _LONG_BYTES and self.returns_buffers):
             if type(data) is str:  # This is a fast path for streams of text, such as the tokens of a language model.
                 return self._embedded(encode_basestring_ascii(data).encode(), "result")
             to_text = json_text if size < _SHORT_BYTES else json_text_with_vectors
             return self._embedded(to_text(data, self._style), "result")
-        # The JSON might be too long for a message, or far longer than the data. So the gateway writes it.
+        # The JSON might be too long for a message, or far longer than the data. So the gateway writes it. The prefix
+        # `DATA` tells the gateway that the body is CBOR.
         body: bytes | Parts = self._untyped.encode_result(data, may_block=may_block)
         return cast(bytes, body.after(DATA)) if isinstance(body, Parts) else DATA + body
 
@@ -257,6 +262,7 @@ class NodeCodec(VariantCodec):
 
     @functools.cached_property
     def _write(self) -> Write:
+        """The function that converts a result to the plain data that its JSON shows."""
         return Writers(self._style).of(self.definition.result, self.definition.written("return"))
 
     @functools.cached_property
@@ -303,9 +309,10 @@ class NodeCodec(VariantCodec):
             self._hidden[declared] = hidden_fields(describe(declared))
         fields = class_fields(declared)
         hidden = self._hidden[declared]
-        if "message" in fields:
+        if "message" in fields:  # The message is a field of the error, and not a repr.
             return declared.__name__ if "message" in hidden else message
-        # A subclass may have more fields in its repr. So may an error from another node, where it had a subclass.
+        # A subclass may have more fields in its repr. So may an error that has come from another node (`hops`), where
+        # it may have had a subclass.
         is_all_shown = not hidden and type(error) is declared and not error.hops
         if is_all_shown or not (_LIKE_REPR.match(message) or message == repr(error)):
             return message

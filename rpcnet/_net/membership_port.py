@@ -147,14 +147,16 @@ class MembershipPort:
         self._received = _Tally()
         self._dropped = 0
         self._malformed = 0
+        # The port only holds the next three functions, so that parts of the node can reach each other. The membership
+        # task sets `on_datagram` and `was_pinged`, and the endpoint sets `hash_of_keys`.
         self.on_datagram: Callable[[ReceivedDatagram], None] | None = None
         """Processes a datagram, and must not raise; None while there is no membership task."""
         self.hash_of_keys: Callable[[], int] = lambda: 0
-        """Returns a 32-bit hash of the key ring, which holds the keys that seal datagrams."""
+        """Returns a 32-bit hash of the key ring, which holds the keys that seal datagrams. Membership reads it."""
         self.was_pinged: Callable[[], bool] = lambda: False
-        """Returns whether a ping of another node has arrived."""
+        """Returns whether a ping of another node has arrived. The task that joins the cluster reads it."""
         self.left: trio.Event = trio.Event()
-        """Set when this node's goodbye has been sent often enough."""
+        """Set by membership when this node's goodbye has been sent often enough. A node that leaves waits for it."""
 
     def statistics(self) -> MembershipPortStatistics:
         sent = self._sent.total
@@ -177,6 +179,7 @@ class MembershipPort:
         return True
 
     def deliver_datagram(self, payload: bytes, source: Address, at: float) -> None:
+        """Pass a decrypted datagram to the membership task now, or keep it in the inbox while there is no such task."""
         self._received.add(payload)
         datagram = ReceivedDatagram(payload, format_address(source), at)
         if self.on_datagram is None:

@@ -171,13 +171,16 @@ class ProcessSocket:
         self._sender = trio.lowlevel.ParkingLot()
         """Where the task of :meth:`keep_sending` waits for output."""
         self._host: HostLoop | None = None
-        """The event loop in which Trio runs as a guest, if any. Its callbacks cost less than waking the sender."""
+        """The event loop in which Trio runs as a guest, if any.
+
+        :meth:`write` then schedules a callback of that loop, which costs less than waking :meth:`keep_sending`.
+        """
         self.unsent_bytes = 0
         """The total size of the pieces that are waiting to be sent."""
         self.has_ended = False
         """Whether the other side has closed its end, and everything before that was read."""
         self.growth = GrowthBudget(0)
-        """For ``StreamOwner``, like ``next_flush``. With a budget of 0, the windows of streams never grow."""
+        """``CallStream`` expects this attribute and ``next_flush``. With a budget of 0, its window never grows."""
         self.next_flush = float("-inf")
 
     # --- the interface `StreamOwner`, which a `CallStream` expects of its connection
@@ -205,6 +208,7 @@ class ProcessSocket:
 
     def open_stream(self, call_id: int, *, credit: int, window: int) -> CallStream:
         """Return this side's end of a call."""
+        # There are no QUIC streams here: the stream id is 0, and `write` ignores it.
         return CallStream(self, 0, call_id, credit=credit, window=window, watermark=0)
 
     # --- sending
@@ -216,6 +220,7 @@ class ProcessSocket:
         if is_short and not self._output:
             self._send_directly(head + body)
             return
+        # The body is long, or earlier output must be sent first.
         self._queue(head)
         message: bytes | Parts = for_sending(body)
         parts = message.content[0] if isinstance(message, Parts) else (message,)  # the pieces, without joining them
@@ -264,6 +269,7 @@ class ProcessSocket:
             try:
                 sent = self._socket.send(data)
             except BlockingIOError:
+                # The socket is full. The task of `keep_sending` continues when it is writable again.
                 output.appendleft(data)
                 self._sender.unpark()
                 return
@@ -287,8 +293,8 @@ class ProcessSocket:
                 else:
                     await self._sender.park()
         finally:
-            # A worker process never frees this object. A reference to the loop would keep the services alive, so that
-            # they would not close their files.
+            # A worker process never frees this object. Through the loop, it would then keep the services alive, so
+            # that they would not close their files.
             self._host = None
 
     # --- receiving
@@ -310,7 +316,7 @@ class ProcessSocket:
         except BlockingIOError:
             return None
         except OSError:
-            data = b""
+            data = b""  # A broken connection counts as its end.
         self.has_ended = not data
         return self._reader.feed(data) if data else None
 

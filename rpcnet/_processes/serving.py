@@ -87,6 +87,7 @@ class ForwardedSession:
         run_time = 0  # unknown
         if call.started_at is not None:
             run_time = int((trio.current_time() - call.started_at) / RUN_TIME_UNIT) + 1  # rounded up, so never 0
+        # `end` forgets the call and returns the socket. The run time goes into the frame's 32-bit field `b`.
         self._server.end(call).send(RESULT, call.call_id, 0, min(run_time, 0xFFFF_FFFF), body)
 
     def refuse(self, call: IncomingCall, error: StatusError) -> None:
@@ -135,8 +136,9 @@ class _SocketPump(Corkable):
         self._reader = trio.lowlevel.ParkingLot()
         """Where the task of :meth:`run` waits while the leader has the reading role."""
         self._is_offered = False
-        """Whether the leader may take the reading role now."""
+        """Whether the leader may take the reading role now. It is only true while ``on_calls`` runs."""
         self._scope = trio.CancelScope()
+        """Surrounds the default reader. Whichever task reads the end of the socket cancels it, which ends ``run``."""
         super().__init__()
 
     async def run(self, nursery: trio.Nursery, on_calls: Callable[[], None]) -> None:
@@ -160,12 +162,14 @@ class _SocketPump(Corkable):
         with self._scope:
             while True:
                 await self.wait_and_read()
+                # Offer the role while `on_calls` finds a leader, and then try to take the role back.
                 self._is_offered = True
                 on_calls()
                 if not self.take_reading():  # the leader has taken it
                     await self._reader.park()
 
     async def wait_and_read(self) -> None:
+        """Wait for frames, and handle them. The task that has the reading role calls this."""
         await self._socket.wait_and_receive(self._take)
         if self._socket.has_ended:
             self._scope.cancel()
@@ -216,11 +220,13 @@ class ProcessServer:
         self._calls: dict[int, IncomingCall] = {}
         """The calls that have not been answered, by id."""
         self._parts: PassedParts | None = None
+        """Maps the large arguments that the node passes in shared memory; set by :meth:`run`."""
         self._unmapped: dict[IncomingCall, str] = {}
         """The calls whose large arguments in shared memory could not be mapped, each with the text of its error."""
         self._idle = trio.lowlevel.ParkingLot()
         """Where :meth:`_report_counters` waits while there are no calls."""
         self._count_client: Callable[[], ClientCounts] = dict
+        """Returns the counters of the calls that this process makes. Until :meth:`run` sets it, there are none."""
         self._counters: list[object] = []
         """The argument of the latest ``Message.COUNTERS``."""
 
@@ -236,6 +242,7 @@ class ProcessServer:
         self._parts = None if parts is None else PassedParts(parts)
         # Tell the node when the timeout of a handler begins.
         self._table.timeouts.tell_node = lambda call: self._socket.tell(Message.TIMEOUT, (call.call_id, call.timeout))
+        # Let the pool of threads see the queued calls, and tell the dispatcher that starting a call claims it.
         self._table.threads.queued = self._queue.waiting
         self._table.threads.claims_calls = True
         self._wear.check_start()
@@ -285,7 +292,7 @@ class ProcessServer:
 
     async def _report_counters(self) -> None:
         """Check the counters regularly while there are calls, and when a value was loaded or closed."""
-        if self._table.loaded:
+        if self._table.loaded:  # The services have `@loaded` methods, whose values are cached.
             self._table.loaded.on_change = self._idle.unpark_all
             self._send_counters()
         while True:
@@ -316,7 +323,7 @@ class ProcessServer:
         if counters != self._counters or owners or self._queue.waiting:
             self._socket.tell(Message.COUNTERS, counters)
         self._counters = counters
-        if self._table.loaded.on_thrashing is not None:
+        if self._table.loaded.on_thrashing is not None:  # `_take_message` sets it if the node can move keys.
             self._socket.tell(Message.ROOM, {cache.name: cache.room_seconds() for cache in self._table.loaded.caches})
 
     def _report_thrashing(self, entry: Entry, interval: float) -> None:
@@ -362,7 +369,7 @@ class ProcessServer:
                 continue  # it has just ended
             elif kind == FrameKind.CANCEL:
                 call.cancel()
-            else:
+            else:  # Any other frame belongs to the stream of a streaming call.
                 _take_for_stream(cast("CallStream", call.stream), frame)
 
     def _take_message(self, message: Message, argument: Any) -> None:
@@ -379,10 +386,11 @@ class ProcessServer:
         """
         encoded, body = split_metadata(frame.body)
         header = CallHeader.decode(encoded)
+        # There are no QUIC streams here, so the stream id is 0. `a` is the number of the method.
         call = self._calls[frame.call_id] = IncomingCall(
             ForwardedSession(self, header), 0, frame.call_id, frame.a, body
         )
-        call.own_stream = True
+        call.own_stream = True  # A streaming method refuses a call without this flag.
         call.metadata = header.metadata
         call.note = Note(*header.note)
         call.arrived_at = trio.current_time()
@@ -398,7 +406,7 @@ class ProcessServer:
             except OSError as error:
                 self._unmapped[call] = f"the worker process cannot map a shared argument: {error}"
         self._queue.accept((call,))
-        if self._idle:
+        if self._idle:  # `_report_counters` is waiting for a call.
             self._idle.unpark()
 
     def open_stream(self, call_id: int, window: int) -> CallStream:

@@ -123,6 +123,7 @@ def union_members(union: Any) -> list[Any]:
     literals_overlap = len(set(kinds)) < len(kinds)
     if not literals_overlap and not any(kind in non_literals for kind in kinds):
         return members
+    # Join all values into one Literal, except for the values whose class is itself a member of the union.
     values = [value for literal in literals for value in describe(literal).arguments if type(value) not in non_literals]
     return [typing.Literal[tuple(values)], *non_literals] if values else non_literals
 
@@ -168,7 +169,7 @@ def _all_fit(annotation: Any, values: list[Any]) -> bool:
         elif part.type is list:
             item_types.append(part.arguments[0])
         else:
-            classes += (float, int) if part.type is float else runtime_types(member)
+            classes += (float, int) if part.type is float else runtime_types(member)  # An int is accepted as a float.
 
     # Most values are accepted by their class alone, so only the other classes stay in `kinds`. A bool does not count
     # as an int.
@@ -227,12 +228,14 @@ def union_tags(members: Sequence[Any]) -> dict[Any, str]:
 
     The result is empty if CBOR's own types distinguish all members, as in ``int | str``. None never needs a tag.
     """
+    # `wire_types` are the types as the receiver sees them. For example, `date | str` needs tags, since both are text.
     kinds = [kind for member in members for kind in wire_types(member)]
     if len(kinds) == len(set(kinds)):
         return {}
     named = [member for member in members if member is not type(None)]
     tags = {member: getattr(describe(member).type, "__name__", "Literal") for member in named}
     counts = collections.Counter(tags.values())
+    # The tag is the name of the member's class. Members with the same name get a longer tag.
     return {member: tag if counts[tag] == 1 else long_tag(member) for member, tag in tags.items()}
 
 
@@ -253,6 +256,7 @@ def wire_types(annotation: Any) -> tuple[type, ...]:
         case Form.ARRAY:
             return (TypedArray,)
         case Form.ENUM:
+            # The dict removes duplicates, and keeps the order.
             return tuple({type(member.value): None for member in described.type.__members__.values()})
         case Form.LITERAL:
             return tuple({type(sent_literal(value)): None for value in described.arguments})
@@ -343,7 +347,7 @@ def fields_of(described: Annotation) -> Mapping[str, Field]:
         fields = {
             name: attrs.evolve(field, annotation=_filled(field.annotation, described)) for name, field in fields.items()
         }
-    # Plain classes and typed dicts can only narrow their fields. pydantic's classes can also delegate them.
+    # Plain classes, here, and typed dicts, below, can only narrow their fields. pydantic's classes can also delegate.
     if not is_typed_dict(described.type) and not _is_pydantic(described):
         return {name: _with_known_members(_partial_if_recent(field)) for name, field in fields.items()}
     token = _adapting.set((*_adapting.get(), described))
@@ -398,6 +402,7 @@ def _pydantic_field(owner: Annotation, field: Field) -> Field:
     A field that cannot be sent is returned unchanged, so that :func:`check_annotation` reports it.
     """
     if _has_converter(field.annotation):
+        # rpcnet can convert the whole field. It is still delegated if the class has its own way for a recent type.
         if _has_own_conversion(owner, field):
             return delegated(owner.type, field)
         return _with_released_unions(field)
@@ -413,6 +418,7 @@ def _pydantic_field(owner: Annotation, field: Field) -> Field:
         # No value of the field can be sent. If it has a default, objects that leave it unset can still be sent.
         return delegated(owner.type, field) if field.is_optional else field
     if rest is not field.annotation and _has_converter(rest):
+        # rpcnet can convert what is left, so narrowing is enough.
         return _with_released_unions(attrs.evolve(field, annotation=rest, declared=field.annotation))
     return delegated(owner.type, field)
 
@@ -432,7 +438,7 @@ def _without_recent(annotation: Any) -> Any:
         with contextlib.suppress(Unsupported):
             if is_library_type(part):
                 return True
-            array = read_array_type(part)
+            array = read_array_type(part)  # None, or the class of the array and its details.
             return array is not None and array[1].has_text
         return False
 
@@ -464,13 +470,14 @@ def older_annotation(owner: Annotation, field: Field) -> Any:
             return type(None)
         return Any if field.is_optional and _is_pydantic(owner) else None
     if _is_pydantic(owner):
+        # The field may contain plain classes that 0.4.0 cannot send. The recursive call asks that of each field.
         plain_classes = (part for part in _outside_models(rest) if part.form is Form.CLASS and not _is_pydantic(part))
         for part in plain_classes:
             for inner in fields_of(part).values():
                 if _without_recent(inner.annotation) is OPAQUE and not older_annotation(part, inner):
                     return Any  # 0.4.0 cannot send a field of this inner class, so it delegates the outer field.
         if rest is not field.annotation and serializes_field(owner.type, field.name):
-            return Any
+            return Any  # As in `_pydantic_field`, the class's own serializer takes precedence over narrowing.
     return None if rest is field.annotation else rest
 
 
@@ -500,6 +507,7 @@ def _has_message_beside_other_type(annotation: Any) -> bool:
     unions = (part for part in _outside_classes(annotation) if part.form is Form.UNION)
     for union in unions:
         members = [member for member in union.arguments if member is not type(None)]
+        # `without_opaque` leaves nothing of a member that is a message.
         others = [member for member in members if without_opaque(member, is_message_type) is not OPAQUE]
         if 0 < len(others) < len(members):
             return True
@@ -783,9 +791,11 @@ def _walk(
     except Unsupported as error:
         raise ConfigError(f"{where}: {show(annotation)} is not supported: {error}") from None
     yield where, annotation, described
-    if described in seen:
+    if described in seen:  # This ends the recursion for a type that contains itself.
         return
     seen[described] = None
+
+    # Collect what is inside, each with its place: the fields of a class, or the type arguments of any other form.
     inside = [(f"{where}, field {described.type.__name__}.{name}", field.annotation) for name, field in fields.items()]
     if is_entered and with_extra and (extra := extra_of(described)) is not None:
         inside.append((f"{where}, the extra fields of {described.type.__name__}", extra))
@@ -826,7 +836,7 @@ def _check_hashable(where: str, element: Any, above: tuple[Annotation, ...]) -> 
         described = describe(element)
     except Unsupported:
         return  # The walk reaches the element next, and reports the reason.
-    if described.form in (Form.TUPLE, Form.RUN, Form.UNION):
+    if described.form in (Form.TUPLE, Form.RUN, Form.UNION):  # A *run* is a tuple of any length.
         if described in above:
             return  # It is an alias that contains itself.
         for argument in described.arguments:

@@ -55,6 +55,8 @@ def has_raw_iterator(value: Any, *, has_serializer: bool = True) -> bool:
         part = waiting.pop()
         cls = type(part)
         if hasattr(cls, "__next__") and not _is_data(cls):
+            # This part is an iterator. It is raw if it is one of Python's own, or if no serializer can apply to it and
+            # pydantic has not wrapped it.
             if cls.__module__ in ("builtins", "itertools"):
                 return True
             if not has_serializer and cls.__name__ != "ValidatorIterator":
@@ -63,6 +65,7 @@ def has_raw_iterator(value: Any, *, has_serializer: bool = True) -> bool:
                 if not has_serializer:
                     return True
         elif id(part) not in seen:
+            # Search inside this part, unless it has only scalars.
             contents = _inside(part)
             if not _SCALARS.issuperset(map(type, contents)):
                 seen[id(part)] = part
@@ -90,6 +93,7 @@ def _inside(value: Any) -> Iterable[Any]:
         return (*value, *value.values())
     if is_pydantic_model(cls):
         return (*map(vars(value).get, cls.__pydantic_fields__), getattr(value, "__pydantic_extra__", None))
+    # The names of the fields of a dataclass, an attrs class or a msgspec struct. Any other object has none.
     names: Any = getattr(cls, "__dataclass_fields__", None)
     names = names or (attrs.fields_dict(cls) if attrs.has(cls) else getattr(cls, "__struct_fields__", ()))
     stored = getattr(value, "__dict__", {})  # Reading a deprecated field with getattr would warn.
@@ -150,7 +154,7 @@ class _Lister:
             return [self.listed(item, name, is_item=True) for item in iterator]
         except Exception as error:
             if is_item:
-                raise  # The outermost iterator is the one that must be replaced.
+                raise  # This iterator is inside an item of another one. The outermost iterator must be replaced.
             self._errors.append(error)
             problem = "is too long" if self.bytes_left < 0 else f"has raised {type(error).__name__}"
             return _Unreadable(f"an Iterable in {name!r:.40} {problem}; {_LIST_REMEDY}")
@@ -169,6 +173,7 @@ class _Lister:
             raise ValueError(value.problem)
         if type(value) is tuple or (isinstance(value, tuple) and hasattr(value, "_fields")):
             items = [self.listed(item, name, is_item=is_item) for item in value]
+            # A tuple or a named tuple cannot be changed, so it is rebuilt if any of its items was replaced.
             return value if all(map(operator.is_, items, value)) else tuple.__new__(type(value), items)
         self._replace_inside(value, name, is_item=is_item)
         return value
@@ -184,7 +189,7 @@ class _Lister:
                 self.bytes_left -= sum(size for size in map(_bytes_of, value) if size > _LEAST_BYTES)
         elif is_pydantic_model(type(value)):
             for fields in (vars(value), value.__pydantic_extra__):
-                self._replace_inside(fields, name, is_item=is_item)
+                self._replace_inside(fields, name, is_item=is_item)  # Both are dicts, but the extra fields may be None.
         elif dataclasses.is_dataclass(type(value)):
             for field in dataclasses.fields(value):
                 inner = getattr(value, field.name, None) if field.init else None

@@ -81,7 +81,8 @@ class _WatchedKey(str):  # noqa: SLOT000 - a subclass of str cannot have slots
     def _test(self, method: Callable[..., Any], other: Any, *rest: Any) -> bool:
         """Call a method of ``str`` that tests the key, and report a match."""
         is_found = method(self, other, *rest) is True
-        # Neither a comparison of two keys of the data nor `"_" in key` looks for a particular field.
+        # Neither a comparison of two keys of the data nor `"_" in key` looks for a particular field. The latter only
+        # tests for snake case, and matches many names.
         if is_found and type(other) is not _WatchedKey and (method, other) != (str.__contains__, "_"):
             self.probe.record(self.fields)
         return is_found
@@ -94,10 +95,10 @@ class _WatchedKey(str):  # noqa: SLOT000 - a subclass of str cannot have slots
         return self.probe.watched(text, self.fields)
 
     def __deepcopy__(self, _: Any) -> str:
-        return self
+        return self  # The key stays watched if a validator makes a deep copy of its input.
 
     def __ne__(self, other: object) -> bool:
-        return not self == other
+        return not self == other  # This goes through `__eq__`, so that `!=` reports too.
 
 
 # Route the methods of `str` that test or convert a text through `_test` and `_convert`.
@@ -195,6 +196,7 @@ class Spellings:
         """Whether pydantic itself reads both spellings in a probe, so that a single lookup proves nothing.
 
         That happens in a class that accepts names, below a custom ``__init__`` or a wrap validator of pydantic 2.11.
+        The option by which a probe tells pydantic to read one spelling does not take effect there.
         """
 
     @functools.cached_property
@@ -222,7 +224,8 @@ class Spellings:
         if not aliases_failed and not names_failed and not differing_paths(aliased_outcome, named_outcome):
             return aliased_outcome
 
-        # The runs disagree, or have failed. Find out which keys the validators ask for.
+        # The runs disagree, or have failed. Find out which keys the validators ask for. From here on, `aliases` and
+        # `names` are the two runs, and `names.asked` has the fields for which the validators need the name.
         aliases, names = self._probed(aliased_outcome, named_outcome)
         seems_alias_only = not aliases_failed and not names.asked and not self._keys.takes_names
         if seems_alias_only and self._can_ignore_names(aliases, names):
@@ -233,11 +236,14 @@ class Spellings:
             # Report the error from the spelling that the validators know.
             raise named_outcome if names.asked and not aliases.asked else aliased_outcome
         if aliases_failed:
+            # For a class that accepts names, the run with names suffices if it has lost no value, and has changed no
+            # field whose alias the validators look for.
             if prefers_names and self._is_intact(named_outcome, aliases.asked):
                 return named_outcome
             self._check_failure_of_aliases(aliases, names)
         elif names_failed:
             self._check_failure_of_names(aliases, names)
+        # Any failure is now known to come from the spelling. Compare the results, with a probe in place of a failure.
         return self._chosen(aliases, names, prefers_names=prefers_names)
 
     def with_aliases(self) -> Any:
@@ -245,6 +251,7 @@ class Spellings:
         # A validator may add a field under its name, so pydantic should read names too. That is only safe if no name
         # can come from the caller's data, because it would get past a check of the alias.
         may_add_names = self._is_by_name and not self._strays
+        # With None, the configuration of the class decides whether pydantic reads names.
         return self._validate(copied_data(self._aliased), by_name=may_add_names or None)
 
     def _probed(self, aliased_outcome: Any, named_outcome: Any) -> tuple[_Run, _Run]:
@@ -266,7 +273,8 @@ class Spellings:
 
     def _check_failure_of_aliases(self, aliases: _Run, names: _Run) -> None:
         """Refuse the data, unless the run with aliases has failed only because the validators need names."""
-        # The probe gave the validators both keys. If it has failed too, the value itself is invalid.
+        # The probe gave the validators both keys. If it has failed too, the value itself is invalid. That is only
+        # certain if no validator asks for a name; otherwise `_check_failure` decides below.
         has_invalid_value = error_types(aliases.probed) - _KEY_ERRORS
         if has_invalid_value and not names.asked:
             raise aliases.outcome
@@ -275,6 +283,7 @@ class Spellings:
         has_wrong_keys = error_types(aliases.outcome) & _KEY_ERRORS
         if has_wrong_keys and (self._strays or not names.asked):
             raise aliases.outcome
+        # Validators that ask for every name that was sent probably check the keys against a list of names.
         asks_for_all_names = names.asked >= self._names_in(self._named)
         _check_failure(aliases, names, knows_keys=asks_for_all_names)
         if self._reads_both:
@@ -312,6 +321,8 @@ class Spellings:
                     # Nothing is lost. The name is also another field's alias, and the run with names has read that one
                     # key for both fields. In pydantic 2.11, probes cannot show this.
                     is_lost = False
+                # The run with names matters if it is right about the field, or if only it has the field and neither run
+                # is evidently right.
                 if needed is names or (needed is None and is_lost):
                     return False
         return True
@@ -361,6 +372,8 @@ class Spellings:
     def _chosen(self, aliases: _Run, names: _Run, *, prefers_names: bool) -> Any:
         """Return the object from the run that is right about every difference; refuse the data if neither run is."""
         candidates = [run for run in (aliases, names) if not _failed(run.outcome)]
+        # `result` differs from `outcome` for a failed run: it is then the outcome of the probe. It serves for the
+        # comparison, but only a real outcome is ever returned.
         if _failed(aliases.result) or _failed(names.result):
             return candidates[0].outcome  # One spelling has no result, not even from its probe, to compare with.
         # The places that differ even between two runs in one spelling, such as a hash with a random salt.
@@ -370,6 +383,7 @@ class Spellings:
         for difference in differences(aliases.result, names.result, judge.sent):
             if difference.is_extra and (_failed(aliases.outcome) or _failed(names.outcome)):
                 continue  # One of the results is from a probe, which does not have the right extra fields.
+            # With `prefers_names`, the run with names is right wherever it has the value that was sent.
             keeps_name_run = prefers_names and not differing_paths(difference.second, difference.sent)
             # `needed` is the run that is right about this difference; None if that is not evident.
             needed = names if keeps_name_run else judge.needed_for(difference)
@@ -430,6 +444,7 @@ class _Judge:
         is_derived = difference.field not in self.respelled
         # A probe is no evidence for an extra field, which it ignores, or for a field of which pydantic reads both keys.
         can_confirm = not difference.is_extra and (is_derived or not self._reads_both)
+        # The path of the difference, and the paths of everything that contains it.
         enclosing_paths = [difference.path[:length] for length in range(len(difference.path) + 1)]
 
         # There are four kinds of evidence for a run, from the strongest to the weakest.
@@ -461,6 +476,7 @@ class _Judge:
         if difference.first is not ABSENT and difference.second is not ABSENT:
             return None
         dropping, keeping = self._runs if difference.first is ABSENT else reversed(self._runs)
+        # Where pydantic itself looks up both keys, only a second lookup shows a validator.
         asked_when_kept = keeping.repeated if self._reads_both else keeping.asked
         is_seen = difference.field in dropping.asked or difference.field in asked_when_kept
         return None if is_seen else dropping
@@ -469,6 +485,7 @@ class _Judge:
         """Return whether the validators that drop a field keep another key of the run's spelling, or a made-up key."""
         parent_path = lost.path[:-1]
         with contextlib.suppress(LookupError, TypeError):  # A validator may have reshaped the data.
+            # `parent` is the dict in which the lost field was sent. `siblings` are its fields that have an alias.
             parent = functools.reduce(operator.getitem, parent_path, self.sent)
             siblings = self.respelled.intersection(parent)
             index = 1 if run is self._runs[1] else 0
@@ -505,7 +522,8 @@ def _check_failure(failed: _Run, succeeded: _Run, *, knows_keys: bool) -> None:
         # run has only raised something like KeyError, the error of the probe tells the caller more.
         raise succeeded.probed if isinstance(failed.outcome, LOOKUP_ERRORS) else failed.outcome
     if failed.asked and _failed(failed.probed):
-        # The validators know the spelling that has failed, and having both keys does not help.
+        # The validators know the spelling that has failed, and having both keys does not help. If they ask for the
+        # other spelling too, they mix the two, and the refusal says so. Otherwise the error is a real one.
         raise _refusal(min(failed.asked)) if succeeded.asked else failed.outcome
 
 

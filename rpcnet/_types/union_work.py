@@ -79,7 +79,8 @@ def with_work_limit(validate: Callable[..., Any], parts: Sequence[Schema]) -> Ca
     parses_text = any(part["type"] == "json" for part in parts)
 
     def limited(data: Any, **options: Any) -> Any:
-        # The validator of a dataclass gets an `ArgsKwargs`, which has the fields as its keyword arguments.
+        # The validator of a dataclass, recognized by the option `self_instance`, gets an `ArgsKwargs`, which has the
+        # fields as its keyword arguments.
         value = (data.kwargs or {}) if "self_instance" in options else data
         # Count exactly if the estimate exceeds the limit, or if there may be JSON text, into which it does not look.
         if parses_text or not _spend(*estimate(value)):
@@ -106,10 +107,14 @@ def with_shared_limit(read: Callable[[Any], Any]) -> Callable[[Any], Any]:
 
 
 def _spend(steps: int, distinct: int) -> bool:
-    """Return whether a count of steps is within the limits. If it is, deduct its excess from the free steps."""
+    """Return whether a count of steps is within the limits. If it is, deduct its excess from the free steps.
+
+    For example, 100 distinct steps may take 3,200 steps without any cost. If they take 50,000 steps, the other 46,800
+    use up free steps. More than 100,000 steps are refused, however many free steps are left.
+    """
     excess = steps - _MAX_LARGE_REPEATS * distinct
     if excess > 0:
-        free = _free_steps.get([_FREE_STEPS])
+        free = _free_steps.get([_FREE_STEPS])  # Outside of `with_shared_limit`, each value has a budget of its own.
         if excess > free[0] or steps > _MAX_REPEATS * distinct:
             return False
         free[0] -= excess
@@ -130,6 +135,7 @@ class _Branches:
         self._parts = parts
         self.named = {part["ref"]: part for part in parts if "ref" in part}
         """The definitions: the parts that a ``definition-ref`` can refer to, by their ``ref``."""
+        # `inside(ref)` returns all parts of a definition.
         inside = functools.cache(lambda ref: list(schema_parts(self.named.get(ref))))
         self._refs_in = functools.cache(lambda ref: _refs(inside(ref)))
         """Returns the definitions to which a definition refers directly."""
@@ -156,7 +162,7 @@ class _Branches:
             kind = type(inner)
             if kind is str or kind is bytes:
                 own_steps += len(inner) // _STEP_CHARACTERS
-            elif kind not in _SCALARS and self._readers_of(kind):
+            elif kind not in _SCALARS and self._readers_of(kind):  # pydantic looks inside this value.
                 inner_steps, inner_distinct = self.estimate(inner)
                 # Each reader of the key validates the whole inner value again.
                 steps += inner_steps * readers_by_key.get(key, other_readers)
@@ -183,6 +189,7 @@ class _Branches:
         The result has the number for each key that a field names, the number for all other keys, and the maximum of
         these numbers. It is None if pydantic does not look inside values of this type.
         """
+        # Every schema that validates a field or an item is a place at which such a value can occur.
         places = [inner for part in self._parts for inner in (*field_schemas(part).values(), *_elements(part))]
         most = collections.Counter[Any]()
         for place in places:
@@ -191,6 +198,7 @@ class _Branches:
             return None
         others = most.pop(_EVERY_KEY, 0)  # These readers also read the keys that fields name.
         readers = {key: count + others for key, count in most.items()}
+        # A key without any reader is still validated once.
         return readers, others or 1, max(readers.values(), default=others or 1)
 
     def _branches(self, part: Schema, ref: str) -> bool:
@@ -220,7 +228,7 @@ class _Branches:
             counts = (self._readers(receiver, kind, refs, (*above, id(schema))) for receiver in receivers)
             return functools.reduce(operator.or_ if schema.get("type") == "tagged-union" else operator.add, counts)
 
-        # Any other schema reads the keys itself.
+        # Any other schema reads the keys itself. `others` are its schemas for the keys that no field names.
         if issubclass(kind, _SEQUENCES):
             others = item_schemas(schema)
         else:
@@ -328,6 +336,7 @@ class _StepCounter:
             own_steps = 1 + (len(value) // _STEP_CHARACTERS if isinstance(value, (str, bytes)) else 0)
             place.steps[id(schema)] = own_steps  # It is stored before the recursion: a union may be its own member.
             self.distinct += own_steps
+            # This recurses into each validation that the schema starts. The 0 keeps the list from being empty.
             counts = [0, *itertools.starmap(self.steps, self._next(schema, place))]
             # A tagged union tries only one member.
             place.steps[id(schema)] += max(counts) if schema.get("type") == "tagged-union" else sum(counts)
@@ -349,6 +358,7 @@ def _enters(schema: Schema, kind: type) -> bool:
     if schema.get("type") not in _CLASSES or issubclass(kind, dict):
         return True
     is_own = schema["cls"] in kind.__mro__
+    # A `RootModel` validates any value that is not its own object as its root.
     return _reads_objects(schema, is_own=is_own) or (bool(schema.get("root_model")) and not is_own)
 
 
@@ -361,6 +371,7 @@ def _inner_steps(schema: Schema, place: _Place) -> Iterator[tuple[Schema, _Place
     if isinstance(value, _SEQUENCES):
         if items := item_schemas(schema):
             for index, inner in place.inner.items():
+                # A tuple has a schema for each position. The last schema, or a list's only one, takes the rest.
                 yield items[min(index, len(items) - 1)], inner
     elif isinstance(value, dict) or schema.get("type") in ("model-fields", "dataclass-args"):
         fields = field_schemas(schema)

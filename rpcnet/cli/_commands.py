@@ -115,6 +115,7 @@ class AllCommands(TyperGroup):
 
     def shell_complete(self, ctx: Any, incomplete: str) -> Any:
         """Complete the name of a command, without importing the commands."""
+        # Completion only needs names and summaries, so empty commands replace the real ones.
         self.commands = {name: TyperCommand(name, help=summary) for name, summary in SUMMARIES.items()}
         return super().shell_complete(ctx, incomplete)
 
@@ -138,7 +139,7 @@ class AllCommands(TyperGroup):
             code = 130  # 128 + SIGINT
         except Exception as error:  # noqa: BLE001 - this is the last place that can report it
             code = _report(error)
-        sys.exit(code if isinstance(code, int) else 0)
+        sys.exit(code if isinstance(code, int) else 0)  # Click returns an exit code, or else the command's result.
 
 
 def _normalize_arguments(words: Sequence[str]) -> list[str]:
@@ -174,4 +175,4 @@ def _report(error: Exception) -> int:
         path = "rpcnet" if context is None else context.command_path
         message = " ".join(format_message().split()).rstrip(".")
         typer.echo(f"rpcnet: {message}; see '{path} --help'", err=True)
-    return 2
+    return 2  # The usual exit code for wrong arguments.

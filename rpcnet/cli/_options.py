@@ -58,7 +58,7 @@ KeyOption = Annotated[Path | None, typer.Option("--key", envvar="RPCNET_KEY", me
 
 SEED_VARIABLES = ["RPCNET_SEEDS", "RPCNET_SEED"]
 TAG_VARIABLES = ["RPCNET_TAGS", "RPCNET_TAG"]
-"""Of each of these lists, the first variable that is set is used."""
+"""The environment variables for ``--seed`` and for ``--tag``. Of each list, the first variable that is set is used."""
 
 _TAG = r"""
     (?P<key>[^\s=,"']+) \s*=\s*
@@ -126,7 +126,8 @@ def split_tags(text: str, *, at_spaces: bool = False) -> list[str]:
     while position < len(text):
         tag = pattern.match(text, position)
         if tag is None:
-            return [text]  # The text is malformed, and `pairs` will report it.
+            # The text is malformed. Return it whole, so that `pairs` judges it and can quote it in its error.
+            return [text]
         value = next(tag[form] for form in ("double", "single", "plain") if tag[form] is not None)
         tags.append(f"{tag['key']}={value}")
         position = tag.end()
@@ -139,6 +140,7 @@ def read_tags(context: typer.Context, texts: list[str] | None) -> list[str] | No
     Raises:
         ConfigError: the environment variable contains something other than tags.
     """
+    # `source` says where typer has found the value: on the command line, in the environment, or in the settings file.
     source = context.get_parameter_source("tags")
     if texts is None or source is None or source.name == "DEFAULT_MAP":
         return texts  # "DEFAULT_MAP" means the settings file, whose tags are already separate.
@@ -211,6 +213,7 @@ def sharing(options: type[S]) -> Callable[[Callable[Concatenate[S, P], None]], C
     ]
 
     def decorate(command: Callable[Concatenate[S, P], None]) -> Callable[..., None]:
+        # The command's first parameter gets the instance of the class, so it is not an option.
         _, *own_parameters = inspect.signature(command, eval_str=True).parameters.values()
 
         def run(**given: Any) -> None:  # typer calls this, with the value of every option by name.

@@ -81,6 +81,7 @@ def quick_ping(words: list[str]) -> int | list[str]:
         options = _parser().parse_args(words)
     except _NotForUs:
         return words
+    # With seeds but without a node, `node` stays None. Without either, the default is the node on this machine.
     node = options.place or options.node or read_variable("RPCNET_NODE")
     if node is None and not (read_variable("RPCNET_SEEDS") or read_variable("RPCNET_SEED")):
         node = LOCAL
@@ -94,10 +95,11 @@ def quick_ping(words: list[str]) -> int | list[str]:
         if answer is None or HealthFlags.UNKNOWN_SERVICE in answer[0]:
             # Hand over to the full command, which can say what is wrong.
             seconds_left = max(0.001, options.timeout - (time.monotonic() - begun))
+            # Of two `--timeout` options, the last one counts.
             return words if math.isinf(seconds_left) else [*words, "--timeout", f"{seconds_left:.3f}"]
         flags, round_trip = answer
         print(health_line(flags, round_trip, as_json=options.json), flush=True)
-        check_flags(flags, ready=options.ready)
+        check_flags(flags, ready=options.ready)  # An unhealthy node raises an error, which is reported below.
     except BrokenPipeError:
         os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # Otherwise Python's own flush would fail again at exit.
         return BROKEN_PIPE_CODE
@@ -151,6 +153,7 @@ def _ask(address: str, service: str, timeout: float) -> tuple[HealthFlags, float
         return None
     question = HealthQuestion(secret, service)
     deadline = time.monotonic() + timeout
+    # A host name may have several addresses, such as IPv6 and IPv4. The next one is only tried if a port is closed.
     for family, kind, protocol, _, socket_address in candidates:
         try:
             with socket.socket(family, kind, protocol) as port:
@@ -196,6 +199,6 @@ def _wait_for_answer(
                 flags = question.read(port.recv(_MAX_DATAGRAM_BYTES))
             except TimeoutError:
                 break
-            if flags is not None:
+            if flags is not None:  # None means that the datagram is not a valid answer to this question.
                 return flags, time.monotonic() - begun
     return None

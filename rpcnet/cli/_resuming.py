@@ -121,7 +121,7 @@ class Resumption:
         # With a hash, the whole file is verified at the end.
         if sha256 is not None:
             if not start and exists and sha256.lower() == await _hash_of(target):
-                return None
+                return None  # There is no part, and the finished file is the right one.
             return self._arguments(start), attrs.evolve(files, start=start, sha256=sha256)
 
         # Without a hash and without a part, start from the beginning.
@@ -138,6 +138,7 @@ class Resumption:
             overlap = await part.read(start - unchecked)
         if unchecked:
             _warn(f"cannot check the first {unchecked} of the {start} bytes that were saved: {reason}")
+        # The service starts at `unchecked`, but the file continues at `start`: the overlap is compared, and not saved.
         return self._arguments(unchecked), attrs.evolve(files, start=start, overlap=overlap)
 
     def _user_arguments(self) -> dict[str, Any]:

@@ -156,6 +156,8 @@ class Members:
             refusal = error
         else:
             yield Version(name, description, [first])
+
+        # The code below only runs if the first node has failed, or if the caller asks for a further version.
         others = [] if name.startswith(BUILTIN_PREFIX) else await self._others(first, name, refusal)
         if others:
             for version in await _ask_all(others, name):
@@ -168,6 +170,7 @@ class Members:
         try:
             return [member for member in _serving(await self.all(), name) if member.name != first.name]
         except rpcnet.Unimplemented:
+            # `_serving` raises if, according to gossip, no node serves the name.
             if refusal is None:
                 raise
             return []  # The caller raises the error of the first node, which is more helpful.
@@ -219,6 +222,7 @@ async def _ask_all(members: Iterable[Member], name: str | None) -> list[Version]
         for member in members:
             nursery.start_soon(ask, member)
     if errors and not versions:
+        # Prefer `Unimplemented`, whose message lists what the node does serve.
         raise next((error for error in errors if isinstance(error, rpcnet.Unimplemented)), errors[0])
     return sorted(
         versions.values(), key=lambda version: (version.name, version.description.get("version", 0), version.nodes)

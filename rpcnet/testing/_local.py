@@ -70,6 +70,7 @@ class _Nodes:
                     for node in self.nodes:
                         await node.registry.wait_for(len(self.nodes))
                 yield
+                # If the block raises, the nursery cancels the nodes instead.
                 for event in self._stopping:
                     event.set()
         except BaseExceptionGroup as group:
@@ -83,6 +84,7 @@ class _Nodes:
         await self._stopped[index].wait()
 
     async def _run(self, index: int, *, task_status: trio.TaskStatus[None]) -> None:
+        """Run one node until it is told to stop. It reports that it has started once the node is open."""
         seeds = self.addresses[:1]  # The first node founds the cluster, and the others join through it.
         services = self.services[index]
         async with rpcnet.Node(f"n{index}", seeds=seeds, services=services, **self.options) as node:
@@ -203,6 +205,8 @@ def local_cluster(count: int, *, services: Services = lambda _: (), **options: A
 @contextmanager
 def _in_thread(nodes: _Nodes) -> Iterator[trio.lowlevel.TrioToken]:
     """Run the nodes in a thread for the duration of a block, and yield the token of that thread's Trio run."""
+    # `started` gets the token, or the error that has prevented the start. After a start, `ended` gets the outcome
+    # of the run. The test's thread sets `leave`, through the token, to stop the nodes.
     started: Future[trio.lowlevel.TrioToken] = Future()
     ended: Future[None] = Future()
     leave = trio.Event()
@@ -225,11 +229,11 @@ def _in_thread(nodes: _Nodes) -> Iterator[trio.lowlevel.TrioToken]:
     thread.start()
     if started.exception() is not None:  # This waits until the nodes have started or failed.
         thread.join()
-    token = started.result()
+    token = started.result()  # If the start has failed, this raises its error, after the thread has ended.
     try:
         yield token
     finally:
-        with suppress(trio.RunFinishedError):
+        with suppress(trio.RunFinishedError):  # The run is already over if a node has failed.
             token.run_sync_soon(leave.set)
         thread.join()
         ended.result()  # Raise the error of a node that has failed.

@@ -81,7 +81,7 @@ class CodeCheck:
         self._on_answered: Callable[[], object] | None = None
         """Wakes whoever waits for the nodes to list their files."""
         self._nodes: dict[tuple[str, str], dict[int, dict[str, None]]] = {}
-        """By method, and then by digest: the names of the nodes that have returned such results."""
+        """By service and method, and then by digest: the names of the nodes that have returned such results."""
         self._codes: dict[int, Code] = {}
         """The services and the files behind each digest."""
         self._asking: set[int] = set()
@@ -115,7 +115,11 @@ class CodeCheck:
                 del pump.code_watchers[watcher]
 
     def _on_result(self, caller: CodeCaller, target: Target, session: ClientSession, digest: int) -> None:
-        """Note the digest of a result, and fetch its files if they are unknown."""
+        """Note the digest of a result, and fetch its files if they are unknown.
+
+        The pump calls this for the results of all methods, and not only of ``target``. ``_copies`` later ignores the
+        digests of processes that do not have the service.
+        """
         by_digest = self._nodes[target.name]
         node = session.peer_name or ""
         if node in by_digest.get(digest, ()) or not _may_serve(session, caller, target):
@@ -125,9 +129,9 @@ class CodeCheck:
         by_digest.setdefault(digest, {})[node] = None
         if digest in self._codes or digest in self._asking:
             return
-        if (code := caller.pump.known_code.get(digest)) is not None:
+        if (code := caller.pump.known_code.get(digest)) is not None:  # An earlier `scatter` has fetched the files.
             self._learn(caller, digest, code)
-        elif _DESCRIBE in session.methods:
+        elif _DESCRIBE in session.methods:  # A node without this method cannot be asked.
             self._asking.add(digest)
             caller.call_later(0, partial(self._ask, caller, session, digest))  # not while the session reads results
 
@@ -137,6 +141,7 @@ class CodeCheck:
         body = codec.encode_arguments((f"{digest:08x}",), {})
 
         def on_end(call: PendingCall | None) -> None:
+            """Handle the end of the question. ``call`` is None if the question could not be sent."""
             if call is not None and call.result is not None:
                 with suppress(StatusError, KeyError):
                     code = caller.pump.known_code[digest] = _code_in(codec.decode_result(call.result))
@@ -170,7 +175,7 @@ class CodeCheck:
         self._on_answered = partial(trio.lowlevel.current_trio_token().run_sync_soon, answered.set)
         try:
             with trio.move_on_after(_ANSWER_TIMEOUT):
-                if self._asking:
+                if self._asking:  # This is checked after `_on_answered` is set, so that no last answer is missed.
                     await answered.wait()
         finally:
             self._on_answered = None
@@ -201,6 +206,7 @@ class CodeCheck:
             for digest, nodes in list(by_digest.items()):
                 if (code := self._codes.get(digest)) is not None and service in code.services:
                     copies.setdefault(service, []).append((list(nodes), code.files))
+                    # If this program has the implementation too, its own versions of the same files are a copy.
                     if _implements(imported_class(code.services[service]), method):
                         own_files = {file: mine for file in code.files if (mine := imported_digest(file))}
                         copies[service].append(([_CALLER], own_files))
@@ -239,6 +245,7 @@ def _implements(cls: type | None, method: str) -> bool:
     function = inspect.getattr_static(cls, method, None)
     if not inspect.isfunction(function):
         return False
+    # Unwrap rpcnet's own decorator (`written`) and any others, and then look at the bytecode of the body.
     code = getattr(inspect.unwrap(written(function)), "__code__", function.__code__)
     if code.co_names == ("NotImplementedError",):
         return False

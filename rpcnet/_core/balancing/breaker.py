@@ -89,7 +89,7 @@ def verdict_on(error: StatusError | None) -> Verdict:
     if isinstance(error, (ResourceExhausted, Unauthenticated)) and error.never_ran:
         # The node has turned the call away before any handler ran: it is full, or is not the expected node.
         return Verdict.FAILED
-    return Verdict.SUCCEEDED
+    return Verdict.SUCCEEDED  # A result, or an error from a handler, shows that the node works.
 
 
 @attrs.define(eq=False)
@@ -99,6 +99,7 @@ class _Record:
     window_begun: float
     """When the current half of the window began."""
     failed_at: float
+    """When a call last failed."""
     in_a_row: int = 0
     # The counts of the current half of the window, and of the half before it.
     calls: int = 0
@@ -122,6 +123,8 @@ class Breakers:
         if verdict is Verdict.UNKNOWN or (verdict is Verdict.SUCCEEDED and not self._records):
             return
         key = (node.id, node.boot_id)
+
+        # Find the node's record. Only a failure creates one.
         if verdict is Verdict.FAILED:
             self._forget(now)
             record = self._records.pop(key, None) or _Record(now, now)
@@ -131,6 +134,7 @@ class Breakers:
         else:
             return  # A success of a node without recent failures.
 
+        # Count the outcome. For an ejected node, only a trial counts, and that trial alone decides.
         ejection = self._ejections.get(node, ALL_METHODS)
         # ``restored_at`` is infinite until the first trial of an ejected node has begun.
         if ejection is not None and (begun < ejection.since or ejection.restored_at == math.inf):
@@ -182,6 +186,7 @@ class Breakers:
 
     def _forget(self, now: float) -> None:
         """Drop the nodes whose last failure is long ago, and the least recent ones if there are still too many."""
+        # A record is kept for the window, and for twice the longest pause.
         latest = now - self._policy.window - 2 * self._policy.max_ejection
         while self._records:
             key, record = next(iter(self._records.items()))

@@ -40,7 +40,7 @@ from rpcnet.events import NodeInfo
 from .ejections import ALL_METHODS, KEYS_STAY, MAX_PAUSE, Ejection, Ejections, Reason, Tie
 
 _WINDOW = 128  # How many of the latest attempts are kept.
-_LATE_WINDOW = 16
+_LATE_WINDOW = 16  # How many of the latest late successes are kept.
 # Shares of failed attempts:
 _LEAST_SHARE = 0.01  # Even peers that have never failed are assumed to fail this often.
 _RARE_SHARE = 0.1  # Below this share, the method counts as working.
@@ -128,7 +128,8 @@ class Outliers:
             suspect.keys = 0
             suspect.refusals = 0
             suspect.keys_fail_since = math.inf
-            suspect.evidence += math.log(1 - _BROKEN_SHARE)  # The logarithm is negative.
+            # A success removes evidence, because a broken node succeeds only half as often: this adds ln(0.5) = -0.7.
+            suspect.evidence += math.log(1 - _BROKEN_SHARE)
             if suspect.evidence <= 0:
                 del self._suspects[node.id, node.boot_id]
 
@@ -139,10 +140,21 @@ class Outliers:
     def failed(
         self, node: NodeInfo, reason: Reason, begun: float, now: float, *, key: str | None, is_repeatable: bool
     ) -> None:
-        """Count an attempt that has failed or is late, and eject its node if the evidence suffices."""
+        """Count an attempt that has failed or is late, and eject its node if the evidence suffices.
+
+        Args:
+            node: the node of the attempt.
+            reason: the kind of failure.
+            begun: when the attempt began.
+            now: the current time.
+            key: the key by which the call was routed, if any.
+            is_repeatable: whether a failed call of this method is retried on another node.
+        """
         ejection = self._ejections.get(node, self._method)
         suspect = self._suspect(node)
-        # An ejection for a call with a key must also divert the calls with keys; see ``Tie``.
+        # ``tie`` says which calls a new ejection diverts. After a failure without a key, the calls with a key still go
+        # to the node. After the failure of a key, all calls avoid the node. ``ejection.breaks`` is the same value for
+        # the ejection that exists already.
         tie = Tie.NONE if key is None else Tie.STRICT_KEY
         if ejection is not None and ejection.breaks >= tie:
             # The node is already ejected for calls like this one.
@@ -153,8 +165,10 @@ class Outliers:
             suspect.pause = ejection.pause
             tie = ejection.breaks
         elif not self._convicts(node, suspect, reason, key, now):
+            # The evidence does not suffice, so the node stays in use.
             if reason is Reason.TIMEOUTS:
-                # The remaining nodes may be overloaded, and the ejected ones may have been too.
+                # A node that is in use has missed a deadline. It may be overloaded because it gets the calls of the
+                # ejected nodes, and these may only have been overloaded too. So their trials come sooner.
                 self._ejections.reconsider(self._method, now, after=_DOUBTED_PAUSE)
             return
 
@@ -204,6 +218,7 @@ class Outliers:
         outcomes = self._on_peers(node, self._recent, since) + self._on_peers(node, self._refused, since)
         # The share of the attempts on the peers that were refused or have failed. The 1 keeps it above zero.
         share = (outcomes.count(None) + 1) / (len(outcomes) + 1)
+        # If the node were like its peers, its run of refusals would have the probability ``share**refusals``.
         return share <= _BROKEN_SHARE and share**suspect.refusals < _BY_CHANCE
 
     def _fails_all_keys(self, node: NodeInfo, suspect: _Suspect, key: str, now: float) -> bool:
@@ -224,6 +239,7 @@ class Outliers:
         alike = {node_id for (node_id, _), record in self._suspects.items() if record.keys >= _MIN_KEYS}
         outcomes = [took for peer, end, took in self._recent if end >= suspect.keys_fail_since and peer.id not in alike]
         # The peers work if their failures are rare, compared both with their own attempts and with this node's keys.
+        # For example, if up to ten keys have failed here, the peers must have had no failure at all since the first.
         return len(outcomes) >= _MIN_RESULTS and outcomes.count(None) < _RARE_SHARE * min(len(outcomes), suspect.keys)
 
     def _fails_more(self, node: NodeInfo, suspect: _Suspect, now: float) -> bool:
@@ -235,6 +251,8 @@ class Outliers:
         step = math.log(_BROKEN_SHARE / min(self._share_on_peers(node), _BROKEN_SHARE))
         suspect.evidence = min(suspect.evidence + step, needed)  # The evidence is capped at the threshold.
         suspect.in_a_row += 1
+        # Because of the cap, "equal" means "reached". A failure that is as likely on the peers (a step of 0)
+        # never suffices.
         has_enough_evidence = step > 0 and suspect.evidence == needed
         is_in_shared_outage = n_ejected > 0 and suspect.in_a_row >= _HOPELESS_RUN
         return has_enough_evidence or is_in_shared_outage
@@ -256,7 +274,8 @@ class Outliers:
     def _on_peers(self, node: NodeInfo, outcomes: deque[_Outcome], since: float = -math.inf) -> list[float | None]:
         """Return the durations of the attempts on a node's peers that ended at ``since`` or later; None is a failure.
 
-        Nodes that are ejected for silence still count as peers.
+        The peers are all other nodes that are not ejected for this method or for all methods. As an exception, a node
+        that is ejected for silence, which means that it has stopped responding altogether, still counts as a peer.
         """
         methods = (self._method, ALL_METHODS)
         excluded = {
@@ -281,7 +300,7 @@ class Outliers:
     def is_short(self) -> bool:
         """Return whether nine of ten calls are known to be shorter than a job."""
         times = sorted([seconds for _, _, seconds in self._recent if seconds is not None])
-        return bool(times) and times[len(times) * 9 // 10] <= _JOB_SECONDS
+        return bool(times) and times[len(times) * 9 // 10] <= _JOB_SECONDS  # The 90th percentile.
 
     def late_after(self, node: NodeInfo, now: float, running: float = 0.0) -> float:
         """Return the seconds after which an attempt on a node is late; infinite if it never is.

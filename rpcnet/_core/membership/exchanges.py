@@ -86,6 +86,7 @@ _COUNT = struct.Struct("!I")
 _AGE = struct.Struct("!H")
 _MASK = struct.Struct("!Q")
 _PAGE_HEAD_BYTES = 2 + _MASK.size + 1 + _COUNT.size
+"""The most bytes that precede the records of a page: version and kind, the mask, the flag ``more``, and the count."""
 
 
 @attrs.frozen
@@ -221,7 +222,7 @@ def answer(request: bytes, view: View, now: float) -> tuple[bytes, list[Received
         MessageError: the request is malformed.
     """
     reader, kind = _open(request)
-    match kind:
+    match kind:  # The cases are numbers, because a bare name like ``_SYNC`` would be a pattern that matches anything.
         case 1:  # SYNC
             return _answer_sync(reader, view, now), []
         case 2:  # LIST
@@ -246,7 +247,7 @@ def _answer_list(reader: Reader, view: View, now: float) -> bytes:
     (size,) = reader.take(1)
     if size not in (0, 16):
         raise MessageError(f"a cursor of {size} bytes")
-    cursor = reader.take(size).hex()
+    cursor = reader.take(size).hex()  # The id after which the page starts; empty for the first page.
     reader.finish()
     return _start(_LIST) + _list(view, mask, cursor, now)
 
@@ -268,6 +269,7 @@ def _answer_fetch(reader: Reader, view: View) -> bytes:
     room = MAX_MESSAGE_BYTES - 3 - count * _COUNT.size  # Version, kind and count take three bytes.
     for digest in digests:
         body = view.body(digest)
+        # A body that does not fit is answered like a missing one.
         data = body.data if body is not None and len(body.data) <= room else b""
         room -= len(data)
         parts += [_COUNT.pack(len(data)), data]
@@ -305,7 +307,10 @@ def decode_bodies(answer: bytes, digests: Sequence[bytes]) -> dict[bytes, Body]:
 
 
 def read_comparison(answer: bytes) -> tuple[int, list[MemberRecord]]:
-    """Return the mask of the buckets that differ, and the first of their records, from the answer to SYNC."""
+    """Return the mask of the buckets that differ, and the first of their records, from the answer to SYNC.
+
+    This is for ``strangers.py``, which only looks at one answer, and does not continue the exchange.
+    """
     reader, _ = _open(answer, _SYNC)
     (mask,) = reader.unpack(_MASK)
     reader.take(1)  # whether there are more
@@ -333,6 +338,7 @@ class AskerExchange:
         self._view = view
         self._is_sync = phase is _Phase.COMPARING
         self._to_show = shown
+        """The records that have not been shown yet, sorted by id."""
         self._max_records = max_records
         self._pages_left = 2 + max_records // _LEAST_PER_PAGE
         """How many more pages an honest answerer could need, so that no answerer can keep the exchange going."""
@@ -414,9 +420,10 @@ class AskerExchange:
         if has_more and self._pages_left <= 0:
             raise MessageError("more pages than the records can fill")
         self._pages_left -= 1
-        self._note(heard[: self._max_records - self._n_heard])
+        self._note(heard[: self._max_records - self._n_heard])  # Records beyond ``max_records`` are dropped.
         if has_more and self._n_heard < self._max_records:
             return self._list_request()
+        # Reading is over. Only a SYNC goes on to show records, and only if some buckets differ.
         return self._start_showing(now) if self._is_sync and self._mask else None
 
     def _note(self, heard: list[ReceivedRecord]) -> None:

@@ -153,7 +153,7 @@ _NONE: Mapping[bytes, bytes] = MappingProxyType({})
 REFRESH_BYTES = AGE_BYTES + _REFRESH.size
 
 SMALLEST_UPDATE_BYTES = AGE_BYTES + _UPDATE.size + 2 + 4 + 2
-"""Minimum size of an update."""
+"""Minimum size of an update: its fixed parts, the shortest name and address with their lengths, and empty metadata."""
 
 
 def quantize(phi: float) -> float:
@@ -165,6 +165,7 @@ def _stall_class(seconds: float) -> int:
     """Return the number of a stall class: 0 for no stall, 1 for 0.25 s, 2 for 0.5 s, and so on."""
     if seconds < _LEAST_STALL:
         return 0
+    # The 1e-9 keeps a rounding error from putting an exact power of two into the class below.
     return min(int(math.log2(seconds / _LEAST_STALL) + 1e-9) + 1, _MAX_STALL_CLASS)
 
 
@@ -238,7 +239,8 @@ def encode_refresh(record: MemberRecord) -> bytes:
     """Encode a record's vitals as a refresh, without its age."""
     vitals = record.vitals
     place = _place(vitals.coordinates)
-    key = bytes.fromhex(record.id[:16])
+    key = bytes.fromhex(record.id[:16])  # 16 hexadecimal digits are 8 bytes.
+    # A refresh leaves out the fourth coordinate, the error.
     return _REFRESH.pack(key, record.boot_id & 0xFFFF, vitals.epoch, _condition(vitals), *place[:3])
 
 
@@ -324,7 +326,7 @@ def encode_datagram(
     length.
     """
     parts = [head, bytes((len(updates),)), *updates]
-    if refreshes or user:
+    if refreshes or user:  # The decoder finds the user data by its position, so the count of refreshes may be 0.
         parts += [bytes((len(refreshes),)), *refreshes]
     if user:
         parts.append(bytes((len(user),)))
@@ -446,6 +448,7 @@ def take_update(reader: Reader) -> tuple[int, bytes]:
     data = reader.data
     start = reader.position + AGE_BYTES
     try:
+        # Walk through the parts of variable size, to find the end of the update.
         flags = data[start + _FLAGS_AT]
         end = start + _UPDATE.size
         end += 1 + data[end]  # name
@@ -483,6 +486,7 @@ def decode_record(encoded: bytes) -> tuple[MemberRecord, tuple[Accusation, ...]]
     if has_digest and size != DIGEST_BYTES:
         raise MessageError(f"a digest of {size} bytes")
     metadata = reader.take(size)
+    # With only a digest, the tags and services stay empty until the metadata has been fetched.
     tags, services = _share_metadata(b"" if has_digest else metadata)
     if flags & _HAS_VITALS and state is not NodeState.ALIVE:
         raise MessageError("vitals of a node that is not alive")
@@ -532,7 +536,7 @@ def _decode_refresh(reader: Reader) -> Refresh:
 
 def _decode_head(reader: Reader) -> Head | None:
     kind = reader.byte()
-    match kind:
+    match kind:  # The cases are numbers, because a bare name like ``_ACK`` would be a pattern that matches anything.
         case 4:  # UPDATES
             return None
         case 2:  # ACK
@@ -566,6 +570,7 @@ def _decode_ack(reader: Reader) -> Ack:
     if flags > 15 or flags & 3 == 3:  # Only four flags exist, and _HAS_YOU excludes _SENDER_UNKNOWN.
         raise MessageError(f"unknown flags {flags} of an answer")
     sender = sender_bytes.hex()
+    # The optional fields are read in the order of these arguments, which must be their order in the layout.
     return Ack(
         seq,
         sender,
@@ -594,7 +599,7 @@ def decode_datagram(payload: bytes, known: Mapping[bytes, bytes] = _NONE) -> Dat
         raise MessageError(f"{len(payload)} bytes, at most {MAX_PAYLOAD_BYTES} are allowed")
     reader = Reader(payload)
     head = _decode_head(reader)
-    needed = bytes.fromhex(head.node) if isinstance(head, Ack) else b""
+    needed = bytes.fromhex(head.node) if isinstance(head, Ack) else b""  # This node's update is never left out.
     n_updates = reader.byte()
     updates = tuple([decode_update(reader) for _ in range(n_updates) if not reader.skip_known_update(known, needed)])
     if not reader.remaining():
@@ -602,6 +607,7 @@ def decode_datagram(payload: bytes, known: Mapping[bytes, bytes] = _NONE) -> Dat
     refreshes = tuple([_decode_refresh(reader) for _ in range(reader.byte())])
     user: tuple[bytes, ...] = ()
     if reader.remaining():
+        # Each string is preceded by its length.
         user = tuple([reader.take(reader.unpack(_SHORT)[0]) for _ in range(reader.byte())])
     reader.finish()
     return Datagram(head, updates, refreshes, user)

@@ -67,7 +67,7 @@ class Relay:
     expires_at: float
     """When the answer stops being useful."""
     steps: list[float]
-    """When to ping again, twice, and when to report that there was no answer; the next step is last."""
+    """The times of the remaining steps: two repeated pings, and then the nack. It is a stack: the next step is last."""
     is_nacked: bool = False
     """Whether the asker was told that there was no answer."""
 
@@ -135,6 +135,7 @@ class RelayTable:
             if relay.expires_at <= now:
                 del self._relays[relay.seq]
             elif relay.due_at <= now:
+                # If the timer is late, several steps may be due. They result in only one action.
                 while relay.steps and relay.steps[-1] <= now:
                     relay.steps.pop()
                 again.append(relay)
@@ -162,6 +163,9 @@ class ProbeResponder:
     """Sends pings, answers the pings of other nodes, and helps other nodes to probe.
 
     Args:
+        roster: the member table.
+        builder: makes the datagrams. Its ``send`` takes the id of the receiver as ``about``, so that news about the
+            receiver is included first. It takes the updates that must be included as ``first``.
         refute: called with this node's status as another node lists it, and the time.
     """
 
@@ -220,7 +224,7 @@ class ProbeResponder:
             self.was_pinged = self.was_pinged or not self._is_own(head)
         if incarnation < self._probed_incarnation + _MAX_UNPROBED_REFUTATIONS:
             return []
-        self._probed_incarnation = incarnation
+        self._probed_incarnation = incarnation  # The next report takes three further refutations.
         return [Emit(AddressRefused(at=now))]
 
     def _is_own(self, ping: Ping | ShortPing) -> bool:
@@ -233,12 +237,14 @@ class ProbeResponder:
         """Answer a complete ping that came from the address ``source``."""
         local = self._roster.local
         if ping.target != local.id:
+            # The ping is for a node that has had this port before. `asked` tells the asker so.
             return [self._builder.send(source, self._ack(ping.seq, asked=ping.target), now, about=ping.sender)]
         self._refute(ping.known, now)
         local = self._roster.local  # A refutation has replaced the record.
         asker = self._roster.get(ping.sender)
         listed = None if asker is None or asker.record.state is NodeState.ALIVE else Status.of(asker.record)
         ack = self._ack(ping.seq, you=listed, is_sender_unknown=asker is None)
+        # If the asker knows an earlier start of this node, or older tags and services, it gets the current record.
         is_outdated = (ping.known.boot_id, ping.known.meta_version) != (local.boot_id, local.meta_version)
         first = [Update(local)] if is_outdated else []
         return [self._builder.send(source, ack, now, about=ping.sender, first=first)]
@@ -252,7 +258,7 @@ class ProbeResponder:
         listed = asker.record
         about = asker.record.id
         if ping.check == short_check(local) and listed.state is NodeState.ALIVE:
-            table = self._roster.summary
+            table = self._roster.summary  # With this hash, the asker can tell whether their member tables differ.
             place = local.vitals.coordinates
             short = ShortAck(ping.seq, _key(local.id), local.boot_id & 0xFFFF, table, place)
             return [self._builder.send(source, short, now, about=about)]
@@ -262,11 +268,12 @@ class ProbeResponder:
     def _ack(
         self, seq: int, *, you: Status | None = None, is_sender_unknown: bool = False, asked: str | None = None
     ) -> Ack:
+        """Return this node's own answer to a ping. ``you`` is the asker's status here, if that is not alive."""
         local = self._roster.local
         return Ack(
             seq,
-            local.id,
-            local.id,
+            local.id,  # The sender of the answer.
+            local.id,  # The node that has answered, which only differs from the sender if a helper relays the answer.
             Status.of(local),
             you=you,
             is_sender_unknown=is_sender_unknown,
@@ -334,6 +341,7 @@ class ProbeResponder:
         if now < member.refused_until:
             return []
         member.refused_until = now + _DETOUR
+        # This nack answers no probe. A nack whose target is its own receiver means: "your port is closed".
         return [self._builder.send(source, Nack(0, self._roster.local.id, member.record.id, refused=True), now)]
 
     def _ping_for(self, relay: Relay, now: float) -> Effect:
@@ -341,6 +349,7 @@ class ProbeResponder:
         return self._builder.send(relay.address, ping, now, about=relay.target)
 
     def _send_nack(self, relay: Relay, now: float, *, refused: bool) -> list[Effect]:
+        """Tell the asker that the target has not answered, or with ``refused`` that its port is closed. Do so once."""
         if relay.is_nacked:
             return []
         relay.is_nacked = True

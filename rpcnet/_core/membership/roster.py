@@ -171,9 +171,11 @@ class Roster:
         self._local = local
         self._max_members = max_members
         self._members: dict[str, Member] = {}
+        """The other nodes, by id."""
         self._ids: list[str] = []
         """The sorted ids of the other nodes."""
         self._hashes = BucketHashes.of(known) if hashes is None else hashes.copy()
+        # In the hashes, this node's current record replaces its record in `known`, if there is one.
         self._hashes.update(next((record for record in known if record.id == local.id), None), local)
         self.hash_of_keys: Callable[[], int] = lambda: 0
         """Returns a hash of this node's key ring, which is exchanged together with the records."""
@@ -308,15 +310,17 @@ class Roster:
                 return None
             member = Member(record, origin.alive_at)
             self._insert(member, origin.at)
-            if record.state is NodeState.ALIVE:
+            if record.state is NodeState.ALIVE:  # The usual case needs only one step of ``_transition``.
                 return self._arrival(member, None, record.info(), origin) + _vitals_heard(None, record, origin)
+            # The accusations are stored first, because ``NodeSuspected`` lists them. But their events come after it.
             heard = self._accuse(member, accusations, origin) if record.state is NodeState.SUSPECT else []
             return self._transition(member, None, origin) + heard + _vitals_heard(None, record, origin)
 
         # The node is known, so the news is merged into its record.
         old = member.record
         new = merge(old, record)
-        # This must be read first, because the change of status below clears the accusations.
+        # Whether a failed node is dead, because an accuser has found its port closed. This must be read first, because
+        # the change of status below clears the accusations.
         is_dead = new.state is NodeState.FAILED and any(
             accusation.refused for accusation in member.accusations.values()
         )
@@ -329,7 +333,7 @@ class Roster:
         is_accusable = new.state is NodeState.SUSPECT and _status(record) == _status(new)
         heard = self._accuse(member, accusations, origin) if is_accusable else []
         if new is old:
-            return heard or None
+            return heard or None  # The record is unchanged, so at most the accusations are news.
         dead = [DeathConfirmed(new.id, at=origin.at, cause=origin.cause)] if is_dead else []
         return dead + self._transition(member, old, origin) + heard + _vitals_heard(old, new, origin)
 
@@ -357,7 +361,9 @@ class Roster:
         events: list[ClusterEvent] = []
         while self._gone:
             node_id, since = next(iter(self._gone.items()))
-            if since + after > origin.at:  # rounds like next_reap(), otherwise it could stay due without an effect
+            # This must be the same sum as in ``next_reap``. With another rounding, the timer could be due for ever
+            # without any effect.
+            if since + after > origin.at:
                 break
             member = self._members.pop(node_id)
             del self._ids[bisect_left(self._ids, node_id)]
@@ -388,6 +394,7 @@ class Roster:
         self._hashes.update(old, new)
         self._update_caches(new)
         if new.state is old.state or (new.is_present and old.is_present):
+            # The node has neither gone, nor returned, nor changed between failed and left. So the counts stay.
             return
         self._gone.pop(old.id, None)
         if old.state is NodeState.FAILED:
@@ -411,14 +418,16 @@ class Roster:
             phi = quantize(entry.phi)
             refused = entry.refused
             if known is not None:
+                # The accuser is known. Only a greater phi or a closed port is news.
                 is_newly_refused = refused and not known.refused
                 if phi <= known.phi and not is_newly_refused:
                     continue
                 phi = max(phi, known.phi)
                 refused = refused or known.refused
             elif entry.accuser == record.id or len(member.accusations) >= _MAX_KEPT_ACCUSERS:
-                continue
+                continue  # A node cannot accuse itself, and the number of accusers is limited.
             accusation = Accusation(entry.accuser, phi, refused)
+            # The mapping is replaced and not changed, because members without accusations share ``_NOBODY``.
             member.accusations = {**member.accusations, accusation.accuser: accusation}
             heard.append(
                 Accused(
@@ -452,6 +461,7 @@ class Roster:
             events.append(
                 NodeSuspected(node=node, phi=phi, accusers=accusers, age=origin.age, at=origin.at, cause=origin.cause)
             )
+        # ``NodeJoined`` and ``NodeReplaced`` already carry the new record, so they need no ``NodeUpdated``.
         if old is not None and old.boot_id == new.boot_id and _public(old) != _public(new) and not _joins(events):
             events.append(NodeUpdated(node=node, previous=old.info(), at=origin.at, cause=origin.cause))
         return events
@@ -498,6 +508,7 @@ def _vitals_heard(old: MemberRecord | None, new: MemberRecord, origin: Origin) -
     A new node without coordinates needs no such event, because its :class:`NodeJoined` has everything else.
     """
     vitals = new.vitals
+    # For a known node, the same object means that the merge has kept the old vitals.
     is_known = vitals.coordinates is None if old is None else vitals is old.vitals
     if is_known or vitals == NO_VITALS:
         return []

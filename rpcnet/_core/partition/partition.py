@@ -153,7 +153,10 @@ class PartitionSnapshot:
     follower: HaltFollower
     """Whether this node must follow others, and why."""
     isolated_until: float | None = None
-    """Until when this node counts as cut off after a report by its detector, in Trio time; infinite at first."""
+    """Until when this node counts as cut off after a report by its detector, in Trio time; None if it is not cut off.
+
+    The time is infinite from ``SelfIsolated`` on. ``IsolationEnded`` sets the real end, a little later.
+    """
     suspected: tuple[str, ...] = ()
     """The ids of the suspect voters that may still refute."""
     is_renewing: bool = False
@@ -171,7 +174,7 @@ class PartitionSnapshot:
 
     @property
     def lacks_only_proof(self) -> bool:
-        """Whether the node is halted although the failure detector has no objection."""
+        """Whether the node is halted although its count of the voters allows it to continue: it has no proof."""
         return not self.writable and self.has_quorum and not self.is_held_back
 
     @property
@@ -217,6 +220,16 @@ class _Finding:
 class PartitionMachine:
     """Tracks membership events and decides whether the cluster is partitioned.
 
+    The next stable point is in one of three states:
+
+    * *Pending*: ``_changed_at`` is a time, and the timer fires ``stable_after`` later. ``_restart_clock`` and
+      ``_postpone`` lead here.
+    * *Overdue*: the timer has fired, but ``_settle`` has set ``_waits_for_suspects``. Each further input tries again.
+    * *Passed*: ``_settle`` has drawn its conclusions, and has set ``_changed_at`` to None.
+
+    Two helpers do a part of the work. ``Voters`` is the table of the voters, of their losses, and of the halts of other
+    nodes. ``Renewal`` lets generations of voters begin and expire, in periodic *steps*.
+
     Args:
         local: this node.
         config: when a loss counts as a partition, and which side may continue.
@@ -241,15 +254,17 @@ class PartitionMachine:
         prover: Prover | None = None,
     ) -> None:
         self.prover = prover
-        self._now = now  # The time of the latest input. ``PartitionSnapshot`` explains the attributes that it copies.
+        # Many attributes below appear under the same name in ``PartitionSnapshot``, which explains them.
+        self._now = now  # The time of the latest input.
         self._config = config
         self._detector = detector
         self._gossip = gossip
         selector = Selector.parse(config.strategy.where if isinstance(config.strategy, StaticQuorum) else None)
         strategy = config.strategy
         pause = detector.pause_tolerance
-        boots = {local.id: local.boot_id}
+        boots = {local.id: local.boot_id}  # At first, this node is the only voter.
         self._voters = Voters(local.id, {local.id: local}, boots, selector, Generations.of(boots, now))
+        # ``overlap`` returns the seconds for which an old generation of voters stays beside a new one.
         self._renewal = Renewal(
             self._voters,
             strategy,
@@ -258,9 +273,11 @@ class PartitionMachine:
             pause_tolerance=pause,
             now=now,
         )
-        # These settings ask that every failed member keeps its vote, so the voters must not follow the members.
+        # With ``least_lost=1`` and ``lost_share=0``, the user asks that every loss is a partition. Every failed member
+        # must then keep its vote, so the voters must not follow the members.
         keeps_votes = (config.least_lost, config.lost_share) == (1, 0)
         self._has_generations = isinstance(strategy, KeepMajority | KeepOldest) and not keeps_votes
+        """Whether the settings allow generations. ``_is_renewing`` says whether the other nodes support them too."""
         self._detected: tuple[str, ...] = ()
         self._status = PartitionStatus.WHOLE
         self._since = now
@@ -273,7 +290,7 @@ class PartitionMachine:
         self._changed_at: float | None = now
         """The time of the last change, from which the next stable point counts; None if that point has passed."""
         self._unstable_since = now
-        """The time of the first change after the last stable point."""
+        """The time of the first change after the last stable point. ``_postpone`` counts its minute from this time."""
         self._isolated_until: float | None = None
         if last is not None:
             self._adopt(last, now)
@@ -330,7 +347,9 @@ class PartitionMachine:
         if self.prover is None:
             return math.inf
         if isinstance(self.prover, LeaseProver) and self._depends_on_lease:
-            return self.prover.leased_until  # Answers from before the failure do not outlast a short lease.
+            # ``valid_until`` also counts the answers of other members, which may date from before the failure and
+            # last longer than a short lease. Now only the lease counts.
+            return self.prover.leased_until
         return self.prover.valid_until
 
     def _counts_enough(self) -> bool:
@@ -371,13 +390,14 @@ class PartitionMachine:
     def next_timer(self) -> float | None:
         """Return the Trio time at which :meth:`on_timer` is due."""
         first = self._stable_at()
-        if self._isolated_until != math.inf:
+        if self._isolated_until != math.inf:  # ``earlier`` ignores None, which means that the node is not cut off.
             first = earlier(first, self._isolated_until)
         if self._has_generations:
+            # The next step of the generations, and the next time to ask other nodes to confirm the voters.
             first = earlier(first, min(self._renewal.at, self._renewal.confirmations.round_at))
         if self.prover is not None:
             first = earlier(first, self.prover.next_step_at)
-            if self._now < (expiry := self._valid_until()):
+            if self._now < (expiry := self._valid_until()):  # The node halts at the moment when its proof expires.
                 first = earlier(first, expiry)
         suspected = self._voters.suspected
         if suspected:
@@ -393,7 +413,10 @@ class PartitionMachine:
         return self._changed_at + stable_time(self._config, self._detector.pause_tolerance, n_members)
 
     def _spreading_time(self) -> float:
-        """Return how long gossip takes to reach nearly all voters without packet loss."""
+        """Return how long gossip takes to reach nearly all voters without packet loss.
+
+        This is the time that a suspect has to refute a suspicion, before it counts as lost.
+        """
         rounds = math.log(len(self._voters.boots) + 1) - math.log(_UNREACHED)
         return rounds * self._gossip.gossip_interval * 2.0 / self._gossip.gossip_fanout
 
@@ -413,8 +436,8 @@ class PartitionMachine:
         if isinstance(event, ProbesSlowed):
             self._renewal.notice_slow_probes(now, by_mass_join=event.by_mass_join)
             if event.by_mass_join:
-                return []  # This event comes in every probe period, and the joins themselves cause steps.
-        self._renewal.hasten(now)
+                return []  # This event comes in every probe period, and the joins themselves cause steps of renewal.
+        self._renewal.hasten(now)  # The members are about to change, so the next step of renewal comes soon.
         if isinstance(event, SelfIsolated):
             self._isolated_until = math.inf
             self._become_unsure()
@@ -431,13 +454,13 @@ class PartitionMachine:
         if not isinstance(event, NodeEvent):
             return []
 
-        # This must be decided first, because ``apply`` replaces what was known about the node.
+        # ``may_postpone`` must be decided first, because ``apply`` replaces what was known about the node.
         may_postpone = not isinstance(event, NodeUpdated) or self._waits_for(event.node)
         is_change = self._voters.apply(event, now, keeps_forgotten=self._is_held_back)
         if is_change and may_postpone:
             self._postpone(now)
             if not isinstance(event, NodeFailed | NodeUpdated | NodeReaped):
-                self._renewal.resized_at = now
+                self._renewal.resized_at = now  # A node has joined, returned or left.
             if isinstance(event, NodeJoined) and self._is_whole and not event.node.is_halted:
                 return []  # A new node changes no conclusion, and when a cluster starts, there are very many.
         return self._conclude(now, event.cause)
@@ -489,6 +512,7 @@ class PartitionMachine:
             self._renewal.answer(message, now, is_writable=self._voters_allow())
             return []
         if self._voters_allow():
+            # This node is writable, so the answer can confirm its voters. Only a halted node may adopt other voters.
             self._renewal.confirmations.note(message, now)
         elif self._renewal.take(message, now):
             # This halted node has adopted the voters of a writable one.
@@ -503,13 +527,18 @@ class PartitionMachine:
             self.prover.step(now)
         if self._isolated_until is not None and now >= self._isolated_until:
             self._isolated_until = None
+            # The count of lost voters means something again, so a stable point must judge it.
             if self._changed_at is None:
                 self._restart_clock(now)
         events = self._conclude(now, 0)
+
+        # Renew the voters, or else ask other nodes to confirm them.
         if self._has_generations and now >= self._renewal.at:
             self._renew(now)
         elif now >= self._renewal.confirmations.round_at:
             self._renewal.ask_to_confirm(now, is_writable=self._voters_allow())
+
+        # Settle the stable point, if it is due.
         due = self._stable_at()
         if due is None or now < due:
             return events
@@ -559,7 +588,8 @@ class PartitionMachine:
         """
         events: list[ClusterEvent] = []
         voters = self._voters
-        # Count the unrefuted suspects as lost, and report a large loss or the end of a partition.
+        # Count the unrefuted suspects as lost: these are suspect for longer than the spreading time. Then report a
+        # large loss, or the end of a partition.
         voters.count_lost(now - self._spreading_time() + _ROUNDING)
         if not self._voters.lost:
             self._is_suspected = False
@@ -569,7 +599,7 @@ class PartitionMachine:
             self._restart_clock(now)
             events.append(self._suspicion(now, cause))
 
-        # Decide whether this node is halted.
+        # Decide whether this node is halted: because it follows others, and then because of its own count.
         if self._considers_halts:
             has_lost = bool(voters.lost)
             has_voters = self._is_renewing and len(voters.boots) > 1
@@ -601,7 +631,12 @@ class PartitionMachine:
         return PartitionSuspected(lost=voters.infos(voters.lost), kept=voters.alive(), zones=zones, at=now, cause=cause)
 
     def _hold_back(self) -> None:
-        """Revoke the permission to continue once failures cost the quorum; restore it if no voter is lost."""
+        """Revoke the permission to continue once failures cost the quorum; restore it if no voter is lost.
+
+        Between these two cases, the flag stays as it is. For example, if only some voters have returned, the node has
+        a quorum again but is still held back. The next stable point (``_settle``) then clears the flag, unless the
+        node adopts the voters of a writable node before that (``hear``).
+        """
         if self._config.strategy is None:
             return
         if self._quorum(self._voters.failed()) is not True:
@@ -638,8 +673,8 @@ class PartitionMachine:
         if self._waits_for_suspects:
             return []
         if is_renewing and self._status is PartitionStatus.MAJORITY and finding.quorum and not self._is_suspected:
-            # A known partition of a writable side only lasts while enough of its original nodes are missing.
-            # Hosts that vanish one by one would otherwise prolong the partition for ever.
+            # A known partition of a writable side only lasts while enough of its original nodes are missing, so later
+            # failures are left out. Hosts that vanish one by one would otherwise prolong the partition for ever.
             failed = {node_id: failed[node_id] for node_id in self._detected if node_id in failed}
             finding = attrs.evolve(finding, is_partition=self._is_large(len(failed)))
 
@@ -656,14 +691,18 @@ class PartitionMachine:
             # Without generations, this is the only moment at which new members get a vote.
             self._voters.reset_votes(now)
             if len(self._voters.boots) > 1 and self._isolated_until is None and not self._is_held_back:
+                # The node is writable at a stable point, and is not alone, so it trusts its own count from now on.
                 self._voters.follower = self._voters.follower.sure()
         return self._heal(now, cause)
 
     def _assess(self, lost: Mapping[str, float]) -> _Finding:
         """Return what a stable point would conclude if these voters were lost."""
         quorum = self._quorum(lost)
+        # Many missing voters are only a partition if one was suspected or reported. Voters that have failed one by one
+        # over a long time are not.
         is_large = (self._is_suspected or bool(self._detected)) and self._is_large(len(lost))
-        # A loss only costs the quorum if the side would have a quorum without the loss.
+        # A loss only costs the quorum if the side would have a quorum without the loss. For example, two nodes with
+        # ``StaticQuorum(3)`` never had a quorum, so the failure of one of them is not a partition.
         could_continue = self._has_generations or self._quorum({}) is True
         is_costly = self._config.strategy is not None and quorum is not True and could_continue
         is_by_lease = isinstance(self._config.strategy, LeaseQuorum)
@@ -674,12 +713,16 @@ class PartitionMachine:
         if self._has_generations:
             voters = self._voters
             strategy = self._config.strategy
+            # A node is *outdated* if it has met a member with much newer voters. Its own voters then give no quorum.
             return not voters.follower.is_outdated and voters.has_quorum(strategy, lost)
         side = Side(self._voters.boots, lost, self._voters.n_matching(lost), self._lease)
         return decide(self._config.strategy, side)
 
     def _missing(self, *, with_suspected: bool = False) -> Mapping[str, float]:
-        """Return the voters that do not count now. With a lease, only failed voters are missing."""
+        """Return the voters that do not count now: the lost ones, and with ``with_suspected`` all other suspects too.
+
+        With a lease, only failed voters are missing.
+        """
         voters = self._voters
         if isinstance(self._config.strategy, LeaseQuorum):
             return voters.failed()

@@ -114,7 +114,9 @@ class _BestPace:
 
     def __init__(self) -> None:
         self.period = 0.0
+        """The length of a period in seconds, which :meth:`Backlog.add` sets."""
         self._begun = -math.inf
+        """When the current period began."""
         self._before = self._current = _Pace(0.0, 0, 0.0)
 
     def including(self, pace: _Pace, now: float) -> _Pace:
@@ -142,7 +144,8 @@ class RemoteSlots:
         self._send = send
         self._link = link
         self._goes_early = goes_early
-        # These three values come from the latest offer; see ``Offer``.
+        # These three values come from the latest offer: how many calls the node runs concurrently, how many it accepts
+        # at a time, and the seconds that a call usually takes there, or 0 if that is unknown.
         self.slots: int = rule.slots
         self.room: int = rule.slots
         self.cost: float = 0.0
@@ -161,7 +164,10 @@ class RemoteSlots:
         return self.in_flight < self.room and not self.backlogs
 
     def take(self, job: Job, *, is_large: bool) -> bool:
-        """Give room to a call that has no offer; return whether there was room. A large job always needs an offer."""
+        """Give room to a call that has no offer; return whether there was room.
+
+        A large job always needs an offer, unless its only limit is one that all methods of the node share.
+        """
         if self.in_flight >= self.room or self.backlogs or (is_large and self.rule.kind is not SlotKind.SHARED):
             return False
         job.move(JobState.RUNNING, self)
@@ -170,7 +176,7 @@ class RemoteSlots:
     def on_offer(self, offer: Offer) -> None:
         """Give the offered slots to the oldest waiting calls, and decline the rest."""
         left, self.slots, self.room, self.cost, early = offer  # ``left`` counts the offers that are still unused.
-        if not left:
+        if not left:  # An offer for no calls says that the node is full.
             for backlog in list(self.backlogs):
                 backlog.on_full()
         for backlog in list(self.backlogs):
@@ -178,7 +184,7 @@ class RemoteSlots:
 
         # Each iteration either uses an offer, or makes one backlog stop asking these slots.
         while left and self.backlogs:
-            backlog = min(self.backlogs, key=Backlog.first_order)
+            backlog = min(self.backlogs, key=Backlog.first_order)  # This backlog has the oldest waiting call.
             node = self.backlogs[backlog]
             job = backlog.oldest()
             # The last ``early`` offers are for busy slots. Without a known cost, nobody can tell when these are free,
@@ -204,7 +210,7 @@ class RemoteSlots:
             self.tell(declined=left)
 
     def probe(self) -> None:
-        """Ask for an offer, only to see how soon it comes."""
+        """Ask for an offer, only to see how soon it comes; see ``Path`` in ``transfers.py``."""
         if not self._told.wanted:
             self._told = Demand(1)
             self._send(self._told)
@@ -228,6 +234,7 @@ class RemoteSlots:
             small = min([backlog.count_leading_small(self.room) for backlog in self.backlogs])
             wanted = min(wanted, small + throughput.offers_for(size, link.round_trip))
             upload = size / throughput.rate if self._goes_early else 0.0
+        # Each backlog counts its waiting calls in the statistics of only one of the nodes that it asks.
         reported = sum([backlog.reported for backlog in self.backlogs if backlog.reports_to is self])
         demand = Demand(wanted, reported, declined, refused, upload)
         if repeats or demand != self._told:
@@ -297,19 +304,22 @@ class Backlog:
         heapq.heappush(self._heap, call.order)
         if call.deadline != math.inf:
             self._with_deadline += 1
-            self._best_pace.period = GRACE * (call.deadline - now)  # "Recent" is relative to the time that calls have.
+            # The best pace is remembered for a share of the time that calls have until their deadline.
+            self._best_pace.period = GRACE * (call.deadline - now)
         if not self.wanted:
             # This is the first call.
             self._nodes = self.workers.usable()
         if preferred is not None and not any(node is preferred for node in self._nodes):
-            preferred = None
+            preferred = None  # This backlog cannot use that worker.
 
+        # Double the demand whenever the calls outgrow it.
         if self.wanted < min(len(self._calls), MAX_OFFERS):
             self.wanted = max(2 * self.wanted, 1)
             for slots in self._asked:
                 slots.tell()
 
-        # Each new call brings in its preferred worker, or else two random ones.
+        # Each new call brings in its preferred worker, or else two random ones. Calls that do not wait for slots have
+        # no policy, and consider all workers.
         if preferred is not None:
             self._consider(preferred)
         self._quick_width = len(self._considered) + _QUICK_WIDTH
@@ -325,6 +335,7 @@ class Backlog:
         if len(self._heap) > 2 * len(self._calls):
             self._heap = sorted(self._calls)  # Drop the orders of the calls that have left; a sorted list is a heap.
         if not self._calls:
+            # Withdraw the demand from all workers.
             self.wanted = self.reported = 0
             for node_id in reversed(list(self._considered)):
                 self.drop(node_id)
@@ -392,6 +403,7 @@ class Backlog:
                     self.drop(node.id)
             joined = [node for node in self._nodes if node.id not in known]
             nodes = [node for node in self._nodes if node.id in self._considered] + joined[:_QUICK_WIDTH]
+        # Consider the same workers again, because their connections or the client's limits may have changed.
         for node in nodes:
             self._consider(node)
         # Consider at least as many workers as there are calls.
@@ -413,6 +425,7 @@ class Backlog:
         """Consider random further workers until ``width`` are considered, and then serve the direct ones."""
         nodes = self._nodes
         while self._calls and len(self._considered) < min(width, len(nodes)):
+            # Take a random worker, or else the nearest worker before it that is not considered yet.
             index = int(self._rng.random() * len(nodes))
             while nodes[index].id in self._considered:
                 index -= 1  # A negative index wraps around.
@@ -429,7 +442,7 @@ class Backlog:
                 self.drop(node.id)
         self._considered[node.id] = node, reach
         if is_at_limit:
-            return
+            return  # The worker counts as considered, but gets neither calls nor a demand for now.
         if isinstance(reach, Reach):
             if reach in (Reach.UNLIMITED, Reach.UNANNOUNCED):
                 self._direct[node.id] = node, reach
@@ -480,6 +493,7 @@ class Backlog:
         # Repeat the demand now and then, because a node forgets a silent caller.
         self.reported = len(self) + unsent
         repeats = now >= self._repeated_at + REFRESH_INTERVAL
+        # The first review only starts this clock: ``min`` replaces the initial infinity, and otherwise changes nothing.
         self._repeated_at = now if repeats else min(now, self._repeated_at)
         for slots in self._asked:
             slots.tell(repeats=repeats)
@@ -492,7 +506,7 @@ class Backlog:
         policy = self._policy
         if policy is None or not self._with_deadline or now < policy.review_at:
             return
-        measured = [slots for slots in self._asked if slots.cost]
+        measured = [slots for slots in self._asked if slots.cost]  # These workers have said how long a call takes.
         if not measured:
             return
         # The average seconds of a call over all slots: their number, divided by the calls per second that they finish.
@@ -512,4 +526,4 @@ class Backlog:
         late = policy.review(self._in_order(), running, now)
         for call, wait in late.items():
             self._wake(call, wait)
-        measured[0].tell(refused=len(late))
+        measured[0].tell(refused=len(late))  # Only one node counts the refusals, so that each is counted once.

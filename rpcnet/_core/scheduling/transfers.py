@@ -31,6 +31,7 @@ from .messages import MAX_OFFERS
 SMALL_BYTES = 16 << 10
 """A request up to this size is small: the rules of this file do not apply to it."""
 LARGE_RESULT_BYTES = 64 << 10
+"""A node measures the transfer of a result that is longer than this."""
 _FIRST_BYTES = 250_000
 """The bytes that a caller may upload on a link of unknown speed, in addition to one request."""
 _INSTANT = 0.001  # No transfer is taken to be quicker, so that a rate is finite.
@@ -88,7 +89,7 @@ class Throughput:
 
     @property
     def queued(self) -> int:
-        """The unacknowledged bytes up to the end of the last large message."""
+        """The unacknowledged bytes up to the end of the last large message. Small messages behind it do not count."""
         return max(min(self._end - self._acknowledged, self._unsent), 0)
 
     @property
@@ -114,6 +115,7 @@ class Throughput:
 
     def _record(self, arrived: int, elapsed: float, now: float) -> None:
         """Update the rate with the bytes that have arrived in ``elapsed`` seconds, during which the link was busy."""
+        # The rate is bytes divided by busy seconds. The old rate counts for the faded seconds in which it was measured.
         earlier_bytes = 0.0 if self.rate == math.inf else self.rate * self.recent_seconds
         self.recent_seconds += elapsed
         self.rate = max(earlier_bytes + arrived, 1) / max(self.recent_seconds, _INSTANT)
@@ -121,7 +123,8 @@ class Throughput:
         if now > self.busy_since + _MOMENT:
             self.slow_at = now
         if self._unsent <= SMALL_BYTES:
-            # ``_end`` is too high if a long message was only partly sent.
+            # Hardly anything is left to send, so the last large message cannot end later than that. ``_end`` is too
+            # high if a long message was only partly sent.
             self._end = min(self._end, self._acknowledged + self._unsent)
         if not self.queued:
             self.busy_since = math.inf
@@ -135,7 +138,10 @@ class Throughput:
         return Sent(size, self._end)
 
     def offers_for(self, size: int, round_trip: float) -> int:
-        """Return how many open offers a caller can use for requests of this size."""
+        """Return how many open offers a caller can use for requests of this size.
+
+        That is one offer, plus the requests that the link can carry in a moment and a round trip.
+        """
         if size <= SMALL_BYTES:
             return MAX_OFFERS
         bytes_soon = _FIRST_BYTES if self.rate == math.inf else (_MOMENT + round_trip) * self.rate
@@ -188,12 +194,17 @@ def is_worth_hiding(upload: float, cost: float, since_end: float) -> bool:
         cost: the seconds that a job takes.
         since_end: the seconds since a job has last ended on the node.
     """
+    # With an unknown cost of 0, the first comparison is false.
     return 0 < _NEGLIGIBLE * cost < upload and since_end < 2 * (cost + upload)
 
 
 def early_offers(upload: float, slots: int, cost: float, since_end: float) -> int:
-    """Return how many busy slots should be offered now. The other arguments are as for :func:`is_worth_hiding`."""
-    lead = 2 * upload
+    """Return how many busy slots should be offered now. The other arguments are as for :func:`is_worth_hiding`.
+
+    For example, with 4 slots, jobs of 8 s and uploads of 0.5 s, a slot becomes free every 2 s, and the lead time is
+    1 s. So one slot is offered, from 1 s after the end of the last job on.
+    """
+    lead = 2 * upload  # A slot is offered this many seconds before it is expected to be free.
     # Busy slots become free at the rate ``slots / cost``. Offer the ones that are expected within the lead time: no
     # more than become free in any time of that length, and no more than are due by its end, counting from the last job.
     freed_in_any_lead = math.ceil(slots * lead / cost)
@@ -216,7 +227,7 @@ class Distance:
         """
         if now > self._seen_at + _ROUTE_LIFETIME:
             self.seconds = round_trip
-        if round_trip >= 1.25 * self.seconds + _JITTER:
+        if round_trip >= 1.25 * self.seconds + _JITTER:  # Up to a quarter more, plus jitter, still counts as usual.
             return False
         self.seconds = min(self.seconds, round_trip)
         self._seen_at = now
@@ -244,7 +255,7 @@ class Path:
     """When the route last showed a queue, by several late answers in a row."""
 
     def on_demand(self, method: int, wanted: int, now: float) -> None:
-        """Record a demand."""
+        """Record a demand for ``wanted`` offers, where 0 ends the demand. Only the start of a demand is timed."""
         if wanted:
             self._asked_at.setdefault(method, now)
         else:
@@ -253,11 +264,12 @@ class Path:
     def on_offer(self, method: int, round_trip: float, unsent: int, now: float) -> None:
         """Record an offer, with the smoothed round-trip time and the unsent bytes of the connection."""
         if (asked_at := self._asked_at.get(method)) is None:
-            return
+            return  # There is no demand, or this is not its first offer. Later offers also wait for a free slot.
         self._asked_at[method] = None
         seconds = max(now - asked_at, round_trip / 2)  # The offer may answer an earlier demand, and seem too quick.
         if self.usual.record(seconds, now):
             self._late = 0
+            # A quick answer soon after a queue proves nothing, because the queue may only have drained for a while.
             if now > self._queued_at + _RECOVERY:
                 self._clear_at = asked_at
         elif unsent <= SMALL_BYTES:  # Otherwise an upload to this very node may have caused the delay.
@@ -319,6 +331,7 @@ class UploadTurns:
             self._busy_since = now
             self._is_slow = False
         self._is_slow |= any(throughput.slow_at > self._busy_since for throughput, _ in recent.values())
+        # The job only has to wait for uploads to other nodes, and not even for these if its route avoids the full link.
         is_on_other_route = link.path.passes(self._busy_since)
         bytes_ahead = sum([unsent for busy_link, (_, unsent) in recent.items() if busy_link is not link])
 
@@ -326,7 +339,8 @@ class UploadTurns:
             if is_on_other_route:
                 return True
             # The shared link has carried ``sent`` bytes in ``busy_seconds``. Concurrent uploads overlap, so their times
-            # cannot add up to more than the (faded) length of the burst.
+            # cannot add up to more than the length of the burst. These times fade exponentially, so a burst of t
+            # seconds counts as 1 - exp(-t).
             sent = sum([throughput.recent_bytes for throughput, _ in recent.values()])
             sending = sum([throughput.recent_seconds for throughput, _ in recent.values()])
             busy_seconds = min(sending, 1 - math.exp(self._busy_since - now))
@@ -348,6 +362,7 @@ class UploadTurns:
             # An upload that has just been admitted is not in the connection's queue yet.
             unsent = max(throughput.queued, size if now < admitted_at + _JITTER else 0)
             is_calm = now > max(throughput.busy_at, admitted_at) + _CALM_AFTER
+            # Forget a link that has nothing to send, after a calm second or if too many links are remembered.
             if not unsent and (is_calm or len(self._latest) > _MAX_IDLE_LINKS):
                 del self._latest[link]
             else:

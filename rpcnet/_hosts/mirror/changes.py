@@ -69,13 +69,18 @@ class Changes:
         self._marks = marks
         self._replica = replica
         self._records = replica.index.records
+        # The *bell* is a directory that a worker process touches at the end of each chunk, so that the feed can tell
+        # which files were created after that.
         self.feed = Feed(bell=replica.prefix)
         self._umask = os.umask(0o077)  # it can only be read by setting it
         os.umask(self._umask)
         self._doubt = leftovers
-        """The worst failure that no report has applied to the pending changes yet."""
+        """The worst failure that no report has applied to the pending changes yet.
+
+        It begins as the origin of what an earlier run has left. :meth:`report` applies it, and resets it to FINISHED.
+        """
         self._pending: dict[str, Origin] = {}
-        """All changed names that are not settled, including the names that are held back or have failed."""
+        """The origin of each change that is not settled, including the changes that are held back or have failed."""
         self._fresh: set[str] = set()
         """The pending names that the last look was the first to find."""
         self._have_tasks_run = False
@@ -116,17 +121,21 @@ class Changes:
             except OSError as error:
                 self._problem = {tree.project.directory: Failure(Cause.OTHER, failure_of(error).text)}
                 return
+
+            # Every name that differs from its record is pending, whether or not it is reported now.
             self._fresh = stamps.keys() - self._pending.keys()
             self._pending = {name: self._origin_of(name, stamp) for name, stamp in stamps.items()}
             self._expected.clear()
             self._problem = {}
+
+            # Describe the changes that are due. `_describe` holds back further files, which it lists in `_open`.
             waiting = self._newborn(stamps) if is_early else set()
             due = {name: stamp for name, stamp in stamps.items() if name not in waiting}
             self._describe(tree, due, is_early=is_early)
             self._note_moves(stamps, [*waiting, *self._open])
 
     def _newborn(self, stamps: Mapping[str, Stamp | None]) -> set[str]:
-        """Return the changed names that were created after the last chunk ended."""
+        """Return the changed names that were created after the last chunk ended, and so belong to a running task."""
 
         def born(names: Collection[str]) -> set[str]:
             """Return which of the names the worker processes have listed as created by a running chunk."""
@@ -136,6 +145,7 @@ class Changes:
         # inotify shows most of them. For the other new names, ask the list of the worker processes (`births.py`).
         newborn = set(filter(self.feed.is_newborn, stamps))
         others = [name for name in stamps if name not in self._records and name not in newborn]
+        # `find_scratch` calls `born`, and asks again for a file that has changed while the list was being read.
         return newborn | _within(others, find_scratch(others, self._replica.prefix, born))
 
     def used_by_tasks(self, tree: Tree, names: Collection[str]) -> Used:
@@ -145,7 +155,11 @@ class Changes:
         return Used(list(present), list(_within(names, gone)))
 
     def _note_moves(self, stamps: Mapping[str, Stamp | None], waiting: Iterable[str]) -> None:
-        """Update :attr:`_moving`, given the names that are held back."""
+        """Update :attr:`_moving`, given the names that are held back.
+
+        For example, a running task renames ``a.csv`` to ``b.csv``, and still has it open. The deletion of ``a.csv`` is
+        reported now, but ``b.csv`` is held back. Until ``b.csv`` is reported too, the move is unfinished.
+        """
         # A renamed file keeps its inode. So look for the former inodes of reported names among the held back files.
         for name in (*self._deleted, *self._versions):
             if (record := self._records.get(name)) is not None:
@@ -161,6 +175,7 @@ class Changes:
 
     def _find(self, tree: Tree, *, scans: bool) -> dict[str, Stamp | None]:
         """Return the stamps that differ from their records; None for what is deleted."""
+        # Without a scan, the feed examines the names that have had events, and `also` these further names.
         sight = self.feed.look(tree, self._digests, also=[*self._pending, *self._expected], scans=scans)
         changed: dict[str, Stamp | None] = {}
         for name, stamp in self._differing(sight.stamps).items():
@@ -169,14 +184,18 @@ class Changes:
                 continue
             # A change in the project's `.git` is reported as a deletion, so that the host gets the script's version
             # again. An earlier run may have left commits there, or a lock that would block git, so move those away.
-            # The index is not worth keeping, because any `git status` writes it.
+            # (Until the first report, `_doubt` says whether there are such leftovers.) The index is not worth keeping,
+            # because any `git status` writes it.
             if self._doubt >= Origin.INHERITED and stamp.is_file and not name.endswith("/index"):
                 with contextlib.suppress(OSError):
                     self._replica.keep(name)
             if name in self._records:
                 changed[name] = None
+
+        # Add the deletions: the names that have a record, and that the look has not found.
         for name in sorted(sight.missing(self._records)):
-            # A scan can miss a file that is being replaced, and it skips a directory that has become an environment.
+            # Check that the name is really gone. A scan can miss a file that is being replaced, and it skips a
+            # directory that has become a virtual environment.
             if tree.stamp(name) is None:
                 changed[name] = None
         return changed
@@ -215,6 +234,7 @@ class Changes:
                 due[name] = ready
         let_a_tick_pass(due.values())  # so that any write after the reading below changes the stamp
         for name, stamp in due.items():
+            # A new file is not read the first time that a look finds it; see `UNREAD` in the rules at the top.
             is_new_file = stamp.is_file and name not in self._records and name not in before
             try:
                 # On a tmpfs, a stamp does not show every change, so even a new file needs its digest.
@@ -249,10 +269,12 @@ class Changes:
         mode = tree.mode(name)
         if record is None or record.stamp.is_link or record.stamp.is_directory != stamp.is_directory:
             is_written = True
+            # There is no earlier version of the same kind, so compare with the mode that a new file gets by default.
             usual_mode = (0o777 if stamp.is_directory else 0o666) & ~self._umask
         else:
             is_written = record.stamp.modified != stamp.modified
             usual_mode = record.mode
+        # The origin is preliminary: `report` puts in the real one.
         return Version(digest, stamp, Origin.FINISHED, is_written, mode, mode != usual_mode)
 
     def _refuse(self, name: str) -> None:
@@ -278,7 +300,7 @@ class Changes:
             return Report(activity, failed=self._problem)
         # Determine the origin of each change.
         self._pending = {name: max(origin, self._doubt) for name, origin in self._pending.items()}
-        origins = self._pending
+        origins = self._pending  # This is the same dict, so the origins set below also stay for later reports.
         for name in _within(origins, origins.keys() & activity.repeated):
             origins[name] = Origin.REPEATED
         if not self._have_tasks_run:
@@ -288,6 +310,7 @@ class Changes:
         self._have_tasks_run = False
         self._doubt = Origin.FINISHED
 
+        # Build the report. It is partial if tasks run, and some pending names are neither versions nor deletions.
         versions = self._versions.copy()
         for name, version in versions.items():
             if origins[name] is not version.origin:
@@ -311,6 +334,8 @@ class Changes:
         """Send the contents of reported files to the script."""
         for name in names:
             version = self._versions[name]
+            # A file with a digest can be sent up to its reported length, even if it has grown since. An unread file
+            # must be unchanged. `end` is the digest of what was sent, or else a description of the failure.
             end = send_file(link, tree, name, version.stamp, may_grow=version.digest != UNREAD)
             if version.digest == UNREAD and is_digest(end):
                 self._versions[name] = version._replace(digest=end)
@@ -318,7 +343,8 @@ class Changes:
     def settle(self, script_stamps: Mapping[str, Stamp | None]) -> None:
         """Record that the script has taken reported changes, given its stamps of them. None stands for a deletion."""
         if deleted := self._deleted.intersection(script_stamps):
-            self.feed.forget_deletions(deleted)  # The script has had these, so they are no scratch files.
+            # `used_by_tasks` takes the feed's deletions for scratch files. But the script has had these files.
+            self.feed.forget_deletions(deleted)
         for name, script_stamp in script_stamps.items():
             del self._pending[name]
             if script_stamp is None:
@@ -333,6 +359,7 @@ class Changes:
         until = time.monotonic() + _LAST_COMPARISON
         with self._replica.tree() as tree:
             stamps = tree.scan(tree.project.mirrored)
+            # `renew` reads only the files for which the function returns digests, so this stops reading at `until`.
             tree.renew(stamps, lambda name, stamp: self._digests(name, stamp) if time.monotonic() < until else set())
         return [name for name in self._differing(stamps) if not tree.project.is_repository(name)]
 

@@ -38,7 +38,9 @@ class Greeting(NamedTuple):
     identity: str = ""
     """A random text that tells this tree from all others."""
     prefix: str = ""
+    """The directory of the tree. A name with this prefix is the path of the host's copy."""
     bases: Mapping[str, Base] = {}
+    """The bases that the host still has from earlier runs, by name."""
 
 
 class Look(NamedTuple):
@@ -79,8 +81,11 @@ class Report(NamedTuple):
 
     activity: Activity
     versions: Mapping[str, Version] = {}
+    """What is new or changed, by name."""
     deleted: Mapping[str, Origin] = {}
+    """The names that have a base and no longer exist, each with the origin of that deletion."""
     failed: Mapping[str, Failure] = {}
+    """The names that could not be examined or can never be sent, each with the reason."""
     open_files: Sequence[str] = ()
     """The changed files that are held back, because a process has them open for writing."""
     scratch: Sequence[str] = ()
@@ -99,8 +104,9 @@ class Used(NamedTuple):
     """Names that the tasks of a host have created, and that have not come back, as with temporary files."""
 
     present: Sequence[str] = ()
+    """The names that exist on the host now."""
     deleted: Sequence[str] = ()
-    """Including those below a directory that tasks have created and deleted."""
+    """The names that tasks have deleted again, including the names below a directory that tasks have deleted."""
 
 
 class ListBirths(NamedTuple):
@@ -144,9 +150,10 @@ class Settle(NamedTuple):
 
 
 class Commit(NamedTuple):
-    """Says that the settled files would survive a power cut of the script's machine."""
+    """Says that the script has flushed the settled files to its disk, so they would survive a power cut there."""
 
     is_last: bool
+    """Whether no further commit follows in this run."""
 
 
 class Remove(NamedTuple):
@@ -163,7 +170,10 @@ class Entry(NamedTuple):
     name: str
     stamp: Stamp
     mode: int | None
-    """None if the file's content follows, with its mode. If a file has a mode here, its content equals its base."""
+    """None if the content of a file follows this request; the file's mode then comes with the content.
+
+    Otherwise no content follows. The entry is a directory or a link, or a file whose content equals its base.
+    """
 
 
 class Store(NamedTuple):
@@ -228,10 +238,10 @@ def _decoder(annotation: Any) -> Callable[[Any], Any]:
     if container is Sequence:
         decode = _decoder(arguments[0])
         return lambda items: list(map(decode, items))
-    if container is UnionType:  # only `X | None` occurs
+    if container is UnionType:  # The only unions in these messages have the form `X | None`.
         decode = _decoder(arguments[0])
         return lambda value: None if value is None else decode(value)
-    if issubclass(annotation, tuple):
+    if issubclass(annotation, tuple):  # A named tuple arrives as a list, with one value for each field.
         fields = list(map(_decoder, typing.get_type_hints(annotation).values()))
         return lambda values: annotation._make(map(operator.call, fields, values))
     return typing.cast("Callable[[Any], Any]", annotation)  # a number, a text or an enum converts its own values

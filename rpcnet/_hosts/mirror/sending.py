@@ -86,12 +86,12 @@ class Sender:
         # `OTHER` is the stamp of a special file, or of a link that leaves the mirror.
         if others := [self._project.shown(name) for name, stamp in sight.stamps.items() if stamp is OTHER]:
             raise OSError(_OTHERS + listed(others))
-        self._ledger.begin_round(sight.stamps)
+        self._ledger.begin_round(sight.stamps)  # The ledger forgets the outputs that the script no longer has.
         failures: Failures = {}
 
         def update(remote: Remote) -> None:
             failures[remote] = transfer.update(remote, _differences(sight, remote.bases))
-            remote.unchecked = set(failures[remote])
+            remote.unchecked = set(failures[remote])  # The next sending tries these names again.
 
         with Progress("sending files") as progress:
             transfer = _Transfer(self._project, progress, stop, is_early=False)
@@ -99,7 +99,10 @@ class Sender:
         return failures
 
     def catch_up(self, remote: Remote, stop: threading.Event, in_place: HostsInPlace) -> Failures:
-        """Send all files to a host that joins while the other hosts work. This may run beside the other methods."""
+        """Send all files to a host that joins while the other hosts work. This may run beside the other methods.
+
+        It therefore scans the files itself, instead of using the feed, whose events belong to the other sendings.
+        """
         with Tree(self._project) as tree:
             stamps = tree.scan(self._project.mirrored)
             tree.renew(stamps, functools.partial(_digests, [remote]))  # finds changes that a tmpfs has not recorded
@@ -118,7 +121,15 @@ class Sender:
         outputs_until: int,
         in_place: HostsInPlace,
     ) -> Failures:
-        """While tasks run: send what the script has changed, and the outputs that were fetched before a moment."""
+        """While tasks run: send what the script has changed, and the outputs that were fetched before a moment.
+
+        Args:
+            remotes: the hosts.
+            stop: interrupts the sending.
+            outputs_until: that moment. Later outputs stay behind, because no task needs them yet.
+            in_place: the hosts that work in place.
+        """
+        # Step 1: collect the candidates that are known without a look.
         outputs = self._ledger.take_unforwarded(outputs_until)
         outputs += self.outputs_in_place.release(outputs_until)
         names: dict[Remote, set[str]] = {}  # the candidates of each host
@@ -130,15 +141,18 @@ class Sender:
         failures: Failures = {}
 
         def update(remote: Remote) -> None:
+            """Step 3, for one host: examine its candidates again under its lock, and send what it needs."""
             with remote.lock:
                 differences = self._needed(remote, names[remote])
+                # The next sending checks these names again, whatever happens here.
                 remote.unchecked.update(differences)
                 if in_place.hosts:
                     differences = _without(differences, unfinished_files(self._project, remote))
                     differences = _without(differences, in_place.scratch_files(differences, remote))
                 failures[remote] = transfer.update(remote, differences)
 
-        # If this look fails, the next look scans everything, and so finds the popped names again.
+        # Step 2: add the candidates that a look finds. If this look fails, the next look scans everything, and so finds
+        # the popped names again.
         sight = self._look(remotes, scans=False)
         for remote in remotes:
             # After a full scan, all bases are iterated, while another thread may change them.
@@ -147,6 +161,7 @@ class Sender:
         _skip_births(names, in_place)
         with Progress("sending files") as progress:
             transfer = _Transfer(self._project, progress, stop, is_early=True)
+            # `_needed` runs here without the lock, to skip the hosts that need nothing, and again in `update`.
             for_each([remote for remote in remotes if self._needed(remote, names[remote])], update)
         return failures
 
@@ -185,6 +200,7 @@ class _Transfer:
         self._stop = stop
         self._is_early = is_early
         self._ends = Ends()
+        """Sends only what was appended to a file."""
 
     def update(self, remote: Remote, differences: _Differences) -> dict[str, Failure]:
         """Make some names of a host equal to the script's. Return why some of them have failed."""
@@ -208,6 +224,7 @@ class _Transfer:
 
     def _store(self, remote: Remote, tree: Tree, stamps: Mapping[str, Stamp]) -> dict[str, Failure]:
         """Send files, directories and links, and update the host's bases. Return why some of them have failed."""
+        # First announce all entries. Then send the contents that the host needs, in the same order.
         entries = [self._entry(tree, name, stamp, remote.bases.get(name)) for name, stamp in stamps.items()]
         self._progress.expect(sum(entry.stamp.size for entry in entries if entry.mode is None))
         write_request(remote.link, Store(entries, self._is_early))
@@ -249,7 +266,7 @@ def _skip_births(names: Mapping[Remote, set[str]], in_place: HostsInPlace) -> No
     """
     if all(len(candidates) < _FEW_NAMES for candidates in names.values()):
         return
-    births = in_place.births(Used())
+    births = in_place.births(Used())  # The argument is empty: no name is known to be used by another host's tasks too.
     for remote, candidates in names.items():
         waiting = {name for name in candidates & births if name not in remote.bases}
         candidates.difference_update(waiting)
@@ -275,7 +292,7 @@ def _examined(tree: Tree, remote: Remote, names: Iterable[str]) -> _Differences:
     for name in sorted(names):
         stamp = tree.stamp(name)
         if stamp is None or stamp is OTHER or tree.project.skips(name, is_directory=stamp.is_directory):
-            stamp = None
+            stamp = None  # What cannot be sent, or is excluded, counts as missing.
         base = remote.bases.get(name)
         if stamp != (None if base is None else base.stamp):
             differences[name] = stamp

@@ -13,6 +13,14 @@ implementation of QUIC. Each engine has a subclass, which knows how datagrams fi
 arrive. A peer is *verified* when its certificate has been checked; ``link.proof`` is None until then. A link is
 *dialled* if this side has opened it, and *accepted* otherwise.
 
+A link ends in these steps, each of which sets an attribute of the link:
+
+1. ``closing``: this side has decided to close, and the next flush sends the close. If this side gives up a handshake,
+   it also sets ``reason``, which the handler will get. The step is missing if the peer closes, or if the link
+   has been idle for too long.
+2. ``engine.ended``: the engine says that the connection is over, for whatever cause.
+3. ``closed``: ``_finish`` has removed the link, and tells its handler.
+
 The rules of this file:
 
 * Nothing happens between the three steps, so the pump decides how much work shares one flush.
@@ -153,11 +161,15 @@ class QuicEndpoint(ABC):
         self._identity = identity
         self._admission = Admission(config)
         self._links: dict[QuicLink, None] = {}
+        """The links that have not ended."""
         self._routes: dict[bytes, QuicLink] = {}
         """The link for each connection id. With the native engine, only links that have ended are in here."""
         self._touched: list[QuicLink] = []
+        """The links that have events for the next :meth:`settle`."""
         self._dirty: list[QuicLink] = []
+        """The links that have output for the next :meth:`flush`."""
         self._timers = Timers[QuicLink]()
+        """One timer for each link. For an ended link, it marks the end of the closing period; see ``_finish``."""
         self._closed_connections = ClosedConnections(config.idle_timeout)
         self._resets = StatelessResets(identity.security.reset_key(f"{machine} {port.local_address}"))
         self._is_closed = False
@@ -192,6 +204,7 @@ class QuicEndpoint(ABC):
         configuration = self._identity.configuration(is_client=True, max_datagram_bytes=max_bytes)
         ticket = self._identity.ticket_for(key)
         is_early = early is not None and self._config.early_data
+        # The link and its engine refer to each other, so the link gets a function that creates the engine for it.
         link = QuicLink(
             lambda link: self._connect(link, configuration, (host, address[1]), ticket, early=is_early, now=now),
             handler,
@@ -247,7 +260,8 @@ class QuicEndpoint(ABC):
                 try:
                     self._settle(link, now)
                 except Exception:
-                    # An error of `link_closed` is raised, because tasks that wait for the link would wait forever.
+                    # If the link is closed by now, the error has come from its handler's `link_closed`. That error is
+                    # raised, because tasks that wait for the link would wait forever. Any other error ends the link.
                     if link.closed is not None:
                         raise
                     self._end_unhandled(link)
@@ -283,7 +297,9 @@ class QuicEndpoint(ABC):
             link.wake_at = NEVER
             if link.closed is None:
                 self._wake(link, now)
-            else:  # The closing period is over. From now on, only the datagrams of the close are kept.
+            else:
+                # The closing period is over, so the link is forgotten. Only its ids and the datagrams of its close are
+                # kept, with which `_answer_unknown` answers a verified peer that still sends.
                 if link.proof is not None:
                     self._closed_connections.keep(link.cids, link.close_packets, now)
                 self._forget(link)
@@ -321,8 +337,9 @@ class QuicEndpoint(ABC):
     def _answer_unknown(self, connection_id: bytes, reset: bytes | None, source: Address, now: float) -> None:
         """Answer a datagram with a short header whose connection does not exist, if it once existed at this port.
 
-        The answer is the close of that connection if it is still known. Otherwise it is ``reset``, the stateless reset
-        for a connection of an earlier process, if there is one.
+        The answer is the close of that connection if it is still known. Otherwise it is ``reset``, if there is one.
+        That is a *stateless reset* (RFC 9000, 10.3), which tells a peer of an earlier process at this port that its
+        connection is gone.
         """
         self._count.unknown_connection += 1
         close_packets = self._closed_connections.again(connection_id, now)
@@ -386,6 +403,8 @@ class QuicEndpoint(ABC):
         peer's ticket is valid, the link gets its handler now. Otherwise this event and all later events are held until
         the handshake is complete, which an attacker cannot achieve with replayed packets.
         """
+        # The ticket is not examined for a handshake that has lost its *slot*, its share of the limits on connections.
+        # Nor is it examined once an event is held, because this event must not overtake the held ones.
         has_slot = link.slot is None or self._admission.has_slot(link.slot)
         name = self._early_name(link) if has_slot and not link.held else None
         if self._accept_early is None or name is None:
@@ -432,12 +451,13 @@ class QuicEndpoint(ABC):
         # verified peer may open more, because one frame can open all allowed streams, and each stream costs over a KiB.
         link.engine.allow_more_streams(self._config.max_calls_per_connection)
         if link.new_ticket is not None:
+            # The engine has already sent the peer a ticket for its next connection. That ticket is valid from now on.
             self._identity.give(link.new_ticket, proof)
         self._finish_early_data(link)
 
     def _finish_early_data(self, link: QuicLink) -> None:
         """Tell the handler of a verified link that it is ready, and deliver the events that were held until now."""
-        if link.early_handler is not None and link.engine.lost_early:
+        if link.early_handler is not None and link.engine.lost_early:  # The peer has not taken this side's early data.
             self._count.early_lost += 1
             link.early_handler.link_early_lost(link)
         if link.handler is None:
@@ -446,7 +466,7 @@ class QuicEndpoint(ABC):
         held = link.held
         link.held = []
         for event in held:
-            if link.is_ready:
+            if link.is_ready:  # The handler may close the link while it handles an event.
                 self._deliver_event(link, link.handler, event)
 
     def _refuse(self, link: QuicLink, why: str) -> None:
@@ -462,7 +482,10 @@ class QuicEndpoint(ABC):
     # --- output
 
     def send_at_once(self, link: QuicLink, stream_id: int, data: bytes, now: float) -> bool:
-        """Write to a stream and send, in one step of the engine; return False if that is impossible."""
+        """Write to a stream and send, in one step of the engine; return False if that is impossible.
+
+        This default is for an engine without such a fast path. The caller then writes and flushes as usual.
+        """
         return False
 
     def _flush_soon(self, link: QuicLink, now: float) -> None:
@@ -486,7 +509,8 @@ class QuicEndpoint(ABC):
         sent = 0
         try:
             if engine.ended is None:
-                # A link that closes sends its remaining data once. A link that has failed (`reason`) sends no more.
+                # Send the pending data. A link that closes has one last chance to send its data, and then sends the
+                # close. A link whose handshake was given up (`reason`) sends only the close.
                 if link.reason is None and (link.closing is None or engine.unacknowledged_bytes):
                     sent = self._send_paced(engine, now)
                 if link.closing is not None and engine.ended is None:
@@ -559,6 +583,7 @@ class QuicEndpoint(ABC):
                 self._arm(link, now)
                 return
             try:
+                # After the idle timeout, the close is not sent now. It is kept in case the peer sends again.
                 if link.proof is not None and engine.is_idle(now):
                     self._closed_connections.keep(link.cids, engine.end_idle(now), now)
                 else:
@@ -566,6 +591,7 @@ class QuicEndpoint(ABC):
             except Exception:  # noqa: BLE001 - an error in the engine affects only this link
                 self._break(link)
             self._touch(link)
+        # In every case, the next flush has work to do: it sends the close or the engine's packets, and sets the timer.
         if not link.dirty:
             self._mark_dirty(link)
 

@@ -24,6 +24,9 @@ The rules of this file:
 * Control streams and lanes last as long as the connection. A peer that ends, resets or stops one ends the connection.
 * A QUIC stream has two halves, one for each direction. When one half is over and nothing will follow on the other half,
   the other half is reset, so that the stream leaves no state behind.
+
+The link does not report acknowledgements unless it is asked to. So wherever something has to wait for the peer, the
+session sets ``link.awaits_progress``, and the link then calls :meth:`Session.link_progress` once.
 """
 
 from __future__ import annotations
@@ -245,7 +248,10 @@ class Session(ABC):
             parts.append(data)
 
     def take_only_output(self) -> tuple[QuicLink, int, bytes] | None:
-        """Remove and return the output as ``(link, stream id, data)``; None if it is long or for several streams."""
+        """Remove and return the output as ``(link, stream id, data)``; None if it is long or for several streams.
+
+        The pump calls this instead of :meth:`write_out` if no other session has output, for a faster path through QUIC.
+        """
         output = self._output
         link = self._link
         if len(output) != 1 or link is None or self._closed is not None:
@@ -284,7 +290,7 @@ class Session(ABC):
         """Send bytes, without joining the parts into one copy, and close the sending half of a stream."""
         self.write_out()  # Earlier output of the stream must come first.
         *heads, body = parts
-        if self._long.takes(body):
+        if self._long.takes(body):  # The body is so long that `link_progress` passes it to QUIC piece by piece.
             self.link.awaits_progress = True
             self._long.add(self.link, stream_id, b"".join(heads), body)
             return
@@ -372,7 +378,7 @@ class Session(ABC):
         if self._closed is None and self._link is not None:
             self.write_out()
             self._link.close(code, message)
-            self._pump.expect_nothing()
+            self._pump.expect_nothing()  # The next flush does not wait for further writers, so the close leaves soon.
 
     def fail(self, error: ProtocolError | VersionMismatch) -> None:
         """Close the connection because the peer violated the protocol, and remember the reason."""
@@ -428,7 +434,7 @@ class Session(ABC):
             # complete would be counted twice.
             if reader.buffered_bytes != stream.counted:
                 self.count_partial(stream, reader.buffered_bytes)
-                link.frame_grew_at = stream.since
+                link.frame_grew_at = stream.since  # That is now. It keeps `expire_streams` from cancelling any stream.
             if stream.kind is _LANE:
                 self.on_lane(stream_id, stream, frames)
             else:
@@ -502,7 +508,8 @@ class Session(ABC):
 
     def _meet_stream(self, stream_id: int, data: bytes, *, end: bool) -> InboundStream | None:
         """Begin to read a stream that is not known; return None if there is nothing to read."""
-        # Whether this side has opened the stream: the lowest bit of the id is 0 for the client's streams, else 1.
+        # Whether this side has opened the stream: the lowest bit of the id is 0 for the client's streams, else 1. It is
+        # compared with a truth value, so on the client (True, or 1), a bit of 0 means "own".
         is_own = stream_id & _OPENED_BY_SERVER != self.link.is_client
         if is_own:  # This side has cancelled and forgotten the stream, and the data was already on its way.
             if end:
@@ -536,7 +543,10 @@ class Session(ABC):
         self.on_stream_end(stream_id, stream)
 
     def _note_silent(self, stream_id: int, *, end: bool) -> None:
-        """Remember a stream that was opened without data; see :meth:`expire_streams`."""
+        """Remember a stream that was opened without data; see :meth:`expire_streams`.
+
+        If the stream has also ended without data, only this side's half is left, which is reset.
+        """
         if end:
             self._silent.pop(stream_id, None)
             self.link.reset(stream_id, STREAM_CANCELLED)
@@ -582,7 +592,7 @@ class Session(ABC):
         silent = [stream_id for stream_id, since in self._silent.items() if since < before]
         stuck = []
         for stream_id, stream in self._streams.items():
-            is_opened_by_peer = stream_id & _OPENED_BY_SERVER == self.link.is_client
+            is_opened_by_peer = stream_id & _OPENED_BY_SERVER == self.link.is_client  # See `_meet_stream`.
             if is_opened_by_peer and stream.since < before and self.is_stuck(stream):
                 stuck.append(stream_id)
         for stream_id in silent + stuck:
@@ -604,6 +614,7 @@ class Session(ABC):
         """Cancel both halves of a stream of the peer that has stalled."""
         stream = self._streams.get(stream_id)
         if stream is not None and stream.kind is StreamKind.LANE:
+            # A lane lasts as long as its connection, so it cannot be cancelled alone.
             self.fail(ProtocolError("LANE stream: a frame was begun and not completed"))
             return
         self._forget_stream(stream_id)
@@ -618,6 +629,7 @@ class Session(ABC):
         """Return whether a stream should have delivered more data by now."""
         if stream.kind is StreamKind.CONTROL:
             return False
+        # A temporary stream has no call until its first frame is complete. A lane may be empty for any length of time.
         waits_for_first = stream.call_id is None and stream.kind is not StreamKind.LANE
         return waits_for_first or not stream.reader.is_between_frames
 

@@ -103,7 +103,7 @@ class DnsResolver:
             resolver = self._resolver()
             candidates = _candidates(resolver, name)
         except (dns.exception.DNSException, ValueError) as error:
-            await trio.lowlevel.checkpoint()
+            await trio.lowlevel.checkpoint()  # A lookup is a checkpoint even if it fails before any query.
             raise OSError(f"{what}: {error}") from error
 
         # Try one candidate after another, and ask for all kinds of its records concurrently.
@@ -123,7 +123,7 @@ class DnsResolver:
             raise TimeoutError(f"{what}: no server answered within {self._timeout:g} s")
         if not records and answers.failure is not None:
             raise OSError(f"{what}: {answers.failure}") from answers.failure
-        if not answers.records:
+        if not answers.records:  # There is not even an empty list, so none of the candidates exists.
             raise OSError(f"{what}: does not exist, asked for {', '.join(map(str, candidates))}")
         return records
 
@@ -155,6 +155,7 @@ def _candidates(resolver: dns.asyncresolver.Resolver, text: str) -> list[dns.nam
     if name.is_absolute():
         return [name]
     domains = resolver.search
+    # Without a search list, the machine's own domain completes the name.
     if not domains and resolver.domain and resolver.domain != dns.name.root:
         domains = [resolver.domain]
     completed = []
@@ -162,7 +163,7 @@ def _candidates(resolver: dns.asyncresolver.Resolver, text: str) -> list[dns.nam
         with contextlib.suppress(dns.name.NameTooLong):
             completed.append(name.concatenate(domain))
     absolute = name.concatenate(dns.name.root)
-    dots = len(name) - 1
+    dots = len(name) - 1  # The length of a name is its number of labels.
     ndots = 1 if resolver.ndots is None else resolver.ndots
     # A name with enough dots is probably complete, so it is tried as it is before the search list.
     return list(dict.fromkeys([absolute, *completed] if dots >= ndots else [*completed, absolute]))
@@ -179,7 +180,7 @@ async def _ask(resolver: dns.asyncresolver.Resolver, name: dns.name.Name, kind: 
             name,
             kind,
             raise_on_no_answer=False,
-            lifetime=math.inf,
+            lifetime=math.inf,  # `_search` has the timeout, on Trio's clock.
             search=False,
             backend=dns.asyncbackend.get_backend("trio"),
         )

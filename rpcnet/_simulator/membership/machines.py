@@ -125,6 +125,8 @@ class Machines:
     def _randomize_sync_phase(self, now: float) -> None:
         """Move the next anti-entropy exchange to a random point of its period, as in a long-running cluster."""
         syncs = self.swim._syncs  # noqa: SLF001 - only a simulation starts in the middle of a period
+        # `syncs.at` is the time of the next exchange. Stretch the wait to the period of a cluster of this size, and
+        # then take a random part of that period.
         syncs.at = now + (syncs.at - now) * _sync_scale(self.swim) * self._rng.random()
 
     # --- input
@@ -142,6 +144,7 @@ class Machines:
         """
         messages = [decode_standing(text) for text in strings if text[:1] in STANDING_KINDS]
         events = [event for message in messages for event in self.partition.hear(message, now)]
+        # A standing may cause events, whereas a proof message may cause effects that send an answer.
         answers: list[Outcome] = []
         for text in strings:
             if text[:1] in PROOF_KINDS:
@@ -176,6 +179,9 @@ class Machines:
 
     def _announce_halt(self, _event: ClusterEvent | None, now: float) -> Sequence[Outcome]:
         """Return the effects that tell other nodes the news of partition detection, such as "no longer writable".
+
+        The partition machine returns only events, and keeps its outgoing messages in an outbox. So this method must
+        follow every input of that machine: an event, a message or a timer.
 
         ``_event`` is ignored. It lets this method be a listener, which runs after each event for partition detection.
         """
@@ -216,6 +222,7 @@ class Machines:
 
     def stalled(self, seconds: float, now: float, handler: str | None) -> list[Outcome]:
         """Handle the end of a pause of this length. ``handler`` names the RPC handler that blocked the loop, if any."""
+        # The pause counts as one tick that is late by `seconds`. Punctual ticks follow for a while.
         self._tick_at = now + self.config.detector.tick_interval
         self._ticks_until = now + _TICKS_AFTER_STALL
         outcomes: list[Outcome] = []
@@ -227,7 +234,8 @@ class Machines:
         """Replace the membership state machine, as its supervisor does after its task has failed."""
         old = self.swim
         rng = random.Random(self._rng.random())
+        # The new machine continues with the records of the old machine, and with the next incarnation of this node.
         local = attrs.evolve(old.local, incarnation=old.local.incarnation + 1)
         self.swim = SwimMachine(local=local, config=self.config.gossip, rng=rng, now=now, known=old.records())
         self.detector.reset(self.swim.members(), now)
-        self._routes.clear()
+        self._routes.clear()  # The cached listeners are methods of the old machine.

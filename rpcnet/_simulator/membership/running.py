@@ -106,12 +106,13 @@ def simulate(
         world.suspicions.clear()
         traffic_before = attrs.evolve(world.network.traffic)  # This makes a copy.
 
-        # Each change of tags will note its version here, so that `measure` can tell when that change has arrived.
+        # Each change of tags will note its version here, under the index of its fault. `measure` can then tell when
+        # that change has arrived at the other nodes.
         versions: dict[int, int] = {}
         for index, fault in enumerate(scenario.faults):
             _plan(world, index, fault, versions)
         world.run_to(scenario.seconds)
-        world.check_probes()
+        world.check_probes()  # This raises if some node has left a live member unprobed for too long.
         samples = measure(scenario, world, versions, traffic_before)
     return SimulationResult(
         scenario,
@@ -176,7 +177,10 @@ def _plan_command(world: World, fault: Leave | UpdateTags, command: Callable[[in
 
 
 def _plan_busy_loop(world: World, fault: BusyLoop) -> None:
-    """Schedule the first of a series of pauses. Each pause schedules the next."""
+    """Schedule the first of a series of pauses. Each pause schedules the next.
+
+    For ``fault.seconds`` in all, the node alternately pauses for ``fault.hold`` and runs for ``fault.rest`` seconds.
+    """
 
     def hold() -> None:
         world.pause(fault.node, fault.hold, handler="busy")  # The node blames an RPC handler of this name.

@@ -133,6 +133,8 @@ class Tasks:
         self._kept = KeptFunctions()
         self._initialized_variables: dict[ContextVar[Any], object] | None = None
         """The context variables that the initializer has set; None until it has run."""
+        # Prepare this worker process for the script's code. For example, the first call replaces `__main__`, so that
+        # `pickle` finds the functions and classes that the script has defined there.
         scopes.stand_in_for_script()
         keep_joblib_in_threads()
         leave_shared_memory_to_script()
@@ -152,6 +154,7 @@ class Tasks:
         return self._run(function, chunk)
 
     def _run(self, function: list[memoryview], parts: list[memoryview]) -> list[memoryview]:
+        """Run a chunk, and return the parts of the reply. Any exception becomes the outcome of the current task."""
         chunk = _RunningChunk(self._pickler, self._journal)
         try:
             chunk.open(parts)
@@ -162,6 +165,7 @@ class Tasks:
         except BaseException as error:  # noqa: BLE001 - the script gets it
             if self._files is not None:
                 self._files.note_error(error)
+                # `OF_A_HOST` are the errors that may be the fault of this machine, such as OSError.
                 if chunk.limits.may_repeat and chunk.stage is Stage.RUNNING and isinstance(error, OF_A_HOST):
                     # The task will run again on another host, which must not get its half-written files.
                     self._files.note_repetition()
@@ -179,7 +183,7 @@ class Tasks:
             chunk.stage = Stage.INITIALIZING
             initializer.run()
             after = copy_context().items()
-            # `self` only serves as a default that equals no value.
+            # Keep the variables that the initializer has set or changed. `self` is only a default that equals no value.
             self._initialized_variables = {key: value for key, value in after if before.get(key, self) is not value}
         # Each RPC call starts with a new context, so the initializer's variables must be set again for every chunk.
         for variable, value in self._initialized_variables.items():
@@ -197,9 +201,10 @@ class Tasks:
         if digest is not None and (kept := self._kept.activate(digest)) is not None:
             return kept
         if not parts:
+            # The script sees this stage in the reply, and sends the tasks again with the function.
             chunk.stage = Stage.FINDING_FUNCTION
             raise LookupError
-        chunk.stage = Stage.OPENING_FILES
+        chunk.stage = Stage.OPENING_FILES  # Long buffers of the function may be in files that `Copies` opens.
         copies = Copies(parts)
         chunk.stage = Stage.LOADING_FUNCTION
         return copies if digest is None else self._kept.add(digest, copies)
@@ -210,7 +215,9 @@ class _RunningChunk:
 
     def __init__(self, pickler: ResultPickler, journal: Journal) -> None:
         self.stage = Stage.OPENING_FILES
+        """The step in progress. It is set before each step that can fail, and :meth:`fail` reads it."""
         self.limits = Limits(0, 0)
+        """A placeholder until :meth:`open` has read the header, which may fail."""
         self.decimals: decimal.Context | None = None
         """The ``decimal`` context that the initializer has set. Each task needs a copy, because it changes in place."""
         self._pickler = pickler
@@ -220,12 +227,14 @@ class _RunningChunk:
         self._failed: tuple[Stage, Failure] | None = None
         self._reports: list[Report] = []
         self._begun = math.inf
+        """When :meth:`run` began. If it never does, infinity makes the reply report 0 seconds."""
         self._copy_seconds = 0.0
         self._run_seconds = 0.0
         self._copied_bytes = 0
 
     def open(self, parts: list[memoryview]) -> None:
         self._tasks, self.limits = unpack(parts)
+        # The journal saves the results that precede a crash, and a single task has no such results.
         if len(self._tasks) > 1:
             self._journal.begin()
 
@@ -235,6 +244,7 @@ class _RunningChunk:
         self._copied_bytes = function.copied_bytes
         until = self._begun + self.limits.seconds
         room = self.limits.result_bytes
+        # A task beyond the end of the list of supplements gets None.
         for task, supplement in zip_longest(self._tasks, self.limits.supplements):
             result = copy_context().run(self._run_task, function, task, supplement)
             room -= result.size
@@ -249,18 +259,21 @@ class _RunningChunk:
         self, source: Copies | KeptFunction, task: Pickle, supplement: tuple[int, ...] | None
     ) -> tuple[Any, tuple[Any, ...]]:
         """Return the function of a task, and its arguments."""
-        is_last = task is self._tasks[-1]
+        is_last = task is self._tasks[-1]  # After the last task, no further copy of the function is needed.
         if supplement is None:
             self.stage = Stage.LOADING_FUNCTION
             function = source.load((), is_last=is_last)
             self.stage = Stage.LOADING_ARGUMENTS
         else:
-            self.stage = Stage.LOADING_ARGUMENTS  # a host that cannot load this supplement may run other items
+            # The supplement belongs to the arguments, so a failure counts against this task alone. A host that cannot
+            # load the supplement may still run other tasks.
+            self.stage = Stage.LOADING_ARGUMENTS
             function = source.load(supplement, is_last=is_last)
         args = task.load()
+        # The pickle of a task is usually the tuple of its positional arguments.
         if type(args) is tuple:
             return function, args
-        # It is the list [function, args, kwargs], in which None stands for the function that was loaded above.
+        # Otherwise it is the list [function, args, kwargs], in which None stands for the function loaded above.
         own_function, args, keywords = args
         return partial(function if own_function is None else own_function, **keywords), args
 
@@ -299,7 +312,8 @@ class _RunningChunk:
         with suppress(Exception):  # the class may be frozen
             if self.stage.value:
                 error.add_note(self.stage.value)
-            # `layout.current` is only set in a worker on a host from `hosts=`.
+            # `layout.current` is only set in a worker on a host from `hosts=`, where the objects of a
+            # `multiprocessing.Manager` do not work. `MOVE` advises moving code from the script into a module.
             if layout.current is not None and is_from_manager_proxy(error):
                 error.add_note(LOCAL_MANAGERS)
             elif self.stage in LOADING and not isinstance(error, (ImportError, OSError, MemoryError)):

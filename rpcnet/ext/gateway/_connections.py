@@ -40,14 +40,19 @@ takes its place."""
 _SIOCOUTQNSD = 0x894B
 """Linux's ioctl for the number of bytes that a socket has not sent yet."""
 _MAX_GROUP = 128
+"""The most connections that are accepted in one iteration of the event loop; see ``LimitedServer._admit_waiting``."""
 _MIN_GROUPS = 16
-"""A group of accepted connections is at most the limit divided by this number."""
+"""One iteration also accepts at most ``max_connections`` divided by this number."""
 ACCEPT_PAUSE = 1.0
 """Seconds to wait if the system can open no further connection, as in asyncio."""
 
 
 class _Stage(enum.Enum):
-    """How far the gateway has come with a new connection."""
+    """How far the gateway has come with a new connection, which decides whether it may be replaced (``is_idle``).
+
+    A connection goes from ``ACCEPTED`` to either ``UNREAD`` or ``UNDECRYPTED``, then to ``ARRIVING``, and stays in
+    ``SEEN``.
+    """
 
     ACCEPTED = enum.auto()
     """Its task has not begun. Cancelling that task would leave the socket open."""
@@ -126,6 +131,7 @@ class _Connection(HttpConnection):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         self.is_made = True
+        # Each of these two checks schedules its next run, until `_stop_checks` cancels their timers.
         self._check_progress(None)
         self._check_keep_alive()
 
@@ -156,6 +162,8 @@ class _Connection(HttpConnection):
         the last check. It is None if no progress was required then, as while a request runs.
         """
         unsent = self._unsent()
+        # No progress is required while a request runs, or while the connection only waits for the next request.
+        # `_check_keep_alive` limits that wait.
         is_kept_alive = self.idle_since is not None and not any(unsent) and not self.is_closing
         state = None if self.is_running or is_kept_alive else (self.answered, unsent)
         self._progress_timer = self.loop.call_later(IDLE_TIMEOUT, self._check_progress, state)
@@ -211,6 +219,7 @@ class LimitedServer:
         self._max_connections = max_connections
         self._keep_alive = keep_alive
         self._requests: set[asyncio.Task[None]] = set()
+        """The tasks of the running requests of all connections. The connections add and remove these tasks."""
         self._open: dict[_Connection, asyncio.Task[None]] = {}
         """Each open connection with its task, the oldest first."""
 
@@ -231,7 +240,7 @@ class LimitedServer:
         for connection, task in list(self._open.items()):
             if connection.is_made:
                 connection.shutdown()
-            else:
+            else:  # The connection is still being set up, as in its TLS handshake, so it has no request to finish.
                 _hang_up(connection, task)
         if tasks := [*self._requests, *self._open.values()]:
             await asyncio.wait(tasks)
@@ -241,6 +250,7 @@ class LimitedServer:
         await asyncio.wait([self._accepting])
 
     async def _accept(self, listener: socket.socket) -> None:
+        """Accept connections until cancelled, and then close the listening socket."""
         with listener:
             while True:
                 try:
@@ -261,6 +271,7 @@ class LimitedServer:
         small part of the limit, so that a new connection can send its request before it becomes the oldest.
         """
         with contextlib.suppress(OSError):  # none waits; sock_accept reports any other error
+            # The caller has already accepted the first connection of the group.
             for _ in range(min(_MAX_GROUP, self._max_connections // _MIN_GROUPS) - 1):
                 client = listener.accept()[0]
                 client.setblocking(False)  # noqa: FBT003 - it takes no keywords

@@ -249,7 +249,8 @@ class Method:
         latest = self._latest
         until = deadline_after(binding.timeout)
         bridge, client = binding.source.opened(until)
-        bridge.check()
+        bridge.check()  # This raises if the wait would never end, as in the thread of the Trio run itself.
+        # The async method belongs to one async client, so it is looked up again after a reconnect or a fork.
         if latest is None or latest[0] is not client:
             remote = remote_method(getattr(binding.stub_of(client), self.definition.name))
             latest = self._latest = client, remote.narrowed(self._where)
@@ -288,6 +289,7 @@ def _service_of(method: object) -> tuple[type, str]:
 
 
 async def _read_statistics(client: Any) -> Any:
+    """Return the statistics of an async client. This is async so that it runs in the client's own thread."""
     return client.statistics()
 
 
@@ -304,6 +306,7 @@ class _Client:
         """The shared methods, by the ``id`` of the definition, which the entry keeps alive, and by the timeout."""
 
     def __getstate__(self) -> dict[str, object]:
+        # The keys of `_shared` are ids of objects, which mean nothing in another process.
         return vars(self) | {"_shared": {}}
 
     def __setstate__(self, state: dict[str, object]) -> None:
@@ -326,6 +329,7 @@ class _Client:
         self._source.close()
 
     def stub(self, service: Callable[..., object]) -> Any:
+        """Return a stub. Each subclass implements this, with options of its own."""
         raise NotImplementedError
 
     @overload
@@ -362,6 +366,7 @@ class _Client:
         return bound(*args, **kwargs)
 
     def _call_by_name(self, client: Any, method: str, args: tuple[object, ...]) -> Any:
+        """Return the coroutine with which the async client calls a method by its name. Subclasses implement this."""
         raise NotImplementedError
 
     def _run(self, name: str, function: Callable[[Any], Any]) -> Any:
@@ -376,7 +381,7 @@ class _Client:
     ) -> Any:
         """Return a new stub. ``is_shared`` says that it has no option but a timeout, so its methods may be cached."""
         definition = definition_of(service)
-        options["metadata"] = metadata = dict(options["metadata"] or {})
+        options["metadata"] = metadata = dict(options["metadata"] or {})  # The caller may change its own dict later.
         if metadata and self._config is not None:
             encode_metadata(metadata, self._config.max_metadata_bytes)  # only to raise now if the metadata is invalid
         timeout = self._timeout if timeout is None else checked_timeout(timeout)

@@ -66,6 +66,7 @@ class AioquicEndpoint(QuicEndpoint):
         return engine
 
     def receive(self, data: bytes, source: Address, now: float) -> None:
+        # Packets of an established connection have a short header, and those of a handshake have a long header.
         form = data[0] & HEADER_FORM if data else 0
         if form == SHORT_HEADER:
             link = self._routes.get(data[1 : 1 + CID_BYTES])
@@ -109,6 +110,7 @@ class AioquicEndpoint(QuicEndpoint):
             self._count.datagrams += 1
             self._repeat_close(link)
             return
+        # Until its peer is verified, an accepted link may only receive a limited number of bytes.
         if link.proof is None and link.slot is not None and not self._admission.take(link.slot, data):
             self._count.refused += 1
             return
@@ -124,6 +126,7 @@ class AioquicEndpoint(QuicEndpoint):
         """Process the first packet of a connection that another node opens."""
         cid = id_in_long_header(data)
         version = int.from_bytes(data[1:5], "big")
+        # A first packet is padded to 1200 bytes. The version 0 marks a version negotiation, which only a server sends.
         if len(data) < SAFE_DATAGRAM_BYTES or version == 0 or len(cid) not in _FIRST_CID_BYTES:
             self._count.garbage += 1
         elif version != VERSION:
@@ -141,7 +144,7 @@ class AioquicEndpoint(QuicEndpoint):
         is_proved = original is not None
         verdict = self._admission.judge(source, now, is_proved=is_proved)
         if verdict is Verdict.ADMIT:
-            if packet_number(data) is not None:
+            if packet_number(data) is not None:  # The packet can be decrypted.
                 self._begin(cid, data, source, now, original)
             else:
                 self._count.garbage += 1
@@ -179,7 +182,7 @@ class AioquicEndpoint(QuicEndpoint):
             now,
             is_proved=original is not None,
         )
-        self._route_to(link)(cid)
+        self._route_to(link)(cid)  # The client keeps using this id until it has received this side's answer.
         self._feed(link, data, source, now)
 
     def _answer_version(self, data: bytes, cid: bytes, source: Address) -> None:
@@ -200,7 +203,7 @@ class AioquicEndpoint(QuicEndpoint):
         if engine.ended is not None:
             self._finish(link, engine.ended)
             return
-        # If the peer has acknowledged data or allows more streams, tell the handler.
+        # If the peer has acknowledged data or allows more streams, tell the handler. `count` sets `has_shrunk`.
         if link.acked and link.buffered_at_most:
             link.count(engine.unacknowledged_bytes)
         if link.has_shrunk or engine.allows_streams:
@@ -218,6 +221,7 @@ class AioquicEndpoint(QuicEndpoint):
         """Handle aioquic's queued events. An accepted link has no handler until its peer is verified."""
         next_event = engine.next_event
         while (event := next_event()) is not None:
+            # The most frequent case comes first, and skips `_deliver_event`.
             if isinstance(event, StreamDataReceived) and link.handler is not None and link.carries_data:
                 link.handler.link_data(link, event.stream_id, event.data, event.end_stream)
             elif isinstance(event, HandshakeCompleted):
