@@ -140,7 +140,7 @@ class Server(AsyncOnly):
         config: RpcConfig | None = None,
         drain_timeout: float = NodeConfig().drain_timeout,
     ) -> None:
-        # Nearly all of rpcnet comes with this import; see Node.__init__.
+        # The assembly imports nearly all of rpcnet. It is only imported now, so that `import rpcnet` stays quick.
         self._assembly: ServerAssembly = import_late("_assembly.server.ServerAssembly")(
             self,
             import_late("_assembly.server.server_config")(config, drain_timeout),
@@ -202,7 +202,7 @@ class Server(AsyncOnly):
         There is no timeout; set one with ``with trio.move_on_after(30): await server.drain()``. Cancelling only stops
         the wait: new calls are still rejected, until the block has ended.
         """
-        await self._assembly.here.drain()
+        await self._assembly.here.drain()  # `here` raises unless this is the Trio run that has entered the server.
 
     def measure_calls(self) -> None:
         """Start counting calls by method, with their durations; see :meth:`Node.measure_calls`."""

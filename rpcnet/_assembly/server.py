@@ -179,6 +179,7 @@ class ServerAssembly:
 
         # Build the table of handlers, from the application's services and the built-in ones.
         self.health = HealthState(self._draining)
+        # The reflection service gets a function, because the table that it describes does not exist yet.
         standard = [HealthService(self.health), ReflectionService(lambda: self.table.definitions, self._list_code)]
         configure_logs(config.rpc.log_metadata)
         self._host = CallHost(owner, find_node, self._draining, config.rpc, self._now)
@@ -191,7 +192,7 @@ class ServerAssembly:
         self._own_code: dict[int, Code] = {}
         """The version of the application's code in this process, by its digest (a short hash); at most one entry."""
         self.on_reload: Callable[[], None] = self._reload_pools
-        """Begins a reload that ``rpcnet reload`` has asked for. ``rpcnet run`` also reads its settings file again."""
+        """Begins a reload that ``rpcnet reload`` has asked for. ``rpcnet run`` sets one that rereads its settings."""
         self._cached_hello: Hello | None = None
         self.bus = Bus(config.supervision.inbox_size) if bus is None else bus
         self.supervisor = Supervisor(config.supervision, self.bus)
@@ -208,6 +209,7 @@ class ServerAssembly:
         self._periodic: PeriodicCalls | None = None
         """Calls the methods with ``@periodic``; None until the tasks are created."""
         self._stop_began_at: float | None = None
+        """When the shutdown began, from which ``drain_timeout`` counts; None before :meth:`begin_stop`."""
         self._drain_seconds: float | None = None
         """How much of ``drain_timeout`` the calls have used; None until the shutdown has finished its drain."""
 
@@ -231,6 +233,7 @@ class ServerAssembly:
         return f"{self.name!r} at {self.address}" if self._is_assembled else f"{self._given_name!r} not running"
 
     def _draining(self) -> trio.Event:
+        """Return the event that is set when the drain begins. Parts get this method, because the port opens later."""
         return self.running.endpoint.draining
 
     def _now(self) -> float:
@@ -273,6 +276,7 @@ class ServerAssembly:
         await self._assemble(environment, security)
         self._is_assembled = True
         self._before_start()
+        # Entering `_lifetime` starts `run` in the background, and then awaits `_after_start`.
         self._lifetime = serving(self, self._after_start, self.name)
         # The tasks of the services start in a clean context. `AppContext` records the context variables of the
         # application that they inherit anyway, such as the precision of `decimal`.
@@ -382,7 +386,10 @@ class ServerAssembly:
         return ServiceLifetimes(self._services, self.table, [running])
 
     def _list_code(self, *, also_earlier: bool = False) -> dict[int, Code]:
-        """Return the versions of the code in this process and in its worker processes, by digest."""
+        """Return the versions of the code in this process and in its worker processes, by digest.
+
+        ``also_earlier`` includes the versions of worker processes that no longer take calls, as after a reload.
+        """
         return self._own_code | ({} if self._processes is None else self._processes.code(also_earlier=also_earlier))
 
     def _reload_pools(self) -> None:
@@ -393,7 +400,7 @@ class ServerAssembly:
         """Replace the worker processes, and return the digests of their code; see ``Admin.reload``."""
         if self._processes is None or not self._processes.are_running:
             raise FailedPrecondition(f"{self.name} has no worker processes; restart it to run new code")
-        self.on_reload()
+        self.on_reload()  # This only begins the reload.
         if wait:
             await self._processes.wait_reloaded()
         return sorted(f"{digest:08x}" for digest in self._processes.code())
@@ -410,7 +417,7 @@ class ServerAssembly:
     def _start_access_log(self) -> None:
         if self.config.rpc.access_log:
             configure_logs((), has_access_log=True)
-            self.measure_calls()
+            self.measure_calls()  # The log is written from the measurement of each finished call.
             self.endpoint.calls.on_measured = partial(log_call, self.name, self.table)
 
     def _on_table_complete(self) -> None:
@@ -467,7 +474,7 @@ class ServerAssembly:
         return True
 
     def _has_turn(self, method: MethodDefinition) -> bool:
-        """Return whether it is this node's turn to run a periodic method. A standalone server runs all of them."""
+        """Return whether it is this node's turn to run a periodic method. A standalone server runs all once started."""
         return self._has_started
 
     def _exit_timeout(self) -> float:
@@ -492,7 +499,7 @@ class ServerAssembly:
             log.exception("the %s task of %s is given up", name, self.name)
             on_crash(error)
         finally:
-            if name == "membership":
+            if name == "membership":  # Only a node has this task.
                 self.bus.close()  # Nobody would ever reply to the commands that wait for this task.
 
     # --- draining and closing
@@ -511,6 +518,8 @@ class ServerAssembly:
         self._hand_back(elsewhere=())  # It is not known yet which other nodes keep running.
         with trio.move_on_after(self.config.leave_timeout):
             await self._begin_draining()
+        # Each round waits until the calls have ended and `backlogs_end` has passed, but for one interval at most. It
+        # then hands back the calls for which the other nodes, as they are known by now, have the service.
         while self.endpoint.calls.active or (self.table.awaited and trio.current_time() < backlogs_end):
             with trio.move_on_after(_HAND_BACK_INTERVAL):
                 await self.endpoint.calls.wait_idle()
@@ -518,7 +527,7 @@ class ServerAssembly:
                     await trio.sleep_until(backlogs_end)
             other_nodes = [node for node in nodes_of(self.bus) if node.name != self.name and node.is_usable]
             self._hand_back(elsewhere=sorted({service for node in other_nodes for service in node.services}))
-        self.table.awaited.clear()
+        self.table.awaited.clear()  # From now on, the methods with `concurrency` reject new calls too.
         # The handlers have ended, but their answers may not have reached the callers yet.
         await self.endpoint.wait_answered(self.config.leave_timeout)
         await trio.lowlevel.checkpoint()
@@ -603,7 +612,7 @@ class ServerAssembly:
             "slots": self.table.service_slots(),
             "batches": {name: batcher.statistics() for name, batcher in self.table.batchers.items()},
             "loaded": self.table.loaded.statistics(),
-            "processes": (),
+            "processes": (),  # `add_counters` below fills this in, if there are worker processes.
             "served": self.table.metered(endpoint.calls.meter),
         }
         if self._processes is not None:

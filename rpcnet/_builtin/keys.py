@@ -179,6 +179,7 @@ class ClusterKeys:
         self._make_host = host
         self._cached_host: KeyHost | None = None
         self._changing = trio.Lock()
+        """Held during a step, so that this node makes one step at a time."""
 
     @property
     def _host(self) -> KeyHost:
@@ -246,7 +247,7 @@ class ClusterKeys:
         """
 
         def check(before: KeyReport) -> None:
-            key = self._key(key_id)
+            key = self._key(key_id)  # `has` compares fingerprints, so the id alone is not enough.
             lacking = [name for name, node in before.nodes.items() if key is None or not node.has(key)]
             if lacking and not force:
                 raise FailedPrecondition(
@@ -277,6 +278,8 @@ class ClusterKeys:
         """
 
         def check(before: KeyReport) -> None:
+            # Every node must seal with the same key as this node. The step has already checked that this is not the key
+            # to be removed.
             in_use = self._host.exchange.ring_sync.listing().keys[0]
             behind = [name for name, node in before.nodes.items() if node.keys[:1] != (in_use,)]
             if behind and not force:
@@ -311,7 +314,8 @@ class ClusterKeys:
                 # Agree on the newest ring. This may use half of the remaining time.
                 now = trio.current_time()
                 before = await self._settle(now + (deadline - now) / 2)
-                # Make the step here, and spread the new ring.
+                # Make the step here, and spread the new ring. `step` only computes that ring, and raises if the key is
+                # wrong. Nothing changes until `check` has passed too.
                 ring = step(ring_sync.ring)
                 if check is not None:
                     check(before)
@@ -366,7 +370,8 @@ class ClusterKeys:
         no_answer = NodeKeys(error=DeadlineExceeded("the node did not answer in time"))
         with trio.move_on_at(deadline):
             while unasked := [node for node in host.nodes() if self._is_to_be_asked(node, answers)]:
-                # Each node keeps this placeholder unless it answers before the deadline.
+                # Each node keeps this placeholder unless it answers before the deadline. The placeholder also marks the
+                # node as asked, so the loop only repeats for nodes that have joined meanwhile.
                 answers.update((node.name, no_answer) for node in unasked)
                 unasked.sort(key=lambda node: node.name in last)
                 await self._ask_each(unasked, answers, compares_rings=compares_rings)

@@ -91,8 +91,8 @@ class Rates:
                 start = DURATIONS[number - 1] if number else 0.0
                 # The calls lie evenly between `mean - spread` and `mean + spread`, as positions from 0 to 1.
                 mean = self.positions[number] / calls
-                spread = min(mean, 1 - mean)
-                position = mean + spread * (2 * rank / calls - 1)
+                spread = min(mean, 1 - mean)  # as far as the nearer end of the bucket
+                position = mean + spread * (2 * rank / calls - 1)  # The bracket runs from -1 to 1 through the calls.
                 return start + (DURATIONS[number] - start) * position
             rank -= calls
         return DURATIONS[-1]
@@ -160,7 +160,7 @@ class CallBook:
         for name, method in counted.items():
             self._take_runs(name.rpartition(".")[0], method, None if previous is None else previous.methods.get(name))
         if previous is None or now <= previous.at:
-            return
+            return  # A rate needs two readings at different times.
         # Divide the new calls of each method by the elapsed time, and add the rates up by service.
         seconds = now - previous.at
         services: dict[str, Rates] = {}
@@ -169,6 +169,7 @@ class CallBook:
             service = name.rpartition(".")[0] or name
             durations, position, faults = _difference(previous.methods.get(name), method)
             per_second = tuple([calls / seconds for calls in durations])
+            # All buckets get the same mean position, because a worker only reports one total duration for a method.
             positions = tuple([calls * position for calls in per_second])
             server_errors = sum(faults[status] for status in SERVER_ERRORS)
             rates = Rates(per_second, faults.total() / seconds, positions, server_errors / seconds)
@@ -200,6 +201,7 @@ class CallBook:
         self.slots[node_id] = statistics.get("slots", {})
         self.method_slots[node_id] = statistics.get("method_slots", {})
         self.processes[node_id] = statistics.get("processes", ())
+        # The node reports where its callers avoid it, and its own client reports which other nodes it avoids.
         avoided_by_callers = [("", *entry) for entry in statistics.get("avoided", ())]
         self.avoided[node_id] = [*avoided_by_callers, *map(tuple, client.get("avoided", ()))]
 
@@ -231,8 +233,8 @@ class CallBook:
     def load_of(self, member: MemberReport) -> int:
         """Return the number of calls on a member.
 
-        The load that a member gossips is rough, and is no number at all while further calls have to wait there. So its
-        running calls are used if there are more of them.
+        ``member.load`` comes from gossip, and is rough. A member at its limit only gossips that it is full, which may
+        count as a single call. So the running calls that it has reported directly are used if there are more of them.
         """
         return max(member.load, sum(self.running.get(member.id, {}).values()))
 
@@ -276,7 +278,8 @@ def _difference(last: MethodReport | None, counted: MethodReport) -> tuple[list[
 def _durations(counted: MethodReport) -> list[int]:
     """Return the number of calls in every bucket.
 
-    An older node has only one bucket for all calls above 30 seconds. These calls count as the first bucket above that.
+    A report has one last bucket for all calls above 30 seconds, and ``longer`` divides that bucket further. An older
+    node does not send ``longer``. Its long calls count as the first bucket above 30 seconds.
     """
     known = [*counted.durations[:-1], *counted.longer] if counted.longer else counted.durations
     return known + [0] * (len(DURATIONS) + 1 - len(known))

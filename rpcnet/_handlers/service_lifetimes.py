@@ -42,6 +42,13 @@ log = logging.getLogger("rpcnet.node")
 class ServiceLifetimes:
     """Enters and leaves service objects.
 
+    Two tasks take part. The node's task runs :meth:`entered`, and starts a second task, :meth:`_hold_open`. They signal
+    each other with three events::
+
+        _hold_open   enters the managers, and sets `_settled`
+        entered      runs the block, and sets `_leaving`; it also does so if the start is cancelled or fails
+        _hold_open   leaves the managers, and sets `_left`, for which `entered` waits
+
     Args:
         services: the service objects; those that are not context managers are ignored.
         table: has the asyncio loop, and the cached values of ``@loaded`` methods, which the services may need.
@@ -69,7 +76,9 @@ class ServiceLifetimes:
         self._settled = trio.Event()
         """Set when entering has ended, with or without success."""
         self._are_entered = False
+        """Whether all managers have been entered successfully."""
         self._start_failure: Exception | None = None
+        """The error that ended the entering. :meth:`entered` raises it."""
         self._leaving = trio.Event()
         """Tells the task of :meth:`_hold_open` to leave the managers."""
         self._left = trio.Event()
@@ -120,6 +129,7 @@ class ServiceLifetimes:
             nursery.cancel_scope.shield = (
                 True  # so that leaving the nursery raises no `Cancelled` in place of the outcome
             )
+        # If entering has failed, the block has not run, and that error comes before a cancellation of the start.
         if (outcome := self._start_failure or outcome) is not None:
             raise outcome
 
@@ -128,6 +138,7 @@ class ServiceLifetimes:
         with trio.move_on_after(exit_timeout):
             await self._left.wait()
         if not self._left.is_set() and self._task is not None:
+            # `end_tasks` takes a function that returns the remaining tasks, each with its name for the log.
             await end_tasks({self._task: "leaving the service objects"}.copy, self._left)
 
     @enable_ki_protection
@@ -154,16 +165,16 @@ class ServiceLifetimes:
                         self._entering = None
                         self._settled.set()
                         if self._loop is not None:
-                            self._loop.is_ending = True
+                            self._loop.is_ending = True  # The exits may now cancel handlers in the asyncio loop.
                         scope.deadline = trio.current_time() + exit_timeout()
         except Exception as error:  # noqa: BLE001 - reported through the callback
             if self._are_entered:
                 self._report(error)
-            elif self._start_failure is None:
+            elif self._start_failure is None:  # The start was cancelled, and an entered service has then failed.
                 self._start_failure = error
         finally:
             self._left.set()
-        if scope.cancelled_caught and exit_timeout():
+        if scope.cancelled_caught and exit_timeout():  # With a timeout of 0, as after a kill, a warning is pointless.
             log.warning("leaving the service objects took longer than %.1f s, and was cancelled", exit_timeout())
 
     async def _enter_all(self, stack: AsyncExitStack, exit_timeout: Callable[[], float]) -> bool:
@@ -176,7 +187,7 @@ class ServiceLifetimes:
             self._entering = stack.enter_context(trio.CancelScope())
             exiting = stack.enter_context(trio.CancelScope())
             await stack.enter_async_context(manager)
-            note_app_context()
+            note_app_context()  # The service may have set further context variables for its handlers.
             if self._entering.cancel_called:  # too late to stop it, so it gets its time to exit too
                 exiting.shield = True
                 exiting.deadline = trio.current_time() + exit_timeout()
@@ -207,6 +218,7 @@ class ServiceLifetimes:
 def _lifetime(service: object, table: HandlerTable) -> AbstractAsyncContextManager[Any] | None:
     """Return what a Trio task enters for a service object; None if the object is not a context manager."""
     lifetime = lifetime_of(service, table.home_of(service))
+    # An async context manager is its own lifetime. If it is written for asyncio, it must be entered in that loop.
     if lifetime is service and definition_of(service).asyncio:
         from rpcnet._asyncio.serving import entered_in_asyncio  # noqa: PLC0415 - Trio programs do not import asyncio
 

@@ -76,17 +76,19 @@ def collect_code(include: Iterable[str | os.PathLike[str]], project: Project | N
     renamed = dict[str, str]()
     first, later = _roots()
     searched = list(filter(_is_visible, first + later))
-    editable = editable_modules()
+    editable = editable_modules()  # the top-level names of the packages that were installed with `pip install -e`
     for root in searched:
         files.add_modules(root, str(root))
-    of_home = _modules_of_home(files.paths.values(), searched)
+    of_home = _modules_of_home(files.paths.values(), searched)  # now, while `files` has only what the roots lead to
 
     # Add the modules to which no root leads, each with a new root.
     for name, location in _modules_elsewhere(searched, editable):
         if location.name.partition(".")[0] == name:
             root = location.parent
             in_archive = location
-        else:  # It could not be imported from its own directory, which has another name.
+        else:
+            # The package could not be imported from its own directory, which has another name. For example, the
+            # package `shop` in `/work/shop/src` goes to `/_modules/shop` in the archive.
             root = Path(_LOOSE)
             in_archive = root / f"{name}{location.suffix}"
             renamed[str(root / name)] = str(location)
@@ -134,6 +136,7 @@ def _modules_of_home(modules: Iterable[Path], roots: list[Path]) -> list[str]:
         return []
     directories = [*roots, *(path.parent for path in own_module_files())]
     used = {str(directory) for directory in directories if directory not in wide}
+    # A module counts as the program's own if it lies directly in a wide root, or below a directory that is in use.
     return [str(path) for path in modules if path.parent not in wide and not is_within(str(path), used)]
 
 
@@ -189,7 +192,8 @@ class _Files:
             return
         entries = _entries(path)
         modules = [entry for entry in entries if entry.name.endswith(_SUFFIXES)]
-        # Give up after two levels in a row without a module, so that a large tree of data costs little.
+        # Give up after two levels in a row without a module, so that a large tree of data costs little. The directory
+        # where the search began (`above` is empty) does not count as such a level.
         barren = 0 if modules or not above else barren + 1
         packages = []
         if barren < 2:
@@ -230,7 +234,8 @@ def _entries(directory: Path) -> list[os.DirEntry[str]]:
 
 def _is_plain_directory(entry: os.DirEntry[str]) -> bool:
     """Return whether an entry is a directory that may contain the program's files, unlike a cache or an environment."""
-    marks = (os.path.join(entry.path, mark) for mark in ENVIRONMENT_MARKS)  # noqa: PTH118 - as below
+    # `os.path.exists` returns False if it has no permission, whereas `Path.exists` would raise.
+    marks = (os.path.join(entry.path, mark) for mark in ENVIRONMENT_MARKS)  # noqa: PTH118 - see above
     with contextlib.suppress(OSError):
         return entry.is_dir() and entry.name not in _NOT_CODE and not any(map(os.path.exists, marks))
     return False
@@ -250,11 +255,13 @@ def _roots() -> tuple[list[Path], list[Path]]:
     """Return the roots before the standard library, and those after it."""
     first: list[Path] = []
     later: list[Path] = []
-    roots = first
+    roots = first  # the list that is being filled, which becomes `later` at the entry of the standard library
     environment = _environment()
     standard = Path(os.__file__).parent
     for index, entry in enumerate(_absolute(str(text)) for text in sys.path):
-        is_checkout = index > 0 and entry == _RPCNET.parent  # of rpcnet, whose tests are no part of the program
+        # If rpcnet is imported from its source checkout, that is not a root, because rpcnet's tests are not a part of
+        # the program. The exception is the first entry, which is the script's own directory.
+        is_checkout = index > 0 and entry == _RPCNET.parent
         if entry == standard:
             roots = later
             continue
@@ -268,8 +275,8 @@ def _own_specs() -> Iterator[ModuleSpec]:
     """Yield the specs of the imported modules that do not belong to the environment."""
     environment = _environment()
     for module in list(sys.modules.values()):
-        with contextlib.suppress(AttributeError):  # any other access would make a lazy module load
-            spec = object.__getattribute__(module, "__spec__")
+        with contextlib.suppress(AttributeError):  # The module has no spec.
+            spec = object.__getattribute__(module, "__spec__")  # `module.__spec__` would make a lazy module load.
             if spec.has_location and not spec.origin.startswith(environment) and "site-packages" not in spec.origin:
                 yield spec
 

@@ -20,7 +20,10 @@ ENVIRONMENT_MARKS = ("pyvenv.cfg", "conda-meta")
 _END = "/\0"
 """A last part that :func:`_rule` appends to patterns and paths. No real path contains it."""
 _UPWARDS = re.compile(r"(?<![^/!])\.\.(?=/|$)")
-"""Matches the part ``..``. It is replaced with ``^`` in patterns and paths, so that ``.*`` does not match it."""
+"""Matches the part ``..``. It is replaced with ``^`` in patterns and paths, so that ``.*`` does not match it.
+
+For example, ``exclude=[".*"]`` means hidden files. It must not exclude ``../data`` because that begins with a dot.
+"""
 
 
 def is_within(name: str, directories: Iterable[str]) -> bool:
@@ -46,6 +49,7 @@ class Project(NamedTuple):
     mirrored: Sequence[str] = ()
     """The names that ``mirror=`` lists. No name here is below another."""
     exclude: Sequence[str] = ()
+    """The patterns of ``exclude=``, which are relative to ``directory``."""
     followed: Mapping[str, str] = {}
     """The symbolic links that ``mirror=`` lists, and their real paths. A host gets a copy of the target, not a link."""
     translates_text: bool = False
@@ -66,8 +70,11 @@ class Project(NamedTuple):
         For example, with ``mirror=["data"]``, ``data/latest -> run3`` travels, but ``data/up -> ../secrets`` does not.
         """
         if name in self.mirrored or name in self.followed:
-            return False  # The next run would follow it, because `mirror=` lists it.
-        # Resolve the leading `..` parts of the target.
+            # The next run would follow this link, because `mirror=` lists it. So if a task could create such a link,
+            # the link's target would become a part of the mirror.
+            return False
+        # Resolve the leading `..` parts of the target, but do not climb out of a followed link. Such a link is a plain
+        # directory on a host, so its `..` leads to different places on the two machines. That `..` stays in `parts`.
         start = os.path.dirname(name)
         parts = [part for part in target.split("/") if part not in ("", ".")]
         if target.startswith("/"):
@@ -126,6 +133,7 @@ def matcher(patterns: tuple[str, ...]) -> Callable[[str], bool]:
         ValueError: a pattern is invalid.
     """
     # The last pattern that matches decides, so they are tried in reverse order.
+    # `_rule` returns None for blank lines and comments.
     rules = [rule for pattern in reversed(patterns) if (rule := _rule(pattern)) is not None]
 
     @functools.lru_cache(1024)
@@ -134,7 +142,7 @@ def matcher(patterns: tuple[str, ...]) -> Callable[[str], bool]:
         is_directory = path != bare
         parent = bare.rpartition("/")[0]
         if parent and matches(f"{parent}/"):
-            return True
+            return True  # As in git, no `!` pattern can include a path again whose directory is excluded.
         for rule in rules:
             if (is_directory or not rule.needs_directory) and rule.expression.search(bare + _END):
                 return rule.excludes
@@ -163,6 +171,7 @@ def _rule(pattern: str) -> _Rule | None:
     import pathspec  # noqa: PLC0415 - most runs do without it
 
     def compiled(line: str) -> list[Any]:
+        """Return pathspec's pattern for a line, in a list; an empty list if the line is not a pattern."""
         return [parsed for parsed in pathspec.GitIgnoreSpec.from_lines([line]).patterns if parsed.include is not None]
 
     pattern = re.sub(r"(?<!\\)\s+$", "", pattern)  # trailing spaces, unless they are escaped
@@ -175,7 +184,8 @@ def _rule(pattern: str) -> _Rule | None:
     if body.endswith("/**"):
         body += "/*"  # In git, `data/**` matches all below `data`, but not `data` itself.
     if not text.strip("/"):
-        return None
+        return None  # Nothing but slashes is left, which matches no path.
+    # The leading slash anchors the pattern at the working directory. For example, `*.log` becomes `/**/*.log/\0`.
     with_end = compiled(f"/{body.lstrip('/')}{_END}")
     if not with_end:
         return None

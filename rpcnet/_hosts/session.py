@@ -84,10 +84,12 @@ class Session:
     """
 
     _process: trio.Process
+    # The command's stdin, stdout and stderr.
     _input: Pipe
     _frames: Pipe
     _errors: Pipe
     address: Address
+    """The address under which the host's node appears at ``port``."""
 
     def __init__(self, plan: Plan, name: str, port: TunnelPort, directory: str | None) -> None:
         self._plan = plan
@@ -105,10 +107,16 @@ class Session:
         self._tick = min(HEARTBEAT_INTERVAL, plan.silence_timeout / 8)
         """The seconds of one tick."""
         self._silent_ticks = 0
+        """The ticks since the last sign of life. ``_count_silence`` increases this, and ``_take`` resets it."""
         self._step = Step.RECEIVE
+        """The step of the start that the keeper has last reported. Its value is a description and a remedy."""
         self._installation = None if is_local(self._host) else plan.installation
+        """The packages that the host must install; None if it installs nothing."""
         self._expects_farewell = False
-        """Whether a keeper runs whose last frames :meth:`close` should wait for."""
+        """Whether a keeper runs whose last frames :meth:`close` should wait for.
+
+        :meth:`run` sets this once it has sent the keeper. ``_take`` clears it if the frames have become unreadable.
+        """
         self._touched: dict[str, tuple[int, int]] = {}
         """The script's directories that the host may share, each with its inode and its new change time.
 
@@ -128,6 +136,7 @@ class Session:
         self.missing_variables: list[str] = []
         """The environment variables that the program names and the script has, but the host lacks."""
         self.has_greeted = False
+        """Whether Python has started on the host, so that the login has succeeded."""
 
     async def open(self) -> None:
         """Start the command. :meth:`close` must follow unless this raises.
@@ -160,7 +169,7 @@ class Session:
                 else:
                     remedy = "check Host(command=...)"
                 raise HostLost(f"needs {command[0]}, which cannot be run: {error.strerror}; {remedy}") from None
-            ours.pop_all()
+            ours.pop_all()  # The command runs, so keep our ends open.
         self._input, self._frames, self._errors = pipes
         enlarge_pipe(self._input.fileno())
         enlarge_pipe(self._frames.fileno())
@@ -193,7 +202,8 @@ class Session:
         self._link.close()
         self._port.detach(self.address)
         self._input.close()
-        # Show the keeper's last frames, as long as it keeps sending heartbeats.
+        # Closing the input has told the keeper to stop. Show its last frames until its output ends. Each read may take
+        # three heartbeats, and all together a little longer than the keeper's own limit for stopping.
         with trio.move_on_after(STOP_TIMEOUT + 1.5, shield=True) as scope:
             limit = scope.deadline
             with contextlib.suppress(HostLost):
@@ -222,6 +232,7 @@ class Session:
             while self._signal(0):  # noqa: ASYNC110 - only a parent can wait for a process
                 await trio.sleep(0.02)
             return
+        # Some process has outlived SIGTERM.
         with trio.move_on_after(_EXIT_TIMEOUT, shield=True):
             self._signal(signal.SIGKILL)
             await self._process.wait()
@@ -249,8 +260,8 @@ class Session:
                     problem = f"has not started, because {await self._exit_status()}"
                     raise HostLost(launcher.with_remedy(host, problem, self.last_words()))
                 self._noise = self._noise[-_KEPT_BYTES:] + data
-            self._check_python((int(greeting[1]), int(greeting[2])))
-            self._noise = self._said = b""
+            self._check_python((int(greeting[1]), int(greeting[2])))  # the major and the minor version
+            self._noise = self._said = b""  # The login has worked, so its output would not explain a later error.
             return greeting.string[greeting.end() :]
         problem = f"has not answered within start_timeout, {host.start_timeout:g} s"
         raise HostLost(launcher.with_remedy(host, problem, self.last_words()))
@@ -275,12 +286,14 @@ class Session:
         """Send the source code of the keeper, followed by its settings and the program's code."""
         plan = self._plan
         mirror = None
+        # Touch the directories of the data and the code, so that the keeper can find out which of them it shares.
         places = self._plan.places_of_data()
         self._touched = sharing.touch(dict.fromkeys(places + plan.places_of_code()))
         if plan.mirror is not None:
-            owner = f"{socket.gethostname()} {self._name}"
-            slot = plan.mirror.slot_of(self._name)
+            owner = f"{socket.gethostname()} {self._name}"  # Each owner has its own cache directories on the host.
+            slot = plan.mirror.slot_of(self._name)  # the cache directory that the previous keeper has used, if any
             mirror = tuple(MirrorSettings(tuple(plan.project), places, owner, slot, self._host.workers))
+        # All settings are pickled as plain tuples, and not as their classes.
         settings = Settings(
             version=__version__,
             code=plan.code.archive,
@@ -348,6 +361,8 @@ class Session:
             self._expects_farewell = False
             remedy = "keep login scripts from writing in the background, and give the command no terminal"
             raise HostLost(f"has sent stray output, {error}; {remedy}") from None
+        # Any output is a sign of life, except mere heartbeats once the node runs. Those come from the keeper, and would
+        # go on even if the node were frozen.
         has_only_heartbeats = frames and all(kind is Kind.HEARTBEAT for kind, _ in frames)
         if not (self.is_ready.is_set() and has_only_heartbeats):
             self._silent_ticks = 0
@@ -373,17 +388,19 @@ class Session:
         elif kind is Kind.DIRECTORY:
             self.directory = os.fsdecode(content)
         elif kind is Kind.PACKAGES and self._installation is not None and not self._input.is_full:
+            # The keeper asks for rpcnet and pip. Its request is ignored while too much input is already queued.
             self._input.write(encode_frame(Kind.PACKAGES, packages.rpcnet_and_pip()))
         elif kind is Kind.SHARING and self._touched:
             # The keeper reports what it sees of the script's directories, and is told which of them it really shares.
             touched = self._touched
-            self._touched = {}
+            self._touched = {}  # The question is only answered once.
             shared = []
             with contextlib.suppress(ValueError, RecursionError):
                 shared = list(touched) if is_local(self._host) else sharing.proved(touched, json.loads(text))
             self._input.write(encode_frame(Kind.SHARING, json.dumps(shared).encode()))
         elif kind is Kind.READY:
             with contextlib.suppress(ValueError, TypeError, RecursionError):
+                # The keeper reports its packages, and the variables that it lacks. `Host(env=...)` sets some of those.
                 versions, missing = json.loads(text)
                 missing = set(missing).difference(self._host.env or ())
                 self.versions = dict(versions)
@@ -393,7 +410,7 @@ class Session:
     async def _count_silence(self) -> None:
         """Send a heartbeat in each tick, and raise :class:`HostLost` when the host has been silent for too long."""
         timeout = self._plan.silence_timeout
-        timeout_of_start = timeout + self._host.start_timeout
+        timeout_of_start = timeout + self._host.start_timeout  # the longer limit that applies until the node is ready
         tick = self._tick
         while self._silent_ticks * tick < (timeout if self.is_ready.is_set() else timeout_of_start):
             self._input.write(encode_frame(Kind.HEARTBEAT))
@@ -414,7 +431,8 @@ class Session:
 
     async def _exit_status(self) -> str:
         """Wait briefly for the command to exit, and describe how it has ended."""
-        with trio.move_on_after(_EXIT_TIMEOUT):  # with ControlPersist, the errors of ssh never end
+        # The wait has a limit because stderr may never end: with ControlPersist, a background ssh keeps it open.
+        with trio.move_on_after(_EXIT_TIMEOUT):
             await self._process.wait()
             await self._has_said_all.wait()
         program = launcher.command_of(self._host)[0]

@@ -69,6 +69,7 @@ def json_contract(
     service = described_service(description)
     method = read_description(description)
     definition = definition_of(service)
+    # The contract completes this call in `_compile`, once the limits of the client are known.
     make = functools.partial(
         GatewayCodec, definition.methods[method.name], method, style, as_json, values=values, parses=parses
     )
@@ -153,10 +154,12 @@ class GatewayCodec(VariantCodec):
         """Return the routing key of a call, also from an argument that is still JSON."""
         position = rule.position
         if position >= len(args) or args[position] is Omitted.OMITTED:
-            return rule.defaults[0]
+            return rule.defaults[0]  # The argument is omitted, so the key comes from the parameter's default.
         parameter = self._method.parameters[position]
         if parameter.name in self._as_json:
             try:
+                # Convert only the field that is the key, and let the base class find it there. For the key
+                # `order.customer`, the argument becomes `{"customer": ...}`. The later arguments are not needed.
                 args = (*args[:position], self._values.pruned(args[position], parameter.type, rule.path[1:]))
             except InvalidInput:  # The call goes out without a key, and the node decides whether it is valid.
                 return None
@@ -169,10 +172,12 @@ class GatewayCodec(VariantCodec):
         if parameter.name in self._as_json:
             return self._json_text(parameter.name, value)
         if parameter.name not in self._single:
+            # The argument is encoded as if it were the only argument of the method.
             self._single[parameter.name] = self._compile(attrs.evolve(self.definition, parameters=(parameter,)))
         return bytes(self._single[parameter.name].encode_arguments((value,), {}, may_block))
 
     def _json_text(self, name: str, value: object) -> str:
+        """Return the JSON text for an argument or an item that the node reads itself."""
         # pydantic reads numbers as floats. But an argument with protobuf messages is converted by `Values` in the node,
         # where a number may be meant for a Decimal, which must keep all its digits.
         return _with_all_digits(value) if name in self._with_messages else _ENCODER.encode(value)
@@ -193,12 +198,13 @@ class GatewayCodec(VariantCodec):
             return super().decode_result(body)
         if (text := embedded(body)) is not None:
             return json.loads(text) if self._parses else JsonText(text)
+        # Anything else must be plain data behind the marker `DATA`, which this side still has to write as JSON.
         if body[: len(DATA)] != DATA:
             raise Internal(f"{self.definition.full_name}: the node has not answered with JSON")
         return super().decode_result(bytes(body[len(DATA) :]))
 
     def decode_application_error(self, name: str, fields: bytes, message: str | None = None) -> ApplicationError | None:
-        """Return a declared error whose attributes are the JSON data of its fields."""
+        """Return a declared error whose attributes are the JSON data of its fields; None if it cannot be decoded."""
         declared = self._method.errors.get(name)
         text = embedded(fields)
         if declared is None or text is None or declared.status not in Status.__members__:

@@ -109,6 +109,7 @@ class _Rest:
         self._is_used = False
 
     async def proceed(self) -> Any:
+        """Run the next middleware, which gets the rest after itself as its ``proceed``; or else the innermost step."""
         if self._is_used:
             raise RuntimeError("a middleware can proceed once")
         self._is_used = True
@@ -139,10 +140,11 @@ def check_middleware(middleware: Iterable[Middleware[C]], name: str = "middlewar
 
 def _check_signature(layer: Any, where: str) -> None:
     """Reject a hook that does not take ``(call)``, and other middleware that does not take ``(call, proceed)``."""
-    if hasattr(type(layer), HOOK_FUNCTION):
+    if hasattr(type(layer), HOOK_FUNCTION):  # It was made by `@hook`, so check the user's function inside it.
         function = getattr(layer, HOOK_FUNCTION)
         is_valid = _takes(function, 1) and not inspect.isclass(function)
     else:
+        # The wrapper for asyncio middleware always has the right signature, so check the function inside it.
         is_asyncio_wrapper = getattr(layer, NEEDS_ASYNCIO, None) is layer
         function = layer.__wrapped__ if is_asyncio_wrapper else layer
         is_valid = _takes(function, 2) and not inspect.isasyncgenfunction(function)

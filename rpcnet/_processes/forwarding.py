@@ -156,16 +156,17 @@ class Forwarder:
                 sent = None
                 await trio.lowlevel.checkpoint_if_cancelled()
             except StatusError as error:
-                call.final_error = error
+                call.final_error = error  # This makes the dispatcher send the worker process's error unchanged.
                 raise
             else:
                 return None if self._method.shape.streams_results else EncodedResult(body)
 
     async def _send(self, call: IncomingCall) -> SentCall:
         """Wait for a worker process, and send the call to it. The wait does not count as run time."""
-        call.started_at = None
+        call.started_at = None  # The call counts as waiting again, until a process takes it.
         process = await self.pool.choose(self._route, call)
         call.started_at = trio.current_time()
+        # `max_request_bytes` limits the bytes that may wait to be sent to that process.
         sent = process.start_call(self._route, self._header, call, self._config.max_request_bytes)
         if sent is None:
             raise ResourceExhausted(f"the node is full: too many calls wait for {process}", never_ran=True)
@@ -181,8 +182,9 @@ class Forwarder:
         finally:
             if not response.has_ended:
                 sent.process.cancel(sent.call_id)
-                # The call keeps counting as running until this response ends. If middleware has given up on the call,
-                # its answer is sent without waiting for that. After a cancellation or the deadline, this task waits.
+                # The handler may take a while to react to the cancellation, and the call keeps counting as running
+                # until its response ends. If the caller has cancelled or the deadline has passed, this task waits for
+                # that. Otherwise the node's middleware has given up on the call, and its answer is sent immediately.
                 call.forwarded = response
                 if call.is_cancelled or trio.current_time() >= call.deadline:
                     with trio.CancelScope(shield=True), suppress(RpcNetError):
@@ -192,6 +194,8 @@ class Forwarder:
         """Relay the values of a streaming call once the worker process has accepted it, and return its result."""
         try:
             await stream.wait_accepted()
+            # If the handler has already returned its single result, there is nothing to relay. But a stream of results
+            # that has ended may still have unread values.
             if not stream.has_ended or self._method.shape.streams_results:
                 await self._relay(call, stream)
             return await stream.wait_end()
@@ -215,12 +219,13 @@ class Forwarder:
             session.peer_address,
             session.knows_unset,
             session.wants_tracebacks,
-            call.note[:],
+            call.note[:],  # The slice turns the named tuple into a plain tuple.
         )
 
     async def _relay(self, call: IncomingCall, callee: CallStream) -> None:
         """Pass values between the caller and ``callee``, the stream to the worker process, until that ends the call."""
         has_requests = self._method.shape.streams_requests
+        # This accepts the caller's stream, and grants it credit for its requests, if the method takes any.
         caller = call.open_stream(self._config.stream_window_bytes if has_requests else 0)
         callee.passes_to = caller  # lets the socket's reader forward small results without waking this task
         try:

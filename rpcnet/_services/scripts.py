@@ -54,11 +54,13 @@ class Script(NamedTuple):
         """Make the script the main module of this process, without running its ``if __name__ == "__main__":`` block."""
         path = os.fsdecode(self.path)
         loader, code = _load(Path(path))
-        if layout.current is not None:
+        if layout.current is not None:  # Only a process on a remote host has a layout.
             # On a remote host, the path leads to a temporary copy of the script. `__file__` and tracebacks should show
             # the script's path in the project instead, which `at_home` returns.
             path = layout.current.at_home(path)
-            code = layout.in_file(code, path)
+            code = layout.in_file(code, path)  # the same code, with this path as its file name
+        # After `python -m package.module`, the spec keeps that name, which relative imports need. But `__name__` must
+        # not be "__main__" in any case.
         module = module_from_spec(ModuleSpec(self.name or MAIN_IN_WORKER, loader, origin=path))
         module.__name__ = MAIN_IN_WORKER
         module.__file__ = path
@@ -70,7 +72,7 @@ class Script(NamedTuple):
 
 def _load(path: Path) -> tuple[Any, Any]:
     """Return the loader and the code of a script, which may be compiled, or in an archive."""
-    is_in_archive = any(parent.is_file() for parent in path.parents)
+    is_in_archive = any(parent.is_file() for parent in path.parents)  # as in `app.pyz/__main__.py`
     if is_in_archive:
         archive = zipimporter(str(path.parent))
         return archive, archive.get_code(path.stem)
@@ -84,7 +86,9 @@ def _load(path: Path) -> tuple[Any, Any]:
 def running_script() -> Script | None:
     """Return the script of this program; None in a notebook, in a REPL and with ``python -c``."""
     main = vars(sys.modules[MAIN])
-    path = Path(main.get("__file__") or "")
+    path = Path(
+        main.get("__file__") or ""
+    )  # Without a file, this is the current directory, which fails the test below.
     name = getattr(main.get("__spec__"), "name", "")
     if _is_profiled():
         path = Path(sys.argv[0])  # The profiler has put the profiled script here.

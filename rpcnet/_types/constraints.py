@@ -152,6 +152,7 @@ def with_constraints(
     """
 
     def rewritten(skip: _Skip) -> Any | None:
+        """Make one attempt. The rewrite starts without checks or aliases around it, and then allows the default."""
         result = _Rewriter(where, skip, converts=converts).rewrite(annotation, (), ())
         return None if result is None else _union(_or_default(member, default) for member in _members(result))
 
@@ -178,17 +179,19 @@ def _or_default(annotation: Any, default: Any) -> Any:
     """
     if not constraints_of(annotation) or type(default).__module__ not in ("builtins", *_MODULES):
         return annotation
-    (constraint,) = constraints_of(annotation)
+    (constraint,) = constraints_of(annotation)  # The rewrite has merged the constraints of each type into one.
 
     def apply(value: Any) -> Any:
+        # The types must match, because `False == 0`. But a parameter such as `float = 0` gets its default as 0.0.
         is_alike = type(value) is type(default) or (type(value), type(default)) == (float, int)
         return value if is_alike and value == default else constraint.apply(value)
 
-    return Annotated[annotation.__origin__, Constraint(constraint.metadata, apply)]
+    return Annotated[annotation.__origin__, Constraint(constraint.metadata, apply)]  # `__origin__` is the bare type.
 
 
 def _plain(annotation: Any) -> Any:
     """Return an annotation without any metadata."""
+    # `get_type_hints` strips `Annotated` at every level, but only takes objects that have annotations.
     return typing.get_type_hints(types.SimpleNamespace(__annotations__={"it": annotation}))["it"]
 
 
@@ -237,7 +240,7 @@ class _Rewriter:
         arguments = typing.get_args(annotation)
         if origin is Annotated:
             return self.rewrite(arguments[0], (*_checks(arguments[1:], self._skip), *checks), aliases)
-        if getattr(origin, "_name", None) in QUALIFIERS:
+        if getattr(origin, "_name", None) in QUALIFIERS:  # `Required[...]`, `Final[...]` and the like
             return self.rewrite(arguments[0], checks, aliases)
         if isinstance(annotation, typing.NewType):
             return self.rewrite(annotation.__supertype__, checks, aliases)
@@ -250,7 +253,7 @@ class _Rewriter:
         inner = [self.rewrite(argument, (), aliases) for argument in arguments] if isinstance(origin, type) else []
         rebuilt = origin[tuple(map(_or_plain, inner, arguments))] if any(inner) else None
         if annotation in (None, type(None)):
-            return rebuilt
+            return rebuilt  # The constraints on a union do not apply to its member None.
         if not checks and without_pydantic(annotation) is annotation:
             return rebuilt  # There is no metadata, and the type is not itself a constraint, as EmailStr would be.
         constraint = self._constraint(origin or annotation, checks)
@@ -263,7 +266,8 @@ class _Rewriter:
             return None
         value = alias_value(alias, include_extras=True)
         # If the alias contains itself, only the constraints inside it are a problem, and not the checks around it. So
-        # the first rewrite leaves out `checks`.
+        # the first rewrite leaves out `checks`. It only yields a result if the alias has constraints of its own, and
+        # it adds the alias to `_recursive` if it meets it again.
         rewritten = self.rewrite(value, (), (*aliases, alias))
         if rewritten is not None and alias in self._recursive:
             raise Unsupported("an alias that contains itself cannot have constraints; use a model")
@@ -288,7 +292,8 @@ class _Rewriter:
         for plain, alike in by_type.items():
             # Joining keeps only the outermost constraints of the members. So the constraints of
             # `list[PositiveInt] | list[NegativeInt]` are lost, which deserves a warning. Nothing is lost if one of the
-            # members has no constraints at all, because that member accepts every value anyway.
+            # members has no constraints at all, because that member accepts every value anyway. `inside` has the
+            # members without their outermost constraints, so it differs from `{plain}` if they have inner constraints.
             inside = {member.__origin__ if constraints_of(member) else member for member in alike}
             if len(alike) > 1 and plain not in alike and inside != {plain}:
                 problem = "its union has members that only differ in the constraints inside them"
@@ -300,6 +305,8 @@ class _Rewriter:
         is_known = getattr(kind, "__module__", "").partition(".")[0] in _MODULES
         is_known = is_known and not getattr(kind, "__parameters__", ())  # pydantic cannot check a bare Secret
         checked_as = _CHECKED_AS.get(kind, kind if is_known else Any)
+        # msgspec checks its own kind of metadata, and pydantic the rest. Validators that may only work on text are
+        # wrapped so that they skip other values, except on `Any`.
         pydantic_checks = [
             check if kind is Any else _for_parsed_values(check) for check in checks if not _is_meta(check)
         ]
@@ -360,6 +367,7 @@ def _msgspec_check(kind: Any, meta: Any) -> Callable[[Any], Any]:
 def _pydantic_check(kind: Any, checks: Sequence[Any]) -> Callable[[Any], Any]:
     """Return a function that lets pydantic check a value against some metadata."""
     pydantic: Any = importlib.import_module("pydantic")
+    # The None keeps `Annotated` valid if there are no checks.
     return pydantic.TypeAdapter(Annotated[kind, None, *checks]).validate_python  # type: ignore[no-any-return]
 
 
@@ -387,7 +395,8 @@ def _for_parsed_values(check: Any) -> Any:
 
     if type(check).__name__ == "BeforeValidator":
         return dataclasses.replace(check, func=before)
-    # A PlainValidator replaces the checks before it, so those must run if it is skipped.
+    # A PlainValidator replaces the checks before it, so those must run if it is skipped. It therefore becomes a
+    # WrapValidator, whose `handler` runs those checks.
     wrap = importlib.import_module("pydantic").WrapValidator
     if _takes_info(check.func):
         return wrap(lambda value, handler, info: parse(value, handler, info))  # noqa: PLW0108 - for the signature
@@ -411,7 +420,7 @@ def _needs_text(error: Exception, value: Any) -> bool:
     value with parts, the error might be about one of the parts.
     """
     if isinstance(error, AttributeError):
-        return error.obj is value and error.name in dir(str)
+        return error.obj is value and error.name in dir(str)  # such as `value.split` on a list
     is_container = isinstance(value, Iterable) and not isinstance(value, bytes)
     has_parts = is_container or dataclasses.is_dataclass(value) or attrs.has(type(value))
     return not has_parts and _NEEDS_TEXT.search(str(error)) is not None

@@ -45,7 +45,9 @@ _FIRST_INTERVAL = 0.01
 _LONGEST_INTERVAL = 0.25
 """The seconds between two polls grow from the first to the longest interval."""
 _MAX_STAGES = 16
+"""The calls of further methods are not counted."""
 _MAX_PROBES = 32
+"""How many workers one poll probes at most."""
 _SHORT_BYTES = 32 << 10
 """Uploads up to this size are never considered slow."""
 _FIRST_RATE = 1e6
@@ -100,8 +102,9 @@ class Farm:
     """Called in the thread of a caller when ``supply`` may have changed; None once the ``scatter`` has ended."""
     supply: Supply | None = attrs.field(factory=Supply)
     """The sum over all stages; None until the first worker of a scattered method has answered."""
+    # The window writes the next four fields, and the stages read them.
     request_bytes: int = 0
-    """The size of the latest item's request, if it is known."""
+    """The size of the latest item's request; 0 if it is not known."""
     total: int = 0
     """The number of items; 0 if it is not known."""
     taken: int = 0
@@ -109,6 +112,7 @@ class Farm:
     held_by: WaitReason | None = None
     """Why no further item may be taken now; None if one may."""
     stages: dict[object, Stage] = attrs.field(factory=dict)
+    """The stages, by their caller, method and selector."""
     code: CodeCheck = attrs.field(factory=CodeCheck)
     """Warns if the workers run different code."""
 
@@ -129,7 +133,7 @@ class Farm:
             stage.calls += calls
         elif len(self.stages) < _MAX_STAGES and self.on_change is not None:
             stage = self.stages[key] = Stage(self, caller, target, calls)
-            caller.stages[stage] = None
+            caller.stages[stage] = None  # an ordered set, from which the caller learns how many calls are still to come
             self.code.watch(caller, target)
             stage.poll()
 
@@ -151,7 +155,7 @@ class Farm:
             more = max(more, supply.in_flight)
         if more > 0 and not is_slow:
             return math.ceil(min(supply.sure_slots, supply.in_flight + more))
-        return 1
+        return 1  # The link is full, so take no further item until the calls in progress have ended.
 
     def close(self) -> None:
         """End the polling. Each stage removes itself from its caller at its next poll."""
@@ -188,7 +192,8 @@ class Stage:
     def unsent(self) -> int:
         """Estimate how many of the remaining items will call this stage, if they behave like the earlier items.
 
-        An item that passes through several stages of one service counts only once in their sum.
+        An item that passes through several stages of one service counts only once in their sum. For example, if 100
+        items remain and each item calls two methods of one service, each of the two stages returns 50.
         """
         farm = self.farm
         service = self.target.name[0]
@@ -202,9 +207,13 @@ class Stage:
             return Supply()  # the calls have no choice of workers
         connected = self._slots_by_connection(workers)
         if not connected:
+            # If a worker is connected, then the method has no `concurrency`, and so no slots. Otherwise, it is too
+            # early to tell.
             return Supply() if any(workers) else None
 
         # Find the connections that are uploading, and among them the slow ones that do not delay any other connection.
+        # `others` are all connections except those slow ones. Only their uploads hold back further items. Without a
+        # timeout, the speed of uploads does not matter, so no connection is probed or set apart.
         now = self.caller.pump.clock.current_time()
         links = {session: session.throughput for session in connected}
         uploading_since = {session: link.busy_since for session, link in links.items() if link.queued > _SHORT_BYTES}
@@ -256,16 +265,23 @@ class Stage:
 
         Otherwise, return an empty set. To get that proof, the idle connections are probed. If no probe is delayed, the
         slow uploads must be using other links, and need not hold back the rest of the farm.
+
+        For example, one of ten workers is behind a slow VPN. The other nine answer probes as quickly as ever, so they
+        should get further items. But if this machine's own uplink is full, all probes are late, and all items wait.
+        ``session.path`` records how quickly the probes of one connection were answered; see ``transfers.Path``.
         """
         idle = [session for session in connected if session not in uploading_since]
+        # An upload is slow if it has lasted for the longest interval between two polls.
         slow = {session for session in connected if uploading_since.get(session, now) <= now - _LONGEST_INTERVAL}
         latest_start = max([uploading_since[session] for session in slow], default=now)
         # The proof is a quick answer to a probe that was sent after the slow uploads had had time to fill a link.
         unproved = [session for session in idle if not session.path.passes(latest_start)]
         for session in unproved[:_MAX_PROBES]:
-            # Before any large upload has begun, a probe measures the usual delay, with which later probes are compared.
+            # Probe during uploads, to get the proof. Also probe before large uploads begin, if the usual delay is still
+            # unknown (infinite), because later probes are compared with it.
             if uploading_since or (self.farm.request_bytes > _SHORT_BYTES and session.path.usual.seconds == math.inf):
                 connected[session].probe()
+        # The idle connections are clear if there are any, all have their proof, and none has recently had a late probe.
         is_clear = idle and not unproved and all(session.path.late_at < now - _SUSPECTED_FOR for session in idle)
         return slow if is_clear else set()
 
@@ -278,6 +294,8 @@ class Stage:
             del caller.stages[self]
             return
         supply = self._measure()
+        # While no worker is connected, `farm.supply` is left alone, so that the window waits for the first connections.
+        # After `_TIME_TO_CONNECT`, the stage reports its previous supply instead, which at first is empty.
         if supply is not None or self.age >= _TIME_TO_CONNECT:
             before = self.supply
             self.supply = supply or before

@@ -39,7 +39,7 @@ _HALF = 0.5  # An estimate of at most half a call counts as idle.
 _REPORT_LIFETIME = 30.0  # Seconds after which the count in an answer is dropped.
 _LEAST_SECONDS = 1e-6  # A response time of 0 would have no logarithm.
 _REFRESH_INTERVAL = 0.5
-_FORGET_INTERVAL = 10.0
+_FORGET_INTERVAL = 10.0  # Seconds between two runs of ``LoadEstimator._fade``.
 _FORGET_AFTER = 300.0  # Seconds without an answer after which a node's latency is forgotten.
 _MAX_NODES = 4096
 
@@ -71,6 +71,7 @@ class ReportedLoad:
 
 
 _IDLE = ReportedLoad(0, 0.0)
+"""Marks a report that is to be dropped, in :meth:`ReportedLoads.after`."""
 
 
 @attrs.frozen(eq=False)
@@ -81,7 +82,11 @@ class ReportedLoads:
     """Reports by node id; idle nodes are missing."""
 
     def crowded(self, n_workers: int, now: float) -> dict[str, float]:
-        """Return by how many calls each node exceeds twice the average of the other workers, if it does; by node id."""
+        """Return by how many calls each node exceeds twice the average of the other workers, if it does; by node id.
+
+        ``n_workers`` includes the idle workers, which have no report. For example, if three workers have 10, 2 and 0
+        calls, the average of the others is 1 for the first worker, so its excess is 10 - 2 * 1 = 8.
+        """
         calls = {node_id: load.calls for node_id, load in self.by_node.items() if load.until >= now}
         total = sum(calls.values())
         allowed_share = _CROWDED / max(n_workers - 1, 1)  # Of the calls on all other workers together.
@@ -91,7 +96,7 @@ class ReportedLoads:
     def after(self, *events: ClusterEvent) -> ReportedLoads:
         """Return the reports after some events. A report is dropped when its node leaves, fails or restarts."""
         changed: dict[str, ReportedLoad] = {}
-        now = 0.0
+        now = 0.0  # The time of the latest event that changes something. Reports that have expired by then are dropped.
         for event in events:
             match event:
                 case LoadReported(node_id=node_id):
@@ -129,11 +134,15 @@ class LoadEstimator:
         self._reports: dict[str, tuple[int, float]] = {}
         """By node id: the count of other clients' calls in its latest answer, and the time of that answer."""
         self._others: dict[str, int] = {}
-        """Strategies see this and ``_latencies`` through ``_loads``, so a change of an entry shows immediately."""
+        """By node id: the estimated calls of other clients; idle nodes are missing.
+
+        Strategies see this and ``_latencies`` through ``_loads``, so a change of an entry shows immediately.
+        """
         self._answers: dict[str, _Answers] = {}
         self._waiting: dict[str, float] = {}
         """By node id: when its *measured* call was sent, which is the call being timed, if that is still unanswered."""
         self._latencies: dict[str, float] = {}
+        """By node id: the estimated seconds of a call, computed from ``_answers`` and ``_waiting``."""
         self._logarithms = self._weight = 0.0  # As in ``_Answers``, but for all nodes together.
         self._loads = NO_LOADS
         self._refreshed_at = self._faded_at = -1.0e9  # Long ago.
@@ -146,6 +155,8 @@ class LoadEstimator:
             self._others[node_id] = others
             self._reports[node_id] = (others, now)
         elif node_id in self._others:
+            # The node was thought to be busy, but is idle. Keep that 0, so that it outweighs a gossiped load for a
+            # while. For a node that already counts as idle, there is nothing to correct.
             del self._others[node_id]
             self._reports[node_id] = (0, now)
 
@@ -160,7 +171,7 @@ class LoadEstimator:
         if answers is None:
             answers = self._answers[node_id] = _Answers()
             if len(self._answers) > _MAX_NODES:
-                self._forget(next(iter(self._answers)))
+                self._forget(next(iter(self._answers)))  # The node that has been known for the longest time.
         logarithm = math.log(max(seconds, _LEAST_SECONDS))
         faded = 0.5 ** ((now - answers.at) / _LATENCY_HALF_LIFE)
         answers.logarithms = answers.logarithms * faded + logarithm
@@ -197,11 +208,13 @@ class LoadEstimator:
         self._reports = {
             node_id: (count, at) for node_id, (count, at) in self._reports.items() if at > now - _REPORT_LIFETIME
         }
+        # Mix the count in each node's latest answer with its gossiped load. The older the answer, the less it weighs.
         estimated = dict(crowded)
         for node_id, (count, at) in self._reports.items():
             weight = 0.5 ** ((now - at) / _HALF_LIFE)
             estimated[node_id] = count * weight + crowded.get(node_id, 0.0) * (1.0 - weight)
         self._others = {node_id: round(count) for node_id, count in estimated.items() if count > _HALF}
+        # A node is at least as slow as its unanswered call shows.
         for node_id, since in self._waiting.items():
             self._latencies[node_id] = max(self._latencies.get(node_id, 0.0), now - since)
         usual = math.exp(self._logarithms / self._weight) if self._weight else 0.0

@@ -94,7 +94,7 @@ class FailureRun:
     length: int = 0
     """The number of failures."""
     tolerated_length: int = 1
-    """Up to this length, the run costs no pause."""
+    """Up to this length, the run costs no pause. ``places.py`` raises it for the processes of a pool."""
     length_at_extra_trials: int = 0
     """The length of this run when it last made ``places.py`` test the paused places before the end of their pauses."""
     hangs: bool = False
@@ -108,8 +108,11 @@ class FailureRun:
     resumes_at: float = -inf
     """The end of that pause. A pause only holds a place back while the place is to blame."""
     lacks_proof: bool = False
-    """Whether a proof is awaited: the failed jobs are being retried elsewhere, and no retry has succeeded since the
-    latest one that failed there too."""
+    """Whether a proof is awaited. Until it comes, the place is not blamed, unless it hangs.
+
+    ``places.py`` sets this when a job that has failed in this run is retried elsewhere, or fails there too. It clears
+    the flag when such a job succeeds elsewhere.
+    """
 
     def cancel_pause(self) -> None:
         """End the pause, and reset the backoff, so that the next pause is as short as a first one."""
@@ -143,10 +146,12 @@ class PlaceRecord:
     """How many jobs that have failed here have failed elsewhere too."""
 
     def apply(self, finding: Finding) -> None:
+        """Make the transition for a finding, if the current state has one."""
         self.state = TRANSITIONS.get((self.state, finding), self.state)
 
     def check_health(self) -> None:
         """Update the state: the place works if a job that counts as a success began no earlier than its failures."""
+        # A place without any failure works too, because `run.since` is then `-inf`.
         works = self.worked >= self.run.since
         if works != self.is_healthy:
             self.apply(Finding.WORKS if works else Finding.FAILS)
@@ -181,7 +186,7 @@ class PlaceRecord:
 
     @property
     def may_be_innocent(self) -> bool:
-        """Whether bad inputs could explain its failures."""
+        """Whether bad inputs could explain its failures. They are not accepted as the excuse for a timeout."""
         return not (self.hangs or self.is_proven_broken)
 
     def rested_at(self, job_seconds: float, *, is_urgent: bool = False) -> float:
@@ -189,7 +194,7 @@ class PlaceRecord:
 
         The rest begins with the latest failure. It lasts as long as the failures have lasted, and at least for a few
         average jobs of ``job_seconds``. One average job is enough if ``is_urgent``: the retries may miss their
-        deadlines.
+        deadlines. For example, if jobs take 2 s and the place has been failing for 20 s, it rests for 20 s.
         """
         if self.is_healthy or self.hangs:
             return inf

@@ -11,6 +11,10 @@ its application has one. Datagrams may be lost, so each reply is repeated until 
 :class:`SentQueries` is the asker's side, :class:`ReceivedQueries` the other, and :class:`QueryMachine` joins the two.
 The task that runs them may be restarted, so all state can be handed to a new instance in the same process.
 
+These classes do no I/O, but return *effects* for that task: ``Send(node id, address, data)`` sends a datagram, ``Emit``
+gives an event to the application, and ``EndQuery`` gives it the outcome of its own query. The ``Identity`` of a query
+consists of the asker's id, the asker's *boot id*, which tells its starts apart, and a serial number.
+
 The rules for queries from this node:
 
 * Nodes that have sent no receipt by the time that the query should have spread are asked directly and repeatedly, so
@@ -124,6 +128,7 @@ class ReceivedQueries:
         self._open = {received.identity: received for received in known}
         self._windows: BoundedDict[str, Window] = BoundedDict(config.max_event_senders, windows)
         self._frozen_windows: Mapping[str, Window] | None = None
+        """The cached result of :meth:`windows`."""
         self.refused = 0
         """Queries that were rejected because too many were open."""
 
@@ -140,8 +145,8 @@ class ReceivedQueries:
     def is_new(self, identity: Identity) -> bool:
         """Return whether a query is new, and mark it as seen."""
         old = self._windows.get(identity.sender) or Window(identity.boot_id)
-        new = old.add(identity.boot_id, identity.number)
-        self._windows.renew(identity.sender, new or old)
+        new = old.add(identity.boot_id, identity.number)  # None if the query was seen, or is too old to tell.
+        self._windows.renew(identity.sender, new or old)  # Even a repeated query keeps its sender from being evicted.
         self._frozen_windows = None
         return new is not None
 
@@ -170,6 +175,7 @@ class ReceivedQueries:
             raise FailedPrecondition(f"the query {query.name!r} was not sent to this node")
         if received.answer is not None:
             raise FailedPrecondition(f"the query {query.name!r} was already answered; only the first answer counts")
+        # The answer takes the place of the receipt, and its repetitions start again at the shortest interval.
         return self._attempt(attrs.evolve(received, answer=command.payload, attempts=0), now)
 
     def acknowledged(self, ack: ReplyAck) -> None:
@@ -177,12 +183,16 @@ class ReceivedQueries:
         received = self._open.get(ack.identity)
         if received is None or ack.node != self._local().id:
             return
-        # A late acknowledgement of the receipt must not stop the answer.
+        # The acknowledgement must be for the reply that is being repeated now. For example, a late acknowledgement of
+        # the receipt must not stop the answer.
         if ack.for_answer is (received.answer is not None):
             self._open[ack.identity] = attrs.evolve(received, next_at=_NEVER)
 
     def _attempt(self, received: ReceivedQuery, now: float) -> list[Send]:
-        """Send the present reply to a query, which is the receipt or the answer, and schedule its repetition."""
+        """Send the present reply to a query, which is the receipt or the answer, and schedule its repetition.
+
+        This also stores the query in ``_open``.
+        """
         # The interval doubles with each attempt.
         interval = min(self._config.gossip_interval * 2 ** min(received.attempts, _DOUBLINGS), _MAX_INTERVAL)
         left = received.deadline - now
@@ -199,7 +209,7 @@ class ReceivedQueries:
         """Choose the random nodes through which a reply is also sent."""
         excluded = (asker, self._local().id)
         if asker == self._local().id:
-            return []
+            return []  # The reply does not cross the network.
         others = [node for node in self._members() if node.state is NodeState.ALIVE and node.id not in excluded]
         return self._rng.sample(others, min(self._config.query_relays, len(others)))
 
@@ -253,6 +263,7 @@ class _OpenQuery:
     """A query that still accepts answers."""
 
     sent: SentQuery
+    """The query as it was at its start. Its current replies are in the fields below."""
     missing: dict[str, None]
     """The nodes that should answer and have not. Like ``receipts``, this dictionary serves as an ordered set."""
     receipts: dict[str, None]
@@ -338,7 +349,7 @@ class SentQueries:
         return query
 
     def cancel(self, number: int) -> None:
-        """Forget a query, if it is open."""
+        """Forget a query, if it is open, and stop gossiping it."""
         entry = self._open.pop(number, None)
         if entry is not None:
             self._queue.discard(("query", entry.sent.identity))
@@ -356,11 +367,12 @@ class SentQueries:
         entry = self._open.get(identity.number)
         if entry is not None and entry.sent.identity != identity:
             entry = None  # The reply is for an earlier process, whose query had the same number.
+        # Ignore the reply if its query has ended, or if it comes from a further node when too many have replied.
         if entry is None or (node not in entry.receipts and len(entry.receipts) >= self._most_replies()):
             if is_answer:
                 self.late += 1
             return ack, []
-        if node not in entry.receipts:
+        if node not in entry.receipts:  # An answer counts as a receipt too.
             entry.receipts[node] = None
             entry.changed()
         if reply.payload is not None and node not in entry.answers:
@@ -373,6 +385,7 @@ class SentQueries:
         return min(self._config.max_query_answers, len(self._members()) + _MAX_UNKNOWN_REPLIES)
 
     def _end_if_complete(self, entry: _OpenQuery) -> list[EndQuery]:
+        """If no answer is missing, close the query and return its end, in a list. Otherwise return an empty list."""
         if entry.missing:
             return []
         self.cancel(entry.sent.identity.number)
@@ -411,7 +424,7 @@ class SentQueries:
 
 
 def _reopened(sent: SentQuery, now: float) -> _OpenQuery:
-    """Continue a query of an earlier instance in this process."""
+    """Continue a query of an earlier instance in this process. The nodes without a receipt are asked again now."""
     missing = {node_id: None for node_id in sent.expected if node_id not in sent.answers}
     return _OpenQuery(sent, missing, dict.fromkeys(sent.receipts), dict(sent.answers), now)
 
@@ -491,6 +504,7 @@ class QueryMachine:
             ConfigError: the query is too large. Nothing has changed.
         """
         query = self._sent.ask(command, now)
+        # Gossip does not bring this node its own query, so it takes the query here. Otherwise `query` is its end.
         return self._take(query, now) if isinstance(query, Query) else [query]
 
     def cancel(self, number: int) -> None:
@@ -506,7 +520,7 @@ class QueryMachine:
     def query(self, query: Query, data: bytes, now: float) -> list[UserEffect]:
         """Process a query: gossip it, and answer it if this node matches."""
         if query.identity.sender == self._local().id or query.remaining <= 0:
-            return []
+            return []  # This node has taken its own query in `ask`, and an expired query is not passed on.
         if not self._received.is_new(query.identity):
             return []
         self._queue.put(("query", query.identity), Waiting(data, now + query.remaining))
@@ -532,7 +546,8 @@ class QueryMachine:
         """Process a receipt or an answer, or forward it."""
         asker = reply.identity.sender
         if asker != self._local().id:
-            # This node is only a relay. It clears the flag, so that the reply is forwarded only once.
+            # This node is only a relay. It clears the flag, so that the reply is forwarded only once. It knows the
+            # asker only by its id, so the address is None.
             passed_on = encode_reply(attrs.evolve(reply, is_relayed=False))
             return [Send(asker, None, passed_on)] if reply.is_relayed else []
         sends, ended = self._sent.reply(reply, source)

@@ -51,7 +51,10 @@ _RECENT_CALLS = 32  # How many of the latest calls count as recent, for the nois
 
 @attrs.define(eq=False)
 class _Average:
-    """A moving average with its mean deviation. Until it has ``most_weight`` values, it is their plain average."""
+    """A moving average with its mean deviation. Until it has ``most_weight`` values, it is their plain average.
+
+    ``weight`` is the number of values so far, up to that maximum. So a weight of 0 means that there is no value yet.
+    """
 
     mean: float = 0.0
     deviation: float = 0.0
@@ -110,6 +113,7 @@ class ConcurrencyLimit:
         """
         if is_late and seconds < self._seconds.mean / 2:
             return  # Its timeout was unusually short, which says nothing about other calls.
+        # The method has been idle if the pause since the last call ended is much longer than this call's own duration.
         if now - self._ended_at > _FORGET_AFTER + 2 * seconds or self._has_become_faster(ahead, seconds, now):
             # The recent calls no longer describe the method.
             self._seconds = _Average()
@@ -139,7 +143,9 @@ class ConcurrencyLimit:
     def _has_become_faster(self, ahead: int, seconds: float, now: float) -> bool:
         """Return whether the method itself has become faster: this call is much quicker than earlier ones like it.
 
-        The call has little company, so it would otherwise make the recent calls look as if they had queued.
+        This only concerns a call with less company than the recent calls. Suppose that a method took 1 s with any
+        company, and now takes 0.1 s. Its first quick call would make the slow recent calls look as if they had queued,
+        so :meth:`record` forgets those. While the method is limited, quicker calls are the effect of the limit.
         """
         if ahead + 1 > _LESS_CONCURRENCY * self._concurrency.mean or now < self._limited_until:
             return False
@@ -157,7 +163,10 @@ class ConcurrencyLimit:
         self._by_octave[octave].add(seconds, max((1 << octave) / 4, 1))
 
     def refusal(self, time_left: float, now: float) -> float | None:
-        """Decide about a new call: return the seconds that it would take if it must be refused, or None to admit it."""
+        """Decide about a new call: return the seconds that it would take if it must be refused, or None to admit it.
+
+        ``time_left`` is the number of seconds until the call's deadline.
+        """
         if self.running < _MIN_RUNNING or self._work * self.running < _OWN_SHARE * time_left:
             # The work of this method's own calls cannot explain a queue. That exempts long polling, and cheap methods
             # that wait behind expensive ones.
@@ -175,7 +184,7 @@ class ConcurrencyLimit:
         if not is_limited and self._may_be_in_time(time_left):
             return None
         if self._has_queue(time_left, now):
-            self._limited_until = now + 2 * max(time_left, self._seconds.mean)
+            self._limited_until = now + 2 * max(time_left, self._seconds.mean)  # Two timeouts, or two slow calls.
             return expected
         # The evidence has gone, so the concurrency may grow, step by step. A refusal here does not prolong the limit,
         # or handlers that hang would keep it for ever.
@@ -189,6 +198,7 @@ class ConcurrencyLimit:
         # gets more company, which only looks like a queue.
         usual = min(self._concurrency.mean, self._running_at_end)
         is_gradual = self.running < _SURGE * usual and self._last < _NEARLY_LATE * time_left
+        # The estimate that the call will be late comes from an average, but the latest call alone says otherwise.
         latest_predicts_success = self._last_per_call * (self.running + 1) <= time_left * (1 - _MARGIN)
         return has_served_as_many or is_gradual or latest_predicts_success
 
@@ -196,11 +206,13 @@ class ConcurrencyLimit:
         """Return whether there is evidence of a queue: recent calls are slower than calls with less company."""
         recent = self._seconds
         if now - self._ended_at > _FORGET_AFTER + 2 * recent.mean:
-            return False
+            return False  # No call has ended for a long time, so the recent averages are out of date.
         if self._late_in_a_row >= _RECENT_CALLS:
             return True  # These calls could not be cancelled, and have used up the threads, so they are no long polls.
 
-        # Compare the recent calls with a baseline, which takes in one octave of less company after the other.
+        # Compare the recent calls with a baseline, which takes in one octave of less company after the other. For
+        # example, if recent calls ran 16 at a time, the baseline is first the calls with a company of 0, then of 0 to
+        # 1, of 0 to 3, and of 0 to 7. The least company gives the most contrast, but more calls give a smaller error.
         base_seconds = base_weight = 0.0
         for octave, average in sorted(self._by_octave.items()):
             if 1 << octave > _LESS_CONCURRENCY * self._concurrency.mean:
@@ -212,5 +224,6 @@ class ConcurrencyLimit:
             error = self._noise.mean * math.sqrt(1 / base_weight + 1 / recent.weight)
             if recent.mean > max(_LATE_SHARE * time_left, _STRONG_RATIO * base, base + _STANDARD_ERRORS * error):
                 return True
-        # While the method is limited, weak evidence is enough. Multiplying avoids a division by a weight of 0.
+        # While the method is limited, weak evidence is enough: `recent.mean > _WEAK_RATIO * base`, for the widest
+        # baseline. Both sides are multiplied by `base_weight`, which is 0 if there is no baseline.
         return now < self._limited_until and recent.mean * base_weight > _WEAK_RATIO * base_seconds

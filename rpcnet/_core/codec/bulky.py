@@ -107,11 +107,13 @@ def is_bulky(body: bytes | bytearray | ReceivedParts | Parts) -> bool:
     if bytes(body[:3]).startswith(_WITH_JSON):
         return True
     # A long message may have one of the classes of `typed_arrays.py`, which keep its memory in place to avoid copies.
-    if isinstance(body, Parts):
+    if isinstance(body, Parts):  # It was encoded in this process, in several pieces of memory.
         # The message is bulky if any value remains after the first few. `heads` yields one tuple for each value.
         return any(itertools.islice(heads(body), _FEW_VALUES, None))
-    if isinstance(body, ReceivedParts):
+    if isinstance(body, ReceivedParts):  # It is still in the pieces in which it has arrived.
+        # A message that is a single string has only one value, so it need not be joined for counting.
         return not body.is_one_string and is_bulky(body.joined())
+    # A `LongBody` that has been decoded before has given its arrays away. `readable` is the CBOR that remains.
     return has_more_values(body.readable if isinstance(body, LongBody) else body, _FEW_VALUES)
 
 
@@ -122,12 +124,14 @@ def has_more_values(data: bytes | bytearray, limit: int) -> bool:
     one: None, booleans and the numbers up to 23.
     """
     if len(data) <= limit:
-        return False
+        return False  # Each value takes at least one byte.
     one_value, full_step, partial_step = _patterns()
     count = 0
     at = 0
     # Each further value takes at least a byte, so the loop also ends when too few bytes are left to exceed the limit.
     while count <= limit < count + len(data) - at:
+        # A match only tells how many values it covers if it is a full step. The shorter run before a long string or
+        # before the end must be counted value by value.
         if match := full_step.match(data, at):
             count += _STEP
             at = match.end()
@@ -139,7 +143,7 @@ def has_more_values(data: bytes | bytearray, limit: int) -> bool:
             length = int.from_bytes(data[at + 1 : at + 1 + size])
             at += 1 + size + length
         else:
-            break
+            break  # The data is invalid from here on.
     return count > limit
 
 

@@ -61,7 +61,8 @@ def check_keys(hashes: Sequence[int]) -> None:
     table = _Table(window=1)
     size = 2 * MAX_COLLISIONS  # In smaller tables, even the worst keys take little time.
     count = 0
-    # A dict doubles its table when two thirds are used, and then inserts its keys again in their order.
+    # A dict doubles its table when two thirds are used, and then inserts its keys again in their order. So for each
+    # size, fill a new table with as many of the first keys as it holds. All sizes share one budget of steps.
     while count < len(hashes):
         count = size * 2 // 3
         table.refill(size, itertools.islice(hashes, count))
@@ -71,14 +72,15 @@ def check_keys(hashes: Sequence[int]) -> None:
 def check_elements(hashes: Sequence[int]) -> None:
     """Raise :class:`Colliding` if a set would take too many steps for elements with these hashes."""
     table = _Table(window=_SET_WINDOW)
-    count = 0
-    table.refill(8, ())
+    count = 0  # how many elements have been placed
+    table.refill(8, ())  # An empty set has eight slots.
     # A set grows when three fifths of its slots are used, rounded up. It then inserts its elements in the order of
     # their old slots, into a table for four times as many elements, or twice as many if it is large.
     while (full := math.ceil((len(table.slots) - 1) * 3 / 5)) <= len(hashes):
         table.place(hashes[count:full])
         count = full
         size = 1 << (count * (2 if count > _LARGE_SET else 4)).bit_length()
+        # The generator has already taken hold of the old list of slots when `refill` replaces that list.
         table.refill(size, (slot for slot in table.slots if slot is not None))
     table.place(hashes[count:])
 
@@ -141,8 +143,8 @@ def check_maps(data: bytes, max_depth: int) -> None:
     outer: list[tuple[int, list[int] | None]] = []  # `left` and `keys` for each enclosing container
     for start, end, tag, major, argument in paced(_heads(data)):
         if major == _TAG:
-            continue
-        is_key = left % 2 == 0
+            continue  # A tag is not an item of its own. `_heads` yields it again as the `tag` of the next item.
+        is_key = left % 2 == 0  # In a map, keys and values alternate, and `left` starts at an even number.
         if keys is not None and is_key:
             keys.append(_key_hash(data[start:end], start, tag, major, argument))
         left -= 1
@@ -155,7 +157,7 @@ def check_maps(data: bytes, max_depth: int) -> None:
                 check_keys(keys)
             left, keys = outer.pop()
         if not left or len(outer) > max_depth:
-            break
+            break  # The item has ended, or is nested too deeply, which the decoder refuses.
     # If the data ends early, the decoder still fills the unfinished maps before it finds the error.
     for _, unfinished in (*outer, (left, keys)):
         check_keys(unfinished or ())
@@ -182,7 +184,7 @@ def _heads(data: bytes) -> Iterator[tuple[int, int, int | None, int, int]]:
             at += length
         if major in (_BYTES, _TEXT):
             at += argument
-        if at <= size:
+        if at <= size:  # Otherwise the data ends inside this item.
             yield start, at, tag, major, argument
         tag = argument if major == _TAG else None
 
@@ -194,9 +196,10 @@ def _key_hash(item: bytes, start: int, tag: int | None, major: int, argument: in
     if major in (_ARRAY, _MAP):
         raise ValueError("the key of a map must be a scalar")
     if major == _BYTES and tag in (_POSITIVE, _NEGATIVE):
-        number = int.from_bytes(item[len(item) - argument :])
+        number = int.from_bytes(item[len(item) - argument :])  # the bytes after the head
         return hash(number if tag == _POSITIVE else ~number)
     # The hash of a string is random anyway, so the hash of its undecoded bytes serves as well.
     key = item if major in (_BYTES, _TEXT) else cbor2.loads(item)
     is_nan = isinstance(key, float) and math.isnan(key)
-    return hash(str(start) if is_nan else key)  # The hash of a NaN is its address, so every NaN has another hash.
+    # Python hashes a NaN by its address, so NaNs do not collide. The key's position stands in for that address.
+    return hash(str(start) if is_nan else key)

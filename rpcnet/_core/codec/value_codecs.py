@@ -114,10 +114,11 @@ class ValueCodec(ABC):
         if body is not NotImplemented:
             return body
 
-        # The Python codec takes over. It counts what it packs, to notice a bulky or oversized message early.
+        # The Python codec takes over. It counts the values and bytes that it packs, to notice a bulky or oversized
+        # message early. The codecs of a method share these two counters, so they are reset for each message.
         self._sizer.tally.count = self._sizer.encoded_bytes.count = 0
         zoned_before = latest_zoned()
-        packed = value
+        packed = value  # for `_encoding_error`, in case packing fails
         try:
             # Values of the `exact` types are packed data already.
             packed = value if type(value) in self._conversion.exact else self._conversion.pack(value)
@@ -150,6 +151,7 @@ class ValueCodec(ABC):
             raise self._size_error(size)
         native = self._native
         value = native.reader.decode(body) if type(body) is bytes and size <= BULKY_BYTES else self._decode_long(body)
+        # `finishing` has the conversions that remain to be done after the native reader. Usually it is empty.
         if value is not NotImplemented and not native.finishing:
             return value  # The native codec has done all the work.
         try:
@@ -247,7 +249,7 @@ class RequestCodec(ValueCodec):
 
     def _encoding_error(self, error: BaseException, packed: Any) -> Exception:
         invalid = self._invalid(_problem(error, "sent"))
-        invalid.is_local = True
+        invalid.is_local = True  # The error comes from this process, and not from the peer.
         return self._memory_error("item", error) or invalid
 
     def _decoding_error(self, error: Exception, body: bytes) -> Exception:
@@ -271,7 +273,7 @@ class ErrorCodec(ValueCodec):
         for_bulky: Callable[[], ValueCodec],
     ) -> None:
         as_declared = attrs.evolve(conversion, pack=lambda error: conversion.pack(_as_base(declared, error)))
-        super().__init__(method, Native(), as_declared, for_bulky)
+        super().__init__(method, Native(), as_declared, for_bulky)  # An empty `Native` declines everything.
         self._blame = f"{self._name}: raised an error that cannot be sent: {declared.__name__}"
 
     def _size_error(self, size: int | None) -> Exception:
@@ -304,6 +306,8 @@ class ArgumentsCodec(ValueCodec):
     def __init__(
         self, method: Method, native: Native, parameters: Sequence[Conversion], for_bulky: Callable[[], ValueCodec]
     ) -> None:
+        # No type is `exact`, so the base class passes every message to `_pack` or `_unpack`. These apply the
+        # conversions in `parameters`, one to each argument.
         conversion = Conversion(frozenset(), self._pack, lambda values, _: self._unpack(values, parameters))
         super().__init__(method, native, conversion, for_bulky)
         self._conversions = parameters
@@ -315,6 +319,7 @@ class ArgumentsCodec(ValueCodec):
         return InvalidArgument(f"{self._name}: {problem}", never_ran=True)
 
     def _pack(self, bound: tuple[object, ...]) -> Sequence[object]:
+        """Pack the arguments, in the order of the parameters. Trailing arguments may have been omitted."""
         return [
             value if type(value) in conversion.exact else self._convert(index, conversion.pack, value)
             for index, (value, conversion) in enumerate(zip(bound, self._conversions, strict=False))
@@ -322,7 +327,7 @@ class ArgumentsCodec(ValueCodec):
 
     def _write(self, packed: Any, *, may_change: bool) -> bytes:
         """Write the list of arguments. ``may_change`` is ignored: a caller may always modify its arrays later."""
-        if len(packed) > 1 and self._sizer.tally.count >= LARGE:
+        if len(packed) > 1 and self._sizer.tally.count >= LARGE:  # `tally` has counted the values during packing.
             return self._write_each(packed)
         # A single argument is written alone, and the head of the list is added afterwards.
         body: bytes | Parts = self._sizer.encode(packed[0] if len(packed) == 1 else packed, may_change=False)
@@ -353,6 +358,7 @@ class ArgumentsCodec(ValueCodec):
             return 0
 
     def _finish(self, packed: Any) -> Any:
+        """Unpack arguments that the native codec has read. Here, ``finishing`` has one conversion per parameter."""
         return self._unpack(packed, self._native.finishing)
 
     def _unpack(self, values: Any, conversions: Sequence[Conversion]) -> list[object]:

@@ -92,9 +92,13 @@ class Cycle:
     slowdown: int = 1
     """The factor by which the cycle's times were stretched because this node lags."""
     seqs: list[int] = attrs.field(factory=list)
-    """The sequence numbers of the pings sent."""
+    """The sequence numbers of the pings sent. Their count is the index in ``offsets`` of the next ping."""
     trials: list[Trial] = attrs.field(factory=list)
-    """The attempts to get an answer: each ping, and each request to a helper."""
+    """The attempts to get an answer: each ping, and each request to a helper.
+
+    A ``Trial`` has its time, the probability that it is lost, and its ``hops``: 1 for a ping, 2 for a request to a
+    helper, and 0 once that helper has reported that it got no answer. ``phi.py`` judges the silence from these.
+    """
     helpers: dict[tuple[int, str], int] | None = None
     """The index in ``trials`` of each request to a helper, by sequence number and helper; None if none was asked."""
     nacks: int = 0
@@ -133,13 +137,14 @@ class Cycle:
     @property
     def asks_helpers(self) -> bool:
         """Whether the next ping is sent with requests to helpers."""
+        # Helpers are asked with two consecutive pings, or only with the first of them after a refusal.
         pings_since = len(self.seqs) - self._first_asking
         is_due = pings_since == 0 or (pings_since == 1 and not self.is_refused)
         return is_due and not self.is_helped
 
     @property
     def asks_connection(self) -> bool:
-        """Whether the next ping is sent with a request over a connection."""
+        """Whether the next ping is sent with a request over a connection, which only the last ping is."""
         return len(self.seqs) == len(self.offsets) - 1 and not (self.is_refused or self.is_helped)
 
     @property
@@ -205,6 +210,7 @@ class Prober:
         self._sent: dict[int, tuple[str, float]] = {}
         """The target and the time of each recent ping, by sequence number, the oldest first."""
         self._seq = rng.randrange(FIRST_RELAY_SEQ)
+        """The latest ping's sequence number. The numbers from ``FIRST_RELAY_SEQ`` on are for pings sent as a helper."""
         self._measured_from = now
         """The end of this node's last stall. Answers to earlier pings do not measure the network."""
         self.cycles: dict[str, Cycle] = {}
@@ -220,11 +226,12 @@ class Prober:
         self.loss = LossModel()
         self.position = Position()
         """This node's network coordinates."""
+        # Until something is measured, a round trip is assumed to take a fiftieth of the period.
         self.round_trips = RoundTripModel(config.probe_interval / 50, self._predict)
 
     @property
     def is_waiting(self) -> bool:
-        """Whether any cycle lacks an answer that is overdue, or has not begun yet.
+        """Whether any cycle lacks an answer that is overdue, or has not begun yet. The detector then ticks more often.
 
         That is every cycle except a fresh one that has sent exactly one ping.
         """
@@ -265,7 +272,8 @@ class Prober:
         if cycle is None:
             boot_id = self._peers[node_id].boot_id
             period = self._period * self.slowdown
-            # ``schedule`` limits the step, so a whole period gives the longest step, and the fewest pings.
+            # After a long stall, the measured round trip is ignored. ``schedule`` limits the step, so passing a whole
+            # period gives the longest step, and the fewest pings.
             step = self.round_trips.q90(node_id) if self.slowdown <= _BRIEF_SLOWDOWN else period
             offsets, length = schedule(step, period)
             repeats = 0 if after is None else after.repeats + 1
@@ -287,6 +295,7 @@ class Prober:
         may_ask = not self.is_lenient(cycle, now)
         helpers = self._choose_helpers(cycle) if may_ask and cycle.asks_helpers else ()
         fallback = may_ask and cycle.asks_connection
+        # Record the ping and the requests only now, because the two properties above refer to the next ping.
         cycle.seqs.append(seq)
         cycle.trials.append(Trial(now, self.loss.round_trip))
         if helpers:
@@ -310,7 +319,10 @@ class Prober:
         )
 
     def is_lenient(self, cycle: Cycle, now: float) -> bool:
-        """Return whether a target's silence means nothing: many nodes are joining, and its port is not closed."""
+        """Return whether a target's silence means nothing: many nodes are joining, and its port is not closed.
+
+        No helpers or connections are asked then. The closed port may be known from this cycle, or from a suspicion.
+        """
         if now >= self.lenient_until or cycle.is_refused:
             return False
         suspicion = self._suspicions.get(cycle.node_id)
@@ -336,11 +348,14 @@ class Prober:
         self._measured_from = now
         for node_id, cycle in self.cycles.items():
             if cycle.paused >= _MOST_STALLS * longest_stall(node_id):
-                # The cycle has used up its pauses. But before it fails, this node reads its socket once more.
+                # The cycle has used up its pauses. But if it would fail now, its answer may be waiting in the socket.
+                # So its end is postponed until `resume_at`, though only once.
                 reads_first = cycle.is_exhausted and cycle.ends_at <= now and not cycle.is_postponed
                 cycle.is_postponed = cycle.is_postponed or reads_first
                 self.timers.set(node_id, resume_at if reads_first else max(cycle.next_at, now))
                 continue
+            # Shift the cycle and its trials, as if the stall had not happened. A cycle that began during the stall has
+            # only lost a part of it.
             pause = min(lag, max(now - cycle.started_at, 0.0))
             cycle.started_at += pause
             cycle.paused += pause
@@ -362,7 +377,8 @@ class Prober:
         asked = {helper: None for _, helper in cycle.helpers or ()}
         suspicions = self._suspicions
         able = self._peers.sample(2 * count, self._rng, lambda node_id: node_id != target and node_id not in suspicions)
-        # Helpers that were not asked yet come first. Among them, the first node of each zone precedes any second one.
+        # Helpers that were not asked yet come first. Among them, the first node of each zone precedes any second one,
+        # and nodes without a zone precede both. `order` keeps the random order among equals.
         seen_in_zone: dict[str | None, int] = {}
         ranked: list[tuple[bool, int, int, str]] = []
         for order, node in enumerate(able):
@@ -383,12 +399,12 @@ class Prober:
             return Answer.NOTHING
         cycle = self.cycles.get(node_id)
         if event.via is not None:
-            # The answer has come through a helper.
+            # The answer has come through a helper. The ping stays in `_sent`, because a direct answer may still follow.
             if cycle is not None and seq in cycle.seqs:
                 cycle.is_helped = True
             return Answer.INDIRECT
         del self._sent[seq]
-        if sent_at >= self._measured_from:
+        if sent_at >= self._measured_from:  # Otherwise a stall of this node has lengthened the round trip.
             self._measure(node_id, event.coordinates, now - sent_at)
             if cycle is not None and seq in cycle.seqs:
                 # The pings of this cycle before the answered one count as lost.

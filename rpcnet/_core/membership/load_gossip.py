@@ -41,18 +41,18 @@ LOADS = b"\x07"
 _FULL_STEP = 41  # The highest step, which stands for a node at its limit.
 _ENTRY = struct.Struct("!8sHB")  # Key, boot and step.
 _AGED = struct.Struct("!H8sHB")  # The same after the age, as it is sent.
-_MOST_AT_ONCE = 16
-_TRANSMISSIONS = 4
+_MOST_AT_ONCE = 16  # Loads in one datagram.
+_TRANSMISSIONS = 4  # How often a node passes each load on.
 _LEAST_INTERVAL = 2.0
 _MEMBERS_PER_SECOND = 8.0  # All nodes together report at most this many changes per second.
 _REPEAT_AFTER = 30.0
 _REPEAT_INTERVALS = 4.0
-_LEASE = 3.0  # A load expires if its repetition is missing for this many periods.
+_LEASE = 3.0  # A load expires after this many times the period in which it should be repeated.
 _DOUBT = 1.0  # Seconds. Ages are inexact, so a report that is not newer by this much counts as a copy.
 _HALF_LIFE = 2.0  # Seconds in which a measurement loses half of its weight in the average.
 _LATENESS_OF_A_CALL = 0.01  # This many seconds of lateness weigh as much as one call.
 _HYSTERESIS = 1.5  # The average must leave the reported load by this factor before another load is reported.
-_IDLE_AFTER = 60.0
+_IDLE_AFTER = 60.0  # Seconds without a call after which the lateness of the event loop no longer counts.
 
 
 def value_of(step: int) -> int:
@@ -89,6 +89,7 @@ class LoadMeter:
         self.load = load
         """The load to report."""
         self._mean = self._lateness = 0.0
+        """The moving average of the load, and the lateness in the previous measurement, which was taken at ``_at``."""
         self._at = now
         self._idle_from = now
         """From when on the node counts as idle, so that its lateness is ignored."""
@@ -125,7 +126,8 @@ class LoadMeter:
         if is_full:
             self.load = FULL
         elif reported == FULL or mean > reported * _HYSTERESIS + 1.0 or mean < reported / _HYSTERESIS - 0.5:
-            # The node is no longer full, or its mean has left the band around the reported load.
+            # The node is no longer full, or its mean has left the band around the reported load. For a reported load of
+            # 6, that band is from 3.5 to 10. Adding 0.5 rounds the mean, and only a full node may use the highest step.
             self.load = value_of(min(step_of(mean + 0.5), _FULL_STEP - 1))
         return self.load != reported
 
@@ -142,7 +144,8 @@ class LoadGossip:
     """Reports this node's load, and receives and relays the loads of other nodes.
 
     Args:
-        is_new: returns whether this node has joined only recently.
+        roster: this node and the members that it knows.
+        is_new: gets the time, and returns whether this node has joined only recently.
     """
 
     def __init__(self, roster: Roster, is_new: Callable[[float], bool]) -> None:
@@ -171,7 +174,7 @@ class LoadGossip:
 
     def take(self, budget_bytes: int, now: float) -> list[bytes]:
         """Return a list with one string of loads, of at most ``budget_bytes``; an empty list if no load waits."""
-        if self._own or self._reported:
+        if self._own or self._reported:  # A node that has become idle must still report that, once.
             self._report(now)
         entries = self._queue.take(budget_bytes - 1, now)
         return [LOADS + b"".join(entries)] if entries else []
@@ -180,7 +183,7 @@ class LoadGossip:
         """Queue a report of this node's own load, if a report is due."""
         local = self._roster.local
         silence = now - self._reported_at
-        must_repeat = self._own and silence >= self._repeat_after
+        must_repeat = self._own and silence >= self._repeat_after  # 0 is not repeated: an expired load means idle.
         has_nothing_to_say = self._own == self._reported and not must_repeat
         # When many nodes start at once, their event loops are late, and reports about that would keep them busy.
         is_new_in_large_cluster = self._roster.n_present > MUCH_NEWS and self._is_new(now)
@@ -210,12 +213,12 @@ class LoadGossip:
         """Process one report, and queue it to be passed on; return None if it is not news."""
         member = self._roster.by_key(key)
         if member is None or not member.record.is_present or member.record.boot_id & 0xFFFF != boot:
-            return None
+            return None  # The node is unknown or has gone, or the report is from another start of the node.
         node_id = member.record.id
         boot_id = member.record.boot_id
         heard = self._heard.get(node_id)
         if heard is not None and heard.boot_id == boot_id and published_at < heard.published_at + _DOUBT:
-            return None
+            return None  # This is an older report, or the known report, which has come again through another node.
         self._heard[node_id] = _Heard(boot_id, published_at)
         if len(self._heard) > self._roster.n_present:
             # Forget the nodes that have gone.

@@ -4,6 +4,9 @@ In a partition, only the side with a quorum of the *voters* may continue; the ot
 is the table behind that decision. ``partition.py`` feeds it the events of membership, and ``renewal.py`` changes its
 *generations*: the old and new sets of voters, each of which must have a quorum while the members change.
 
+A *present* node is alive or suspect. A *cut* is the break in the network that causes a partition. The voters and the
+present nodes differ: a node that has just joined is present but has no vote yet, and a failed voter keeps its vote.
+
 The rules of this file:
 
 * The voters are the members at the last *stable point* (a moment at which nothing had changed for a while), plus the
@@ -74,7 +77,7 @@ class Voters:
     # --- reading
 
     def failed(self) -> dict[str, float]:
-        """Return the voters that were declared failed."""
+        """Return the voters that were declared failed, each with the time since when it is lost."""
         return {node_id: at for node_id, at in self.lost.items() if self.nodes[node_id].state is NodeState.FAILED}
 
     def infos(self, node_ids: Iterable[str]) -> tuple[NodeInfo, ...]:
@@ -94,9 +97,14 @@ class Voters:
         generations = self.generations
         missing = list(lost)
         if not any(map(generations.has_vote, missing)):
-            return True
+            return True  # No voter is missing.
         # A voter is *away* if it may have continued without this node. If it has since left, died or restarted, it can
-        # no longer tell of newer voters. So while any other voter is missing, it counts as missing too.
+        # no longer tell of newer voters. So while any other voter is missing, it counts as missing too. For example,
+        # `a b c` have continued without `d e`, and c restarts on the side of d and e. Without this rule, `c d e` would
+        # be a quorum of the old five.
+        #
+        # `_ended` caches these voters. It is out of date if `away` is another object, or if a node has come, gone or
+        # restarted, for which `put`, `_remove` and `reset` set it to None.
         if self._ended is None or self._ended[0] is not generations.away:
             away = generations.away
             self._ended = away, [node_id for node_id, boot in away.items() if has_ended(node_id, boot, self.nodes)]
@@ -133,11 +141,14 @@ class Voters:
         #
         # A node whose event loop stalls is *blind*: it may have missed a cut since ``blind_since``, so it cannot claim
         # to have been sure after that. But even a blind node has reached a quorum since its oldest generation began.
+        # For example, if this node believes that it was sure at second 50, has been blind since second 40, and has an
+        # oldest generation from second 45, then it counts as last sure at second 45.
         confirmed_at = self.generations.live[0].since
         follower = self.follower
         sure_at = min(follower.sure_at, max(follower.blind_since, confirmed_at))
         if follower.trust is Trust.UNTRIED:
             sure_at = -math.inf  # This node may have joined beyond a cut, so no voters count as older than its own.
+        # One truth value for each member that counts: True if it only follows others, False if it lacks a quorum.
         only_follows = [
             follows
             for node_id, follows in self.halted.items()
@@ -148,6 +159,7 @@ class Voters:
 
     def n_not_halted(self) -> int:
         """Return how many other present nodes are not halted."""
+        # This node is always reachable and never in `halted`, so 1 is subtracted for it.
         return sum(self._is_reachable(node_id) and node_id not in self.halted for node_id in self.nodes) - 1
 
     def _is_reachable(self, node_id: str) -> bool:
@@ -158,14 +170,14 @@ class Voters:
     def put(self, node: NodeInfo) -> None:
         """Store the latest information about a node, without changing any vote."""
         if self._present.get(node.id) != node.boot_id:
-            self._ended = None
+            self._ended = None  # The node may be new or restarted, so `has_quorum` must compute its cache again.
         self.nodes[node.id] = node
         self._unsettled[node.id] = None
         if node.is_usable:
             self._present[node.id] = node.boot_id
         else:
             self._present.pop(node.id, None)
-        self.sure_at.pop(node.id, None)
+        self.sure_at.pop(node.id, None)  # Its answer was about its previous state. `renewal.py` asks it again.
         if self.selector.matches(node.tags):
             self._matching[node.id] = None
         else:
@@ -176,6 +188,7 @@ class Voters:
             self.halted.pop(node.id, None)
 
     def _remove(self, node_id: str) -> None:
+        """Remove a node's information. Unlike :meth:`_drop`, this does not touch votes, losses or suspicions."""
         self.nodes.pop(node_id, None)
         self._present.pop(node_id, None)
         self._unsettled.pop(node_id, None)
@@ -211,6 +224,8 @@ class Voters:
                 self.put(node)
                 return _halt_state(before) != _halt_state(node) or has_counted != (node.id in self._matching)
             case _:
+                # The node has joined, restarted, recovered, failed or become suspect. Only a change of who is present
+                # postpones the stable point, so a suspicion and its refutation do not.
                 self._account(node, now)
                 return isinstance(event, NodeFailed) or before is None or not before.is_usable
         return True
@@ -224,7 +239,8 @@ class Voters:
 
     def reset(self, known: Mapping[str, NodeInfo], now: float, *, keeps_forgotten: bool) -> None:
         """Reload all nodes that membership remembers, including the nodes that have left; the votes stay."""
-        # Drop the nodes that membership has forgotten, and the nodes that have left.
+        # Drop the nodes that membership has forgotten, and the nodes that have left. With `keeps_forgotten`, forgotten
+        # voters keep their votes. `others` are the forgotten nodes without a vote, which are always dropped.
         gone = [node_id for node_id in self.boots if node_id not in known and node_id != self.local_id]
         if keeps_forgotten:
             self.forgotten.update({node_id: None for node_id in gone if node_id in self.lost})
@@ -268,7 +284,7 @@ class Voters:
         elif node.state is NodeState.FAILED:
             # The voter counts as lost from the time of its suspicion, if there was one.
             self.lost.setdefault(node.id, self.suspected.pop(node.id, now))
-        elif node.id not in self.lost:
+        elif node.id not in self.lost:  # The voter is suspect. `count_lost` makes it lost unless it refutes in time.
             self.suspected.setdefault(node.id, now)
 
     def _drop(self, gone: list[str]) -> None:
@@ -290,11 +306,14 @@ class Voters:
         """Count voters as lost if they have been suspect since ``before`` or earlier."""
         for node_id, at in list(self.suspected.items()):
             if at > before:
-                break
+                break  # All later suspicions are younger still.
             self.lost[node_id] = self.suspected.pop(node_id)
 
     def drop_expired(self, reported: Container[str]) -> None:
-        """Remove the failed nodes that are in no generation, except the ``reported`` ones."""
+        """Remove the failed nodes that are in no generation.
+
+        The ``reported`` nodes stay. They are the lost voters of a partition whose healing has yet to be reported.
+        """
         self._drop(
             [node_id for node_id in self.failed() if node_id not in reported and not self.generations.has_vote(node_id)]
         )
@@ -311,8 +330,8 @@ class Voters:
         A suspect that had no vote before gets the full time for its refutation from now on.
         """
         present = self._present.copy()
-        self.boots = {**self.boots, **present} if self.lost else present
-        for node_id in self._unsettled:
+        self.boots = {**self.boots, **present} if self.lost else present  # Lost voters keep their votes.
+        for node_id in self._unsettled:  # This includes every suspect, and is usually much shorter than `nodes`.
             if self.nodes[node_id].state is NodeState.SUSPECT and node_id not in self.lost:
                 self.suspected.setdefault(node_id, now)
         return present

@@ -2,7 +2,8 @@
 
 A member learns about the other nodes by gossip. A mere client instead keeps a streaming call open to one node, which
 sends it *reports*. This file has the reports, and :class:`FollowedCluster`, the client's table of nodes. A node is
-*usable* while it is alive or suspect.
+*usable* while it is alive or suspect. Its *boot id* grows with every start, and its *incarnation* grows whenever it
+refutes a suspicion.
 
 The rules of this file:
 
@@ -145,7 +146,7 @@ class ClusterReport:
 
 def full_report(nodes: Sequence[NodeInfo]) -> list[ClusterReport]:
     """Create a full report, split into pieces that fit into messages."""
-    starts = range(0, max(1, len(nodes)), _NODES_PER_PIECE)
+    starts = range(0, max(1, len(nodes)), _NODES_PER_PIECE)  # Even without nodes, there must be a last piece.
     parts = [nodes[start : start + _NODES_PER_PIECE] for start in starts]
     pieces = [ClusterReport(ReportKind.PIECE, [NodeEntry.of(node) for node in part]) for part in parts]
     return [*pieces[:-1], attrs.evolve(pieces[-1], kind=ReportKind.LAST_PIECE)]
@@ -163,7 +164,9 @@ class FollowedCluster:
 
     def __init__(self) -> None:
         self._machine = RegistryMachine()
+        """Makes the snapshots, and decides whether a reported state is newer than the known state."""
         self._nodes: dict[str, NodeInfo] = {}
+        """The same nodes by id, for looking up a node's previous state without making a snapshot."""
         self._pieces: list[NodeEntry] = []
         """The nodes of a full report whose last piece has not arrived yet."""
 
@@ -210,6 +213,7 @@ class FollowedCluster:
     def _update(self, node: NodeInfo, news: ClusterReport, source: str, now: float) -> list[ClusterEvent]:
         """Store the reported state of a node, and return the events that follow from the difference."""
         before = self._nodes.get(node.id)
+        # The machine stores the node of any event, so `NodeUpdated` only serves as a carrier here. Nobody receives it.
         if not self._machine.apply(NodeUpdated(node, at=now, previous=before or node)):
             # The state is not new, or is older than the known one.
             return []
@@ -218,8 +222,9 @@ class FollowedCluster:
             return _departure(before, node, news.reason or f"reported by {source}", now)
         events = _arrival(before, node, now)
         if node.state is NodeState.SUSPECT and (before is None or _status(before) != _status(node)):
+            # This is a new suspicion, rather than a change of tags or services during a known suspicion.
             events.append(NodeSuspected(node, at=now, phi=news.phi, accusers=tuple(news.accusers)))
-        # A node that has restarted or joined again has had its event above.
+        # A node that has restarted or joined again needs no `NodeUpdated`: its event from `_arrival` has the new state.
         is_same_process = before is not None and before.boot_id == node.boot_id and before.state is not NodeState.LEFT
         if before is not None and is_same_process and _public(before) != _public(node):
             events.append(NodeUpdated(node, at=now, previous=before))
@@ -264,6 +269,7 @@ def _departure(before: NodeInfo | None, node: NodeInfo, reason: str, now: float)
 
 
 def _status(node: NodeInfo) -> tuple[int, int, NodeState]:
+    """Return what identifies one suspicion: a node that refutes it and is suspected again has another incarnation."""
     return node.boot_id, node.incarnation, node.state
 
 

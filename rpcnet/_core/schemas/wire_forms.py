@@ -3,6 +3,9 @@
 Two different types can be compatible because they are sent alike, such as an enum of strings and ``str``. So this file
 answers two questions about a ``TypeSchema``: which CBOR items are written for it, and which items does it accept?
 
+A ``TypeSchema`` has the name of a type (``type``, and more precisely ``exact_type``) and its component types
+(``items``): the members of a union, the element of a list, or the key and the value of a dict.
+
 The rules of this file:
 
 * Each CBOR item has a *kind*: none, bool, int, float, text, bytes, list, map or array. A union reads an item with the
@@ -88,9 +91,11 @@ class Side:
         """Return whether a type that is no union accepts a value, which is known to be the right kind of CBOR item."""
         values = self.finite(schema)
         if values is not None:
+            # The types are compared too, because `True == 1` in Python, but not on the wire.
             return any(type(value) is type(allowed) and value == allowed for allowed in values)
         if self.is_flag(schema):
             return _flag_takes(self.named(schema), value)
+        # Some scalars are parsed from what is sent, and may refuse it. For example, not every text is a valid date.
         parse = SCALARS[schema.exact_type].parse
         if parse is None:
             return True
@@ -106,14 +111,14 @@ class Side:
         seen: dict[str, None] = {}
         while waiting:
             part = waiting.pop()
-            if part.message:
+            if part.message:  # the name of a protobuf message, which is sent as bytes
                 return True
             waiting += part.items
             if part.type == "class" and part.name not in seen:
                 seen[part.name] = None
                 named = self.named(part)
                 waiting += [field.type for field in named.fields]
-                waiting += filter(None, [named.extra])
+                waiting += filter(None, [named.extra])  # the type of undeclared fields, if the class keeps them
         return False
 
     def reads_other_keys(self) -> bool:
@@ -140,7 +145,10 @@ class Side:
         )
 
     def classes_with_other_keys(self) -> Mapping[str, None]:
-        """Return the names of the classes whose values may contain such dicts, directly or in nested classes."""
+        """Return the names of the classes whose values may contain dicts with keys other than text and bytes.
+
+        Such a dict may be in the class's own fields, or in nested classes.
+        """
         # First find the classes that have such a dict in their own fields.
         holders: dict[str, list[str]] = {}  # for each class, the classes that have it in a field
         waiting: list[str] = []
@@ -199,6 +207,7 @@ def mask_of(flag: NamedSchema) -> int:
 
 
 def _flag_takes(flag: NamedSchema, value: int) -> bool:
+    """Return whether a flag accepts a number: the flag is open to any number, or defines all bits of this number."""
     return flag.open or not has_unknown_bits(value, mask_of(flag))
 
 

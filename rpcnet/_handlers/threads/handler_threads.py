@@ -72,20 +72,22 @@ class Job(ThreadWait):
     def __init__(self, method: int, function: Callable[..., object], arguments: Sequence[object]) -> None:
         super().__init__()
         self.run_soon = current_run_soon()
+        """Schedules a function in the event loop, from any thread."""
         self.method = method
         self.call: tuple[Any, ...] = (copy_context().run, function, *arguments)
         self.outcome: Outcome[Any] | None = None
+        """The function's result or exception; None until the thread has reported the job as ended."""
         self.unreported: Outcome[Any] | None = None
         """The outcome between the end of the function and ``HandlerThreads._report``, which moves it to ``outcome``."""
         self.blocked_seconds = 0.0
-        """Its share of the time for which the event loop has blocked."""
+        """Its share of the time for which the event loop has blocked. That counts as loop time that the call used."""
 
     def run(self) -> None:
         """Call the function in the current thread."""
         self.enter_thread()
         self.unreported = capture(*self.call)
         self.leave_thread()
-        self.call = ()
+        self.call = ()  # Release the arguments.
 
     async def result(self) -> Any:
         """Wait for the function, and return its result. Cancelling waits until it returns."""
@@ -93,7 +95,8 @@ class Job(ThreadWait):
             return await self.wait_for_thread() if self.outcome is None else self.outcome.unwrap()
         except BaseException as error:
             clear_own_frames(error)
-            self.outcome = Value(None)  # the traceback refers to this job
+            # Break a reference cycle: the outcome holds the error, whose traceback refers to this job.
+            self.outcome = Value(None)
             raise
 
 
@@ -106,16 +109,23 @@ class HandlerThreads:
         self._lock = threading.Lock()
         self._waiting: deque[Job] = deque()
         self._looking = 0
-        """The number of threads that are going to look at the waiting calls."""
+        """The number of threads that are going to look at the waiting calls.
+
+        It rises when a thread is woken (``_wake_thread``) or ends a job (``_report``), and falls in ``_take``.
+        """
         self._ended: deque[Job] = deque()
         """The jobs whose outcome the event loop has yet to deliver."""
         self._is_reported = False
-        """Whether the event loop has already been woken for the jobs in ``_ended``."""
+        """Whether the event loop has already been woken for the jobs in ``_ended``.
+
+        The first thread that ends a job sets this and schedules ``_deliver``, which clears it.
+        """
         self._short: list[Job] = []
         """The jobs for which the event loop is going to block."""
         self._awaited: set[Job] = set()
         """The short jobs that have not ended. The last one to end releases ``_done``, on which the loop blocks."""
         self._done: threading.Lock | None = None
+        """The lock on which ``wait_briefly`` blocks; None while the event loop is not blocking."""
         self._backoffs = defaultdict[int, _Backoff](_Backoff)
         """By method number."""
 
@@ -132,6 +142,7 @@ class HandlerThreads:
         is_short = may_block and backoff.left <= 0 and _SHORT_WAIT > 0
         with self._lock:
             if (home := self.homes.get(job.method)) is not None:
+                # The home thread runs the job and then reports it. It never takes jobs from `_waiting`.
                 home.submit(job.run, partial(self._report, job, looks_again=False))
             else:
                 if not self._looking:
@@ -146,7 +157,11 @@ class HandlerThreads:
         return len(self._short)
 
     def wait_briefly(self, *, may_block: bool = True) -> None:
-        """Block the event loop until the short jobs have ended, or for a moment. Then deliver the ended jobs."""
+        """Block the event loop until the short jobs have ended, or for a moment. Then deliver the ended jobs.
+
+        Without ``may_block``, only deliver them. That is still necessary, because a short job that ends before this
+        call does not wake the event loop.
+        """
         jobs = self._short
         self._short = []
         begun = time.perf_counter()
@@ -158,6 +173,7 @@ class HandlerThreads:
                 done.acquire()
         if done is not None:
             done.acquire(timeout=_SHORT_WAIT + _WAIT_PER_JOB * (len(jobs) - 1))
+        # The jobs that still run are no longer awaited, so each will wake the event loop when it ends, like any job.
         with self._lock:
             late = self._awaited
             self._awaited = set()
@@ -175,6 +191,7 @@ class HandlerThreads:
             backoff.left = backoff.last = min(2 * backoff.last + 1, _MAX_SKIPPED) if method in late else 0
 
     def _wake_thread(self) -> None:
+        """Start ``_work`` in a thread, which counts as looking from now on. The caller holds the lock."""
         trio.lowlevel.start_thread_soon(self._work, lambda outcome: outcome.unwrap())
         self._looking += 1
 
@@ -222,5 +239,6 @@ class HandlerThreads:
 
     def _finish_ended(self) -> None:
         """Pass the outcome of each ended job to the task or the callback that waits for it."""
+        # Threads may append meanwhile, so take only the jobs that are there now. Later jobs get their own delivery.
         for job in [self._ended.popleft() for _ in range(len(self._ended))]:
             job.finish(cast("Outcome[Any]", job.outcome))

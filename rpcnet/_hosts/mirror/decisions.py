@@ -5,6 +5,10 @@ The *script* is the user's program, and a *host* is another machine that runs it
 A *name* is the path of a file on the script's machine. A *digest* is a hash of a file's content, and a *stamp* is a
 summary of its ``stat``. A version that is *kept aside* goes into a separate directory, so that it is not lost.
 
+Throughout, *ours* is the script's side. For each name that hosts have changed, the caller first asks :func:`remover`
+whether the script's file is removed. Then :func:`incoming` gives each host's change an action, and :func:`must_wait`
+says whether that action has to wait.
+
 The rules of this file:
 
 * For each name, a host remembers a *base*: the last version that it has exchanged with the script. A side has changed a
@@ -31,7 +35,7 @@ class Base(NamedTuple):
 
     digest: str
     stamp: Stamp
-    """The stamp of the script's file when it had this digest, or ``NEVER``."""
+    """The stamp of the script's file when it had this digest; ``NEVER`` if this version was only kept aside."""
 
 
 class Origin(enum.IntEnum):
@@ -54,9 +58,10 @@ class Ours(NamedTuple):
     """What the script's machine has under a name."""
 
     digest: str | None = None
-    """None if the name is free."""
+    """None if the name is free, ``DIRECTORY`` for a directory, and ``OTHER`` for something that is never replaced."""
     stamp: Stamp = NEVER
     origin: Origin = Origin.FINISHED
+    """How far the version can be trusted, since a task may have written it: on a host, or on a shared disk."""
     is_fetched: bool = False
     """Whether this executor has taken that version, or that deletion, from a host."""
     is_open: bool = False
@@ -67,6 +72,7 @@ class Change(NamedTuple):
     """What a host has instead of its base."""
 
     base: Base | None
+    """None if the host and the script have never exchanged this name, as with a new output."""
     digest: str | None
     """None if it was deleted."""
     size: int = 0
@@ -109,21 +115,25 @@ def remover(ours: Ours, changes: Mapping[str, Change]) -> str | None:
 
 
 def _may_remove(ours: Ours, change: Change) -> bool:
+    """Return whether one host's change is a reason to remove the script's file."""
     if change.base is None or not change.removes_base:
         return False
     if change.origin >= Origin.INHERITED:
-        return False  # Anybody may clean a host's cache.
+        return False  # No task of this run has deleted the file. For example, somebody has cleaned the host's cache.
     if change.origin is Origin.REPEATED:
         return False  # The second run needs its input.
     if change.base.digest != ours.digest:
         return False  # The task has not seen what the script has now.
-    # The script may have written the same content again, for a later task. A whole stamp would be too strict, because
-    # removing one hard link changes the stamps of the others.
+    # The script may have written the same content again, for a later task, and that file must stay. So its modification
+    # time must be unchanged. A whole stamp would be too strict, because removing one hard link changes the stamps of
+    # the other links.
     return change.base.stamp.modified == ours.stamp.modified
 
 
 def incoming(ours: Ours, changes: Mapping[str, Change]) -> dict[str, Action]:
     """Return what happens to the changes of one name, by host."""
+    # At most one change, the best candidate, becomes the script's file. All other changes are judged by `_beside`,
+    # against the content that the script has in the end.
     candidates = [host for host, change in changes.items() if _is_candidate(change)]
     if candidates:
         best = candidates[0] if len(candidates) == 1 else max(candidates, key=lambda host: _rank(changes[host]))
@@ -138,9 +148,12 @@ def _is_candidate(change: Change) -> bool:
     if change.digest is None:
         return False
     if change.origin is Origin.ABANDONED:
-        return False  # The script has gone on, and its next stage would take it for the retry's output.
+        # The script has gone on without the lost host. Its next stage would take this file for the retry's output.
+        return False
     if change.origin is Origin.INHERITED:
-        return change.is_written  # After a power cut, an input may have its old time but not its content.
+        # Only a file that an earlier run has really written counts. After a power cut on the host, its copy of an input
+        # may be empty and still have its old time, and that copy must not replace the script's file.
+        return change.is_written
     return change.is_written or change.has_new_mode or change.digest != change.base_digest
 
 
@@ -159,14 +172,17 @@ def _replacing(ours: Ours, change: Change) -> Action | None:
         if script_had_it and not ours.is_fetched:
             return None  # Fetching would undo the script's own deletion.
         return Action.FETCH
-    has_seen_ours = change.base_digest == ours.digest
+    has_seen_ours = change.base_digest == ours.digest  # The task has started from the content that the script has now.
     if ours.digest == change.digest:
         return Action.TOUCH if has_seen_ours else None  # Otherwise two machines have written the same.
     if ours.is_open:
         return None  # All further writes would be lost.
     if ours.digest in (DIRECTORY, OTHER) or change.digest == DIRECTORY:
-        return None  # It takes a removal, which `remover` has not allowed.
-    # A retry may have written the old content again, which only the stamp shows.
+        # Something other than a file is involved, so the script's entry would have to be removed first. It is still
+        # there, so `remover` has not allowed that.
+        return None
+    # A finished task may replace the content that it has seen. A failed task may only do so if the script's file has
+    # not been written since. For example, its retry may have written the old content again, which only the stamp shows.
     is_untouched = change.base is not None and change.base.stamp == ours.stamp
     if has_seen_ours and (is_untouched or change.origin is Origin.FINISHED):
         return Action.FETCH
@@ -185,19 +201,23 @@ def _beside(final: str | None, change: Change) -> Action:
         return Action.AGREE
     if change.digest != change.base_digest:
         return Action.KEEP  # No other machine has this content.
+    # From here on, the host has the content of its base, and the script ends up with other content or with none.
     if not change.is_written:
         return Action.IGNORE  # It is only an old copy.
     if final is None or change.origin is Origin.FINISHED:
         return Action.KEEP  # A task has written the old content again, so it is an output.
     if change.origin is Origin.INHERITED:
-        return Action.KEEP  # A power cut may have emptied the script's copy.
+        # An earlier run has delivered this output. A power cut on the script's machine may have emptied the script's
+        # copy since, so the host may have the only good copy.
+        return Action.KEEP
     return Action.IGNORE  # A failed task has written nothing new, and there is a newer version.
 
 
 def must_wait(change: Change, action: Action) -> bool:
     """Return whether an action is left until no task runs."""
     if action is Action.KEEP:
-        # What a failed task has left must make way now, because later tasks on its host need the retry's version.
+        # If a finished task's version has lost, the dispute may be over a scratch file that will be deleted, so it
+        # waits. But a failed task's version must make way now: later tasks on its host need the retry's version.
         return change.origin is Origin.FINISHED
     # Half a file must not reach the second run, which may read it as its input.
     return change.origin is Origin.REPEATED and action is Action.FETCH

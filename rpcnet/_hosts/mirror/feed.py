@@ -53,6 +53,7 @@ _WATCHED = _MODIFY | _ATTRIB | _CLOSE_WRITE | _MOVED_FROM | _MOVED_TO | _CREATE 
 _MAX_LATE_EVENTS = 16_384
 """As many as Linux queues by default."""
 _MAX_DELETIONS = 10_000
+"""How many deleted names a host remembers."""
 
 
 class Sight(NamedTuple):
@@ -91,8 +92,12 @@ class Feed:
         self._tops: dict[str, int | None] = {}
         """The watch of each *top*, a path that ``mirror=`` lists; None if the path is not a watched directory."""
         self._newborn: set[str] = set()
+        """On a host: the files and directories that were created since the bell was last touched."""
         self._deletions: dict[str, None] = {}
-        """On a host: the latest names that were deleted or renamed, the oldest first."""
+        """On a host: the latest names that were deleted or renamed, as an ordered set with the oldest first.
+
+        A scratch file that a task creates and deletes leaves no stamp. This is how ``changes.py`` still learns of it.
+        """
         self._late_events: list[Any] = []
         """The events that were read during or after the last look. They belong to the next look."""
         self._needs_scan = True
@@ -107,10 +112,11 @@ class Feed:
 
     @property
     def has_events(self) -> bool:
+        """Whether inotify is in use. If it is not, every look is a full scan."""
         return self._inotify is not None
 
     def close(self) -> None:
-        """Scan from now on."""
+        """Stop using inotify. The feed remains usable, but every further look is a full scan."""
         if self._inotify is not None:
             self._inotify.close()
             self._inotify = None
@@ -141,6 +147,7 @@ class Feed:
         return sight
 
     def _read_events(self) -> list[Any]:
+        """Take the events that Linux has queued, without waiting. The caller must process them or keep them."""
         events = [] if self._inotify is None else list(self._inotify.read(timeout=0))
         if self._bell is not None:
             self._note_deletions(events)
@@ -151,7 +158,7 @@ class Feed:
         for watch, mask, _, last in events:
             if mask & (_DELETE | _MOVED_FROM) and watch in self._directories:
                 name = f"{self._directories[watch]}/{last}"
-                self._deletions.pop(name, None)
+                self._deletions.pop(name, None)  # A name that is deleted again moves to the end.
                 self._deletions[name] = None
         excess = max(len(self._deletions) - _MAX_DELETIONS, 0)
         for name in list(itertools.islice(self._deletions, excess)):
@@ -161,11 +168,13 @@ class Feed:
         """On a host: return the latest names that have been deleted or renamed until now, as far as events show."""
         self._late_events += self._read_events()
         if len(self._late_events) > _MAX_LATE_EVENTS:
+            # Bound the memory between two looks. The next look scans, so it does not need the events.
             self._late_events = []
             self._needs_scan = True
         return self._deletions
 
     def forget_deletions(self, names: Iterable[str]) -> None:
+        """On a host: remove names from :meth:`deletions`, until they are deleted again."""
         self.deletions()  # Read the queued events first, or they would add these names again.
         for name in names:
             self._deletions.pop(name, None)
@@ -173,9 +182,12 @@ class Feed:
     def _scan(self, tree: Tree) -> Sight:
         """Examine all files, and renew all watches."""
         self._newborn.clear()
-        list(self._replaced_tops(tree))  # only to update `_tops`
+        list(self._replaced_tops(tree))  # Run the generator only to update `_tops`. The scan covers all tops anyway.
+        # The scan calls `_watch` for each directory, which fills `_directories` anew. A directory that is already
+        # watched keeps its number, so the numbers that are only in `before` belong to watches that are obsolete.
         before = self._directories
         self._directories = {}
+        # A draft is a temporary file of the mirror. The scan only removes the abandoned drafts in mirrored directories.
         tree.remove_drafts_of_listed_files()
         stamps = tree.scan(tree.project.mirrored, self._watch)
         if self._inotify is not None:
@@ -196,10 +208,11 @@ class Feed:
                 arrived.add(name)
             elif mask & _IS_DIRECTORY and mask & _MOVED_FROM:
                 moved.add(name)
-        for name in self._replaced_tops(tree):
+        for name in self._replaced_tops(tree):  # The old directory may have gone, and a new one may have come.
             arrived.add(name)
             moved.add(name)
         stamps = tree.scan([name for name in arrived if project.mirrors(name, is_directory=True)], self._watch)
+        # Examine the remaining names one by one. A name that gets no stamp here counts as deleted; see `Sight.missing`.
         for name in sorted(names - stamps.keys()):
             stamp = tree.stamp(name)
             if stamp is None or project.skips(name, is_directory=stamp.is_directory):
@@ -224,8 +237,8 @@ class Feed:
         """Yield the name and the mask of each event about an entry of a watched directory, and track newborn names."""
         for watch, mask, _, last in events:
             if watch == self._bell:
-                self._newborn.clear()
-            elif mask & _IGNORED:
+                self._newborn.clear()  # A chunk has ended, and its results may need the files created until then.
+            elif mask & _IGNORED:  # The watch has ended, for example because its directory was deleted.
                 self._directories.pop(watch, None)
             elif last and watch in self._directories:
                 name = f"{self._directories[watch]}/{last}"
@@ -251,7 +264,10 @@ class Feed:
         return None
 
     def _watch(self, directory: str, descriptor: int) -> int | None:
-        """Watch an open directory. If that is not possible, give up inotify for the whole tree, and return None."""
+        """Watch an open directory. If that is not possible, give up inotify for the whole tree, and return None.
+
+        inotify only accepts paths, so the descriptor is given as a path in ``/proc``.
+        """
         if self._inotify is not None and system.is_local(os.fstat(descriptor).st_dev):
             with contextlib.suppress(OSError):  # The user has too many watches.
                 watch: int = self._inotify.add_watch(f"/proc/self/fd/{descriptor}", _WATCHED)

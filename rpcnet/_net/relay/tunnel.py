@@ -46,6 +46,7 @@ _FULL_MESSAGE_BYTES = MAX_MESSAGE_BYTES - MAX_DATAGRAM_BYTES - 1024
 """A message of this size gets no further frame. The rest is room for its last frame, and for the encryption's tag."""
 _READ_BYTES = 1 << 17
 _MAX_OPENING_BYTES = 1 << 15
+"""How many bytes the other side may send before it has proved its credentials."""
 _WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
@@ -60,7 +61,7 @@ class Tunnel:
     """
 
     keys: TunnelKeys
-    """Set by the handshake."""
+    """Encrypt and decrypt the messages that carry frames. The handshake sets them."""
 
     def __init__(self, stream: trio.SocketStream, *, is_client: bool) -> None:
         fallback = _LINUX_NOTSENT_LOWAT if sys.platform == "linux" else None
@@ -76,12 +77,17 @@ class Tunnel:
         self._empty_at = 0.0
         """When the queue was last empty."""
         self._has_unsent = trio.lowlevel.ParkingLot()
+        """Where :meth:`keep_sending` sleeps while the queue is empty."""
         self._after_head = b""
         """Bytes that arrived together with the HTTP head, and belong to the WebSocket."""
         self._messages: deque[bytes] = deque()
+        """Complete WebSocket messages that nobody has taken yet. Some may arrive together with the handshake."""
         self._opening_bytes = 0
         self.silent_checks = 0
-        """The owner increases this at each of its checks, and every message of the other side resets it."""
+        """How often the owner has checked the tunnel since the other side's last message.
+
+        The owner increases this at regular intervals, and gives the tunnel up at a limit. :meth:`receive` resets it.
+        """
 
     def fileno(self) -> int:
         """Return the descriptor of the socket; -1 if it is closed."""
@@ -119,6 +125,7 @@ class Tunnel:
         data = bytearray()
         while b"\r\n\r\n" not in data:
             data += await self._read_opening()
+            # HTTP begins with a letter. Anything else, such as a TLS handshake, would never complete a head.
             if data and not data[:1].isalpha():
                 raise TunnelError("it does not speak plain HTTP")
         head, end, self._after_head = bytes(data).partition(b"\r\n\r\n")
@@ -160,6 +167,7 @@ class Tunnel:
 
     async def wait_readable(self) -> None:
         """Wait until :meth:`receive` may return something. A checkpoint."""
+        # Messages may be waiting already, or the codec may know that the WebSocket has ended, so that `receive` raises.
         if self._messages or self._codec.end is not None:
             await trio.lowlevel.checkpoint()
         else:
@@ -189,7 +197,7 @@ class Tunnel:
         queued = len(self._unsent)
         dropped = 0
         for frame in frames:
-            backlog = queued + size
+            backlog = queued + size  # the bytes ahead of this frame: in the queue, and in the unwritten message
             if backlog >= limit and (len(frame) > _SHORT_BYTES or backlog >= 2 * _QUEUE_BYTES):
                 dropped += 1
                 continue
@@ -199,7 +207,7 @@ class Tunnel:
                 self.write_message(self.keys.seal(b"".join(message)))
                 message = []
                 size = 0
-                queued = len(self._unsent)
+                queued = len(self._unsent)  # The kernel may have taken some or all of the queue.
         if message:
             self.write_message(self.keys.seal(b"".join(message)))
         return dropped
@@ -236,5 +244,5 @@ class Tunnel:
                 del self._unsent[:n_sent]
         except _WOULD_BLOCK:
             return
-        except OSError:  # the reader reports the end
+        except OSError:  # The connection has broken. The next read finds that out too, and raises.
             self._unsent.clear()

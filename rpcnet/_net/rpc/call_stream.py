@@ -19,6 +19,8 @@ The rules of this file:
 * Values are read before the end that follows them: an error that ends a call never overtakes a value.
 * Credit is granted as the application reads. So one stream buffers at most its window and one value; see
   ``_core/calls/flow.py``.
+* Three flags say what has ended. ``_ended``: the other end has sent its last value, or the call has failed (``end``).
+  ``may_send`` is false: this end sends no more. ``is_over``: this end neither reads nor sends any more (``finish``).
 * After the call or its connection has ended, ``send`` sends nothing and returns False. Receiving raises the reason.
 """
 
@@ -138,9 +140,9 @@ class CallStream:
         self._credit = SendCredit(credit)
         self._window = ReceiveWindow(window, owner.growth)
         self._watermark = watermark
-        self._receiver: Task | None = None
-        self._watcher: Callable[[], object] | None = None
-        self._sender: Task | None = None
+        self._receiver: Task | None = None  # The task that waits in `_wait`.
+        self._watcher: Callable[[], object] | None = None  # The callback of a reader that is not a task.
+        self._sender: Task | None = None  # The task that waits for credit.
         self._accepted = False  # Whether the server has accepted the call.
         self._ended = False  # Whether the other end has finished sending.
         self._has_received = False  # Whether any value has arrived.
@@ -199,6 +201,7 @@ class CallStream:
         size = len(body)
         if size > owner.message_limit:
             raise size_error("value", size, owner.message_limit, owner.peer_name)
+        # The upper bound is a cheap test that usually suffices. Only above the watermark is the connection asked.
         if self._link.buffered_at_most > self._watermark and not has_turn and owner.is_congested():
             return False
         if not self.may_send or not self._credit.spend(size):
@@ -206,10 +209,11 @@ class CallStream:
         if size <= LARGE_BYTES:
             owner.write(self.stream_id, encode_frame(ITEM, self.call_id, 0, 0, body))
         else:
+            # Write the frame's head and the pieces of the body separately, so that the body is not copied.
             owner.write(self.stream_id, encode_head(ITEM, self.call_id, 0, 0, size))
             for part in strings_of(body):
                 owner.write(self.stream_id, part)
-            owner.write_out()  # the watermark does not count bytes that wait for a flush
+            owner.write_out()  # Pass the bytes to QUIC now, because the watermark does not count them until then.
         return True
 
     async def send(self, body: bytes) -> bool:
@@ -218,7 +222,8 @@ class CallStream:
         while not self.send_nowait(body, has_turn=has_turn):
             if not self.may_send:
                 return False
-            # Either the connection is congested, or this stream has no credit.
+            # Either the connection is congested, or this stream has no credit. If there is credit, wait for a turn on
+            # the connection, with which the next attempt may send despite the congestion. Otherwise, wait for `grant`.
             has_turn = not self._credit.is_spent
             if has_turn:
                 await self._owner.wait_for_turn()
@@ -246,7 +251,7 @@ class CallStream:
             self.may_send = False
 
     def send_error(self, error: StatusError) -> None:
-        """Send the error that ended the requests."""
+        """End this end's values with an error, as when the iterable of a client's requests has raised."""
         if self.may_send:
             body = encode_error(error, self._owner.message_limit)
             self._owner.write(self.stream_id, encode_frame(FrameKind.ERROR, self.call_id, error.status, 0, body))
@@ -259,8 +264,9 @@ class CallStream:
         """Return the next value, or None if none has arrived. Reading may grant the sender more credit."""
         body = self._window.pop()
         if body is not None:
-            granted = self._window.take_grant()
+            granted = self._window.take_grant()  # 0 until enough has been read to be worth a frame
             if granted and not self._ended and not self.is_over:
+                # If the window limits the throughput, it grows, and the sender gets the growth as further credit.
                 granted += self._window.grow(granted, trio.current_time(), self._owner.round_trip)
                 self._owner.write(self.stream_id, encode_frame(FrameKind.CREDIT, self.call_id, 0, granted))
         return body
@@ -312,7 +318,7 @@ class CallStream:
         """
         if self._receiver is not None or self._watcher is not None:
             raise trio.BusyResourceError(_IS_BEING_READ)
-        if self._ended or self.is_over or self._window:
+        if self._ended or self.is_over or self._window:  # The window is true if it has unread values.
             return False
         self._watcher = on_change
         return True
@@ -349,7 +355,7 @@ class CallStream:
     def put(self, *bodies: bytes) -> None:
         """Receive values, and wake the reader unless they could all be forwarded to :attr:`passes_to`."""
         self._has_received = True
-        self._window.put(*bodies)
+        self._window.put(*bodies)  # This checks the sender's credit, even if the values are then dropped.
         if self.is_over:
             self._window.clear()
         elif self.passes_to is None or self._receiver is None or not self._pass_on(bodies, self.passes_to):

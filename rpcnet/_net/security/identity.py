@@ -225,6 +225,9 @@ class Security(ABC):
     def reset_key(self, location: str) -> bytes:
         """Return the key for stateless resets, with which a restarted process ends the connections of its predecessor.
 
+        A stateless reset (RFC 9000, section 10.3) tells a peer that its connection no longer exists. The peer only
+        believes it if it has a token that was derived from this key, so the key must be the same after a restart.
+
         Args:
             location: names the host and the address; two running processes never have the same location.
         """
@@ -254,7 +257,7 @@ class Security(ABC):
         """Reload files that have changed, and return a number that changes whenever something was reloaded.
 
         Args:
-            now: the time of the caller's clock; checks are at least a second apart.
+            now: the time of the caller's clock. The files are checked at most once a second, by this clock.
             wall_now: seconds since 1970.
         """
         return 0
@@ -363,7 +366,7 @@ class _Files(Security):
         """Return the name in a certificate that was issued, directly or not, by a trusted authority."""
         if certificate is None:
             raise SecurityError("the peer sent no certificate")
-        between, claim = split_claim(chain)
+        between, claim = split_claim(chain)  # The intermediate authorities, and the claim of a name if there is one.
         self._files.trusted.verify(certificate, between, time.time() if now is None else now, _PEER)
         return self._name_in(certificate, claim)
 
@@ -382,7 +385,9 @@ class _SharedSecret(Security):
         self._loopback_only = loopback_only
         self._gossip_keys = (GossipKey.of(derive_key(material, cluster, "gossip key", 32)),)
         self._ca = Ed25519PrivateKey.from_private_bytes(derive_key(material, cluster, "certificate authority", 32))
+        """The private key of the cluster's authority."""
         self._authority = _issue_authority(self._ca, cluster)
+        """The certificate of that authority."""
 
     @property
     def gossip_keys(self) -> tuple[GossipKey, ...]:
@@ -455,7 +460,8 @@ def default_name(security: Security, stem: str, rng: Random) -> str:
     """Return a name for a process that was given none.
 
     That is the name in its certificate, if it has one. Otherwise it is a random name that begins with ``stem``. If the
-    certificate requires a prefix and ``stem`` lacks it, the prefix is put in front.
+    certificate requires a prefix and ``stem`` lacks it, the prefix is put in front. For example, with the prefix
+    ``web-``, the stems ``host1`` and ``web-host1`` both give a name that begins with ``web-host1``.
     """
     return security.name or random_name(security.name_prefix + stem.removeprefix(security.name_prefix), rng)
 
@@ -463,7 +469,8 @@ def default_name(security: Security, stem: str, rng: Random) -> str:
 def holder_of(security: Security, name: str, leaf: bytes) -> str:
     """Return the name under which limits count a verified peer, given its name and its certificate as DER.
 
-    The holder of a certificate for a prefix can choose any number of names, so all of them count as ``prefix*``.
+    Limits per peer, such as on its connections, need this. The holder of a certificate for a prefix can choose any
+    number of names, so all of them count as ``prefix*``.
     """
     identity = identity_in(parse_certificate(leaf), _PEER) if isinstance(security, _Files) else None
     return f"{identity.name}*" if identity is not None and identity.is_prefix else name
@@ -486,7 +493,7 @@ def export_security(security: Security) -> Hidden[Mapping[str, Any]] | None:
     if isinstance(security, _SharedSecret):
         public = {"cluster": security.cluster, "loopback_only": security._loopback_only}  # noqa: SLF001
         return Hidden({"material": security._material, **public})  # noqa: SLF001
-    if isinstance(security, _Files):
+    if isinstance(security, _Files):  # These paths omit the gossip keys, because a worker process does not gossip.
         return Hidden({"files": [os.fsencode(path) for path in security._files.paths]})  # noqa: SLF001
     return None
 
@@ -514,6 +521,7 @@ def has_other_secret(security: Security | None) -> bool:
     if not (secret := os.environ.get(SECRET_VARIABLE)):
         return False
     if isinstance(security, _SharedSecret):
+        # It is the same secret even if only the whitespace or the quotes around the variable's value differ.
         return security._material not in map(os.fsencode, (secret, secret.strip(), unquoted(secret)))  # noqa: SLF001
     return isinstance(security, _Files)
 

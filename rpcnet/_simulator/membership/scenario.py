@@ -274,7 +274,7 @@ class Scenario:
     """The number of values of the tag ``zone``, which is assigned to blocks of consecutive nodes."""
 
     def __attrs_post_init__(self) -> None:
-        for what, text in (("name", self.name), ("title", self.title or "-")):
+        for what, text in (("name", self.name), ("title", self.title or "-")):  # Only the title may be empty.
             if not text or not text.isprintable():
                 raise ConfigError(f"{what} = {text!r}: must be one line that can be printed")
         check_number("nodes", self.nodes, 1, MAX_NODES)
@@ -319,6 +319,7 @@ def _scaled(fault: Fault, old: int, new: int) -> Fault:
             raise ConfigError(f"{len(fault.groups)} groups need as many nodes, {new} are too few")
         # Scale the boundaries between the groups instead of their sizes, so that the sizes add up despite rounding.
         # For example, (60, 40) of 100 nodes end at 60 and 100. With 10 nodes they end at 6 and 10, which gives (6, 4).
+        # `count` is the number of groups up to a boundary. It is the least end, so that the first groups get a node.
         ends = [max(count, round(old_end * new / old)) for count, old_end in enumerate(accumulate(fault.groups), 1)]
         groups = tuple(end - start for start, end in pairwise([0, *ends]))
         order = tuple(dict.fromkeys(node * new // old for node in fault.order))
@@ -326,7 +327,7 @@ def _scaled(fault: Fault, old: int, new: int) -> Fault:
     if isinstance(fault, Block):
         source = fault.source * new // old
         destination = fault.destination * new // old
-        if destination == source:
+        if destination == source:  # In a smaller cluster, two nodes may get the same number.
             destination = (source + 1) % new
         return attrs.evolve(fault, source=source, destination=destination)
     if isinstance(fault, Restart):
@@ -334,7 +335,8 @@ def _scaled(fault: Fault, old: int, new: int) -> Fault:
     return attrs.evolve(fault, node=fault.node * new // old)
 
 
-# Resolve the annotations for JSON now. Later, `rpcnet.testing` changes the `__module__` in which they are looked up.
+# Turn the annotations from strings into types, which `scenario_json.py` needs. This must happen now: they are looked up
+# in the `__module__` of each class, and `rpcnet.testing` later changes that to its own name.
 for _kind in (*get_args(Fault), Latency, Requirement, Scenario):
     attrs.resolve_types(_kind)
 del _kind

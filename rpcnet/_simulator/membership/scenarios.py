@@ -46,7 +46,7 @@ def _upto(measure: str, bound: float) -> Requirement:
 
 
 def _ends(name: str, title: str, nodes: int, fault: Fault, *required: Requirement, loss: float = 0.0) -> Scenario:
-    """Return a scenario in which one node ends."""
+    """Return a scenario in which one node ends, and no healthy node may be declared failed."""
     return Scenario(
         name=name, title=title, nodes=nodes, loss=loss, seconds=30, faults=(fault,), required=(*required, _NOBODY_ELSE)
     )
@@ -65,7 +65,7 @@ def _pause(nodes: int) -> Scenario:
 
 def _spread(name: str, nodes: int, bound: float, loss: float = 0.0) -> Scenario:
     """Return a scenario in which six nodes change their tags, and the news must spread within ``bound`` seconds."""
-    # The changes are four seconds apart, each on another node.
+    # The changes are four seconds apart, on the nodes 1, 8, 15 and so on.
     changes = tuple(UpdateTags(at=5.0 + 4.0 * i, node=(7 * i + 1) % nodes) for i in range(6))
     return Scenario(
         name=name,
@@ -146,6 +146,7 @@ SCENARIOS: tuple[Scenario, ...] = (
         nodes=10,
         seconds=120,
         faults=(Block(at=5, source=1, destination=2, seconds=90),),
+        # `link_degraded` is 1 if a node has reported the link, so every run must report it.
         required=(_NOBODY_ELSE, Requirement("link_degraded.min", at_least=1, at_most=1)),
     ),
     Scenario(
@@ -155,6 +156,8 @@ SCENARIOS: tuple[Scenario, ...] = (
         settle=30,
         seconds=120,
         faults=(Partition(at=30, groups=(60, 40), seconds=60),),
+        # In seconds: until each side lists the other as failed, until the smaller side knows that it is the minority,
+        # and from the end of the partition until all nodes list each other as alive again.
         required=(_upto("separate.max", 35), _upto("minority.max", 60), _upto("healed.max", 15), _NOBODY_ELSE),
     ),
     Scenario(
@@ -163,6 +166,7 @@ SCENARIOS: tuple[Scenario, ...] = (
         nodes=100,
         seconds=60,
         faults=(Restart(at=5, within=10),),
+        # `complete` is the time from the last start until all nodes list each other as alive.
         required=(_upto("complete.max", 30), _NOBODY_ELSE),
     ),
     Scenario(
@@ -186,11 +190,13 @@ SCENARIOS: tuple[Scenario, ...] = (
         nodes=10,
         seconds=60,
         faults=(BusyLoop(at=5, node=5, seconds=40),),
+        # In every run, the busy node must report itself as degraded, and must not be declared failed.
         required=(_NOBODY_ELSE, Requirement("degraded.min", at_least=1, at_most=1)),
     ),
 )
 
 COMPARISONS: tuple[Comparison, ...] = (Comparison("idle-1000", "idle-10", "bytes.mean", 1.5),)
+"""With a hundred times as many nodes, an idle node may send at most 1.5 times as many bytes."""
 
 
 def scenario_named(name: str) -> Scenario | None:

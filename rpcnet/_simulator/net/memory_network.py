@@ -189,7 +189,7 @@ class MemoryNetwork:
 
         Nothing answers in its place. It is up again when a port is bound on it.
         """
-        self.kill(host)
+        self.kill(host)  # This closes its ports. Unlike a killed process, the host then stops answering too.
         self._hosts_up.pop(host, None)
 
     def kill(self, host: str) -> None:
@@ -199,7 +199,7 @@ class MemoryNetwork:
 
     def unbind(self, port: MemoryPort) -> None:
         """Release the address of a port; called by the port."""
-        if self._ports.get(port.address) is port:
+        if self._ports.get(port.address) is port:  # After a kill, a new port may have taken the address.
             del self._ports[port.address]
 
     # --- names
@@ -254,7 +254,7 @@ class MemoryNetwork:
         if self._ports.get(source) is not port:  # The process was killed, but its code has taken one more step.
             self._unreachable += 1
             self.note_refused(port, data, destination, "the sender is gone")
-            return True
+            return True  # The datagram vanishes, without an error for the sender.
         link.sent += 1
         flight = _Flight(data, source, destination, self._sent, link)
         if self.observer is not None:
@@ -263,7 +263,7 @@ class MemoryNetwork:
         return True
 
     def note_refused(self, port: MemoryPort, data: bytes, destination: Address, reason: str) -> None:
-        """Tell the observer that a port could not send a datagram."""
+        """Tell the observer that a port could not send a datagram. This has nothing to do with ICMP refusals."""
         if self.observer is not None:
             self.observer("refused", self.clock(), port.address, destination, data, reason, 0)
 
@@ -317,7 +317,7 @@ class MemoryNetwork:
                 self._transmit(flight, seconds)
 
     def _draw_latency(self, link: LinkState[_Flight]) -> float:
-        """Return the latency for the next datagram on a link."""
+        """Return the latency for the next datagram on a link. ``link.fixed`` is that latency if it never varies."""
         return link.settings.latency.draw(self._rng) if link.fixed is None else link.fixed
 
     def _transmit(self, flight: _Flight, seconds: float) -> None:
@@ -362,7 +362,7 @@ class MemoryNetwork:
             port = self._ports.get(flight.destination)
             if flight.data is None:
                 self._deliver_refusal(port, flight.source)
-            elif port is None:
+            elif port is None:  # Nothing is bound at the destination.
                 link.lost += 1
                 self._answer_closed_port(flight)
             elif port.deliver(flight.data, flight.source):
@@ -370,7 +370,7 @@ class MemoryNetwork:
                 link.delivered += 1
                 if self.observer is not None:
                     self._observe("delivered", flight)
-            else:
+            else:  # The port counts this overflow itself, so it is not added to `_lost`.
                 link.lost += 1
                 self._observe("lost", flight, "the receive queue is full")
 
@@ -387,6 +387,7 @@ class MemoryNetwork:
             self._observe("lost", flight, "the host is gone")
 
     def _deliver_refusal(self, port: MemoryPort | None, address: Address) -> None:
+        """Tell the port that has sent a datagram that ``address`` is closed, unless that port has gone too."""
         if port is not None:
             port.deliver_refusal(address)
             self._refusals += 1

@@ -126,7 +126,7 @@ def draw_timeline(timeline: Timeline, *, nodes: Sequence[str] = (), title: str =
     spans = [span for span in call_spans(timeline.notes) if span.entries[0].node in chosen]
     picture = _lay_out(timeline, chosen, has_calls=bool(spans))
 
-    # Choose the messages to draw, and group the faults by their time.
+    # Choose the messages to draw, which are those from or to a node with a row. Group the faults by their time.
     drawn = [flight for flight in flights if {flight.message.source, flight.message.destination} & picture.rows.keys()]
     arrows, strides = _bundled(drawn, picture.scale)
     faults = _grouped((note for note in timeline.notes if note.kind == "fault"), lambda note: note.at)
@@ -155,7 +155,7 @@ def draw_timeline(timeline: Timeline, *, nodes: Sequence[str] = (), title: str =
         *axis(picture.scale, picture.bottom),
         *_list_faults(faults, picture.bottom + _BOTTOM),
     ]
-    n_fault_lines = min(len(faults), _MAX_FAULT_LINES + 1)
+    n_fault_lines = min(len(faults), _MAX_FAULT_LINES + 1)  # One further line says how many faults are left out.
     return document(_WIDTH, picture.bottom + _BOTTOM + 16 * n_fault_lines + 10, parts)
 
 
@@ -302,9 +302,11 @@ def _draw_calls(spans: Sequence[CallSpan], picture: _Picture) -> Iterator[str]:
     by_importance = sorted(spans, key=lambda span: (not span.is_repeated, span.outcome == "result"))
     for span in by_importance[:_MAX_ARROWS]:
         first = span.entries[0]
+        # A span whose end is not in the trace is not unusual: it was merely still running when the trace ended.
         is_unusual = span.is_repeated or (span.outcome != "result" and span.end < math.inf)
         x = scale(first.at)
         y = picture.rows[first.node] + (7 if span.is_handler else -12)  # Below or above the lifeline.
+        # For a handler, `span.caller` is the entry with which its attempt began, in the row of the calling node.
         if span.caller is not None and span.caller.node in picture.rows:
             origin = scale(span.caller.at), picture.rows[span.caller.node] - 7
             yield line(origin, (x, y), stroke=_ARRIVES, stroke_opacity=0.9 if is_unusual else 0.2)
@@ -314,7 +316,7 @@ def _draw_calls(spans: Sequence[CallSpan], picture: _Picture) -> Iterator[str]:
             continue
 
         # Label the bar with its method and arguments, unless that would overlap another label.
-        words = first.what.partition(" ")[2][:50]
+        words = first.what.partition(" ")[2][:50]  # The entry's text without its first word, such as "calls".
         if span.is_repeated:
             words += ", served more than once"
         right = min(x + 3 + _LETTER_WIDTH * len(words), _WIDTH)
@@ -357,8 +359,8 @@ def _draw_messages(bundle: Sequence[Flight], picture: _Picture) -> Iterator[str]
     end_y = picture.rows.get(flight.message.destination, picture.bottom)
     if flight.ended is not None and not flight.is_lost:
         yield _arrow(start, (picture.scale(flight.ended), end_y), title)
-    else:
-        length = math.copysign(_STUB * picture.height, end_y - start[1])
+    else:  # The message is lost, or is still on its way when the trace ends.
+        length = math.copysign(_STUB * picture.height, end_y - start[1])  # It points towards the receiver's row.
         yield from _stub(start, length, is_lost=flight.is_lost, title=title)
 
 

@@ -145,7 +145,7 @@ async def run(files: Snapshot, workers: int, view: View, processes: Workers) -> 
     serial_seconds = trio.current_time() - began
     differing, changed = compare(files, demo.reports, expected)
     return Summary(
-        **attrs.asdict(merge(demo.reports)),
+        **attrs.asdict(merge(demo.reports)),  # the fields of `Totals`: the sums over all files
         **demo.figures(),
         equal_to_serial=not differing,
         differing=differing,
@@ -171,6 +171,7 @@ class _Demo:
         """The paths that no call has taken yet. All calling tasks share this iterator."""
         self._lost = 0
         self._third_done = trio.Event()
+        """Set when a third of the files are done, which is the moment for the kill."""
         self._killed = ""
         """The name of the killed worker; empty before the kill."""
         self._replacement = ""
@@ -215,6 +216,7 @@ class _Demo:
     def figures(self) -> dict[str, Any]:
         """Return the part of the summary that only the coordinator knows."""
         statistics = self._client.statistics()
+        # The client counts by node id. `_names` has the workers' names, even of the killed worker.
         done = {
             self._names[node_id]: calls.done for node_id, calls in statistics.per_node.items() if node_id in self._names
         }
@@ -246,6 +248,7 @@ class _Demo:
             await self._node.registry.wait_for(len(workers), where="role=worker")
             self._say(f"all {len(workers)} workers joined, {len(self._files.files)} files to do")
             return
+        # The time is up.
         reasons = "; ".join(f"{name}: {reason}" for name, reason in self._processes.failures().items())
         raise DemoFailed(f"the workers did not join within {JOIN_SECONDS:.0f} s. {reasons or 'None of them ended.'}")
 
@@ -258,7 +261,7 @@ class _Demo:
                 if isinstance(event, rpcnet.NodeEvent) and event.node.id != self._node.id:
                     self._names[event.node.id] = event.node.name
                 if isinstance(event, rpcnet.NodeFailed) and event.node.name == self._killed:
-                    self._failed_at = self._failed_at or event.at
+                    self._failed_at = self._failed_at or event.at  # Only the first such event counts.
                     self._failed.set()
                 if isinstance(event, rpcnet.NodeJoined) and event.node.name == self._replacement:
                     self._replaced.set()

@@ -4,6 +4,8 @@ Many exceptions do not survive pickling: they hold a lock or a socket, or their 
 ``args``. So a worker sends two things (:func:`failure_of`): a :class:`Failure`, which is only text and always arrives,
 and the best pickle that it can load again itself. The script turns both into an exception (:meth:`Failure.error`).
 
+Pickles are loaded with ``copies=True`` here, so that the arrays in an exception do not use the pickle's own memory.
+
 This file also has the errors for tasks that end without an outcome of their own: after a crash, and after a timeout.
 """
 
@@ -104,7 +106,8 @@ def failure_of(error: BaseException, pickler: ResultPickler) -> tuple[Failure, P
     text = "".join(traceback.format_exception(type(error), error, frames)).rstrip()
     failure = Failure(summary_of(error), text[-_MAX_TEXT:], os.getpid(), isinstance(error, OF_A_HOST))
 
-    # First choice: the ordinary pickle. It calls the constructor with `args`, which may give a different exception.
+    # First choice: the ordinary pickle. Loading it calls the constructor with `args`, which may give a different
+    # exception. For example, a constructor that builds the message from its argument would build it a second time.
     with suppress(Exception):
         pickled = pickler.pickled(error)
         copy = pickled.load(copies=True)
@@ -148,7 +151,7 @@ def _builtin_form(error: BaseException) -> tuple[Any, tuple[object, ...]]:
     From those arguments, the constructor sets fields such as ``errno`` and ``filename``.
     """
     base: Any = next(cls for cls in type(error).__mro__ if cls.__module__ == "builtins")
-    return base, base.__reduce__(error)[1]
+    return base, base.__reduce__(error)[1]  # `__reduce__` returns the class, the arguments, and perhaps the state.
 
 
 class _Rebuilt(NamedTuple):

@@ -34,7 +34,10 @@ from ._script.generators import GeneratorCopies
 from ._warnings.watches import Overwritten
 
 _LEAST_SECONDS = 0.1
-"""The shortest time that a batch should run. With joblib's own processes, a batch waits for half of its 0.2 s."""
+"""The shortest time that a batch should run.
+
+joblib aims at 0.2 s from dispatch to result. With its own processes, a batch spends half of that time in a queue.
+"""
 Callback: TypeAlias = Callable[[Future[Any]], object]
 Submit: TypeAlias = Callable[..., Submission]
 """``ClusterExecutor._submit``. It returns the dispatcher's handle for the task, which is called its *group*."""
@@ -49,6 +52,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
     def __init__(self, *, submit: Submit, dispatcher: Dispatcher, nesting_level: int | None = None) -> None:
         super().__init__(nesting_level=nesting_level)
         self.parallel: Any = None
+        """The ``Parallel`` object that owns this copy of the backend; None in the original."""
         self._submit = submit
         self._dispatcher = dispatcher
         self._n_jobs = 1
@@ -56,7 +60,10 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         self._asked_n_jobs = 1
         """The ``n_jobs`` of the ``Parallel`` object, which may be negative."""
         self._call = Batch()
-        """Identifies the current call of the ``Parallel`` object. It has nothing to do with joblib's batches."""
+        """Identifies the current call of the ``Parallel`` object, for ``mirror=``.
+
+        Despite its name, the executor's class ``Batch`` has nothing to do with joblib's batches.
+        """
         self._latest_seconds: float | None = None
         """How long the latest batch has run in its worker; None if joblib's own measurement should count."""
         self._callbacks = ThreadPoolExecutor(1, "rpcnet joblib")
@@ -72,6 +79,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         return SequentialBackend, (self.nesting_level,)
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
+        """Return how many batches may run concurrently for a value of ``n_jobs``."""
         if n_jobs == 0:
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
         n_jobs = self.default_n_jobs if n_jobs is None else n_jobs
@@ -82,6 +90,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         return n_jobs if n_jobs > 0 else max(self._dispatcher.workers + 1 + n_jobs, least)
 
     def configure(self, n_jobs: int = 1, parallel: Any = None, **options: Any) -> int:
+        """Prepare for the calls of a ``Parallel`` object, and return its effective ``n_jobs``."""
         if options.get("initializer") is not None:
             raise ValueError("the workers have already started: pass the initializer to ClusterExecutor instead")
         if self.parallel is not parallel:
@@ -112,6 +121,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         self._dispatcher.on_more_workers.pop(self._on_more_workers, None)
 
     def _on_more_workers(self) -> None:
+        """Let the thread for callbacks use further workers. The dispatcher calls this when workers have joined."""
         with suppress(RuntimeError):  # the call or the program is ending
             self._callbacks.submit(self._use_all_workers)
 
@@ -122,7 +132,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         joblib must be made to dispatch further batches.
         """
         if not self._running:
-            return
+            return  # No call is in progress.
         more = self.effective_n_jobs(self._asked_n_jobs) - self._n_jobs
         if not more:
             return
@@ -130,6 +140,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         self._start_batches()
         parallel = self.parallel
         # If `pre_dispatch` depends on `n_jobs`, as by default, each new worker needs two more batches in flight.
+        # joblib's private `_original_iterator` yields the remaining jobs, and is None once there are no more.
         if "n_jobs" in str(parallel.pre_dispatch) and hasattr(parallel, "_original_iterator"):
             for _ in range(2 * more):
                 with parallel._lock:  # noqa: SLF001 - as in joblib's own callback
@@ -156,6 +167,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         return size
 
     def submit(self, func: object, callback: Callback | None = None) -> Future[Any]:
+        """Queue the batch ``func``, and return its future. joblib's ``callback`` gets that future when it is done."""
         _copy_generators(func)
         future = Future[Any]()
         future.add_done_callback(partial(self._hand_over, callback))
@@ -181,6 +193,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         super().batch_completed(batch_size, duration)
 
     def abort_everything(self, ensure_ready: bool = True) -> None:  # noqa: FBT001, FBT002 - joblib's signature
+        """Drop the waiting batches and kill the running batches. joblib calls this after an error or a timeout."""
         with self._lock:
             self._waiting.clear()
             groups = [group for group in self._running.values() if group is not None]
@@ -188,6 +201,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         self._dispatcher.cancel(groups, kills=True)
 
     def terminate(self) -> None:
+        """End the thread for callbacks. The backend may be used again, and only then starts a new thread."""
         self.stop_call()
         self.reset_batch_stats()
         ended = self._callbacks
@@ -206,10 +220,12 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             self._on_done(callback, future)
 
     def _on_done(self, callback: Callback | None, future: Future[Any]) -> None:
+        """Start the next batches, and give a finished batch to joblib."""
         with self._lock:
             group = self._running.pop(future, None)
+        # joblib's callback calls `batch_completed`, which reads this.
         self._latest_seconds = None if group is None else group.seconds_if_small
-        if not future.cancelled() and future.exception() is None:
+        if not future.cancelled() and future.exception() is None:  # After an error, joblib aborts the other batches.
             self._start_batches()
         if callback is not None:
             callback(future)
@@ -221,7 +237,8 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             future, function = batch
             try:
                 call = _for_kept_function(function) if self._dispatcher.keeps_globals else (function, ())
-                # Not under the lock, because joblib's callback may run in it.
+                # `call` is the task's function and its arguments, and `{}` its keyword arguments. The lock must not be
+                # held here: if the future is done immediately, joblib's callback may run inside `_submit`.
                 group = self._submit(future, *call, {}, batch=self._call)
             except RuntimeError as error:  # the executor is shut down; in a callback, joblib would miss it and hang
                 future.set_exception(error)
@@ -230,6 +247,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
                 text = "a job gets a copy of a numpy.memmap, and cannot write to its file; return the values"
                 self._dispatcher.advisor.warn(Overwritten, text)
             with self._lock:
+                # If the future is no longer in `_running`, the batch has either ended already, or was aborted.
                 if future in self._running:
                     self._running[future] = group
                 elif not future.done():  # `abort_everything` has run in the meantime.
@@ -249,7 +267,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
 
 
 def _copy_generators(batch: Any) -> None:
-    """Replace the global random generators among the arguments of the jobs with copies, as ``submit`` does."""
+    """Replace the global random generators among the jobs' arguments with copies, like ``ClusterExecutor.submit``."""
     copies = GeneratorCopies()
     for part in batch.batches if isinstance(batch, _MergedBatch) else [batch]:
         if hasattr(part, "items"):
@@ -264,7 +282,7 @@ def _for_kept_function(batch: Any) -> tuple[object, tuple[object, ...]]:
     the task's function. Only then can the workers keep it.
     """
     parts = batch.batches if isinstance(batch, _MergedBatch) else [batch]
-    batches = [copy.copy(part) for part in parts]
+    batches = [copy.copy(part) for part in parts]  # Their `items` are replaced below, and joblib's must stay intact.
     functions = [job[0] for part in batches for job in getattr(part, "items", ())]
     if not functions or not all(_is_same(function, functions[0]) for function in functions):
         return operator.call, (batch,)

@@ -43,7 +43,7 @@ class Map(Group):
         function: the function, which is pickled immediately.
         items: a tuple of arguments for each task.
         chunksize: how many tasks are sent in one call; None to adapt that number to their duration.
-        buffersize: the most items that are taken before their results are read.
+        buffersize: the most items that are taken before their results are read; ``math.inf`` for no limit.
     """
 
     def __init__(
@@ -58,8 +58,10 @@ class Map(Group):
         contents = Contents()
         begun = time.perf_counter()
         try:
+            # With `keep_globals`, the executor reuses the pickle from an earlier use of the same function.
             make_pickler = dispatcher.remembered.pickler if dispatcher.keeps_globals else FunctionPickler
             # `despite_annotations` calls `make_pickler`. If that fails, it tries again with annotations as text.
+            # If the function is a `partial` with a global random generator as an argument, `in_function` copies that.
             pickler = despite_annotations(
                 make_pickler, GeneratorCopies().in_function(function), contents, in_files=dispatcher.uses_files
             )
@@ -67,10 +69,10 @@ class Map(Group):
             explain_pickling(error, contents)
             raise
         super().__init__(pickler.result, contents, chunksize)
-        self.pickling_seconds = time.perf_counter() - begun
+        self.pickling_seconds = time.perf_counter() - begun  # The dispatcher adds this to the time spent on copying.
         self._pickler = ItemPickler(pickler)
         self._repeats: Repeats | None = None
-        """The values in the previous item, if its pickle was long. The next item may share memory with it."""
+        """The values in the previous item, if its pickle was long. The next item's pickle may share memory with it."""
         self._checked_imports = -1
         """The length of ``contents.imported`` when those modules were last checked for warnings."""
         self._dispatcher = dispatcher
@@ -87,6 +89,7 @@ class Map(Group):
         """Wakes the reader when outcomes have arrived."""
 
     def finish(self, outcomes: dict[int, Outcome]) -> None:
+        """Store the outcomes of tasks by their positions, and wake the reader. The dispatcher's thread calls this."""
         self._outcomes.update(outcomes)
         if self._news.empty():
             self._news.put(None)
@@ -113,7 +116,7 @@ class Map(Group):
             while self._read < self._taken:
                 while self._read not in self._outcomes:
                     self._wait(until)
-                self._read += 1
+                self._read += 1  # This makes room in the buffer, so that workers get more tasks during the `yield`.
                 if self._items is not None:
                     self._take_later_items()
                 yield value_of(self._outcomes.pop(self._read - 1))
@@ -136,7 +139,7 @@ class Map(Group):
         self._end_items()
         self._outcomes.clear()
         if is_ctrl_c(error):
-            self._dispatcher.cancel(kills=True)
+            self._dispatcher.cancel(kills=True)  # Without a list of groups, this affects all tasks of the executor.
         self._dispatcher.cancel([self])
 
     def _take_later_items(self) -> None:
@@ -162,7 +165,7 @@ class Map(Group):
                     self._pickle(args, tasks)
                     self._taken += 1
             finally:
-                self._add(tasks)
+                self._add(tasks)  # Even if the iterable has raised, the items before that error must run.
             if self._taken < end:  # The iterable is exhausted.
                 self._end_items()
 
@@ -176,6 +179,8 @@ class Map(Group):
         try:
             if has_global_generator(args):  # The generator of `random` or numpy travels as a copy, with its state.
                 args = tuple(map(GeneratorCopies().of, args))
+            # Move the values that the previous item had too, such as a large shared array, to the start of the pickle,
+            # so that both pickles begin alike. Unpickling `ordered` still gives `args`.
             ordered = args if self._repeats is None else self._repeats.put_first(args)
             # If the item needs classes that the function's pickle lacks, the function gains a further pickle with them.
             # `supplement` then says which of the function's pickles this task must load.
@@ -207,5 +212,5 @@ class Map(Group):
 
 
 def _returning(error: BaseException) -> Callable[[], BaseException]:
-    """Return an exception in the form of an ``Outcome``."""
+    """Return an exception as an ``Outcome``. The outcome of a failed task is a function that makes its exception."""
     return lambda: error

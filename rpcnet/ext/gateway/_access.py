@@ -84,7 +84,8 @@ def own_path(scope: Scope) -> str:
 class Guard:
     """Passes the permitted requests on to ``app``, and calls ``on_refusal`` for all other requests.
 
-    The remaining arguments are the same as for ``Gateway``.
+    ``headers`` are the names of the request headers that the gateway passes on to services. ``no_token`` opens the
+    gateway to everyone. These and the remaining arguments are the same as for ``Gateway``.
     """
 
     def __init__(
@@ -133,6 +134,7 @@ class Guard:
             headers: the request headers that CORS allows.
             docs: the path of the documentation page, which asks its user for the token; None if there is no such page.
         """
+        # CORS is the outer layer, because it must answer a browser's preflight, which has no token.
         checked = functools.partial(self._authenticate, app, docs)
         return CORSMiddleware(checked, self._origins, methods, headers) if self._origins else checked
 
@@ -144,7 +146,7 @@ class Guard:
             if scope["type"] == "lifespan":
                 await app(scope, receive, send)
             elif scope["type"] == "websocket":
-                await send({"type": "websocket.close"})
+                await send({"type": "websocket.close"})  # The checks only cover HTTP, so WebSockets are refused.
             else:
                 await self._pass_on(checked, scope, receive, send)
 
@@ -157,7 +159,8 @@ class Guard:
         def send_with_headers(message: Message) -> Awaitable[None]:
             nonlocal has_deadline
             if message["type"] == "http.response.start":
-                # The result of a call is sent within that call's deadline, and has no security headers of its own.
+                # Only the result of a call is a 200 to a POST. It is sent within that call's deadline, and has no
+                # security headers of its own. Other responses, such as the docs, keep the headers that they have.
                 has_deadline = scope["method"] == "POST" and message["status"] == 200
                 present = message["headers"]
                 if has_deadline:
@@ -193,9 +196,10 @@ class Guard:
                 hosts.append(value)
             elif name == b"origin":
                 origins.append(value.decode("latin-1"))
-            elif name[:1] in b"fvxFVX" and _PROXY_HEADER.fullmatch(name):  # Most headers can skip the regex.
+            # The first letter is checked first, so that most headers skip the regular expression.
+            elif name[:1] in b"fvxFVX" and _PROXY_HEADER.fullmatch(name):
                 is_forwarded = True
-        host = b",".join(hosts).decode("latin-1").lower()
+        host = b",".join(hosts).decode("latin-1").lower()  # With several `Host` headers, this is not a valid name.
         if self._digest is None:  # The gateway has no token.
             if not self._is_open and not _is_local((scope.get("client") or ("",))[0]):
                 return HttpError(Status.PERMISSION_DENIED, "without a token, the gateway only serves its own machine")
@@ -211,6 +215,7 @@ class Guard:
 
     def has_own_token(self, header: str) -> bool:
         """Return whether a word in the value of a header is the gateway's token, so that it must not be passed on."""
+        # Repeated headers are joined with ", ", and that comma would otherwise count as a part of the word before it.
         return any(map(self._is_token, _TOKEN.findall(header.replace(", ", " "))))
 
     def _is_token(self, text: str) -> bool:
@@ -230,7 +235,7 @@ class Guard:
         if self._digest is not None and not self._is_authenticated(scope):
             challenge = {"www-authenticate": "Bearer"}
             error = HttpError(Status.UNAUTHENTICATED, "the token is missing or wrong", headers=challenge)
-            refusal = self._refusal(error)
+            refusal = self._refusal(error)  # This counts the refusal, even if the page is sent instead.
             is_page = scope["method"] == "GET" and own_path(scope) == docs
             # A browser cannot send a token when it opens the docs. So the page of the docs is the body of the 401, and
             # asks its user for the token.
@@ -255,6 +260,7 @@ def _is_own_name(host: str, listed_names: tuple[str, ...]) -> bool:
 
 @functools.lru_cache(maxsize=256)
 def _is_local(client: str) -> bool:
+    """Return whether a client's IP address is a loopback address, including the form ``::ffff:127.0.0.1``."""
     try:
         address = ipaddress.ip_address(client)
     except ValueError:

@@ -146,7 +146,7 @@ class _Request:
             # the next bytes would be ambiguous (RFC 9110, 10.1.1).
             self.is_last = True
         if b"content-length" not in dict(headers):
-            if self.scope["http_version"] == "1.0":
+            if self.scope["http_version"] == "1.0":  # It has no chunks, so closing the connection ends the body.
                 self._connection.reset_unless_answered()
             else:
                 self._is_chunked = True
@@ -195,10 +195,12 @@ class HttpConnection(asyncio.Protocol):
         self._unwritten: deque[memoryview] = deque()
         """The slices that TLS has not taken yet."""
         self._has_tls = self._is_closed = self._is_aborted = False
+        """``_is_closed`` is set by :meth:`close`, even while the transport stays open for the unwritten slices."""
         self.is_paused = False
         """Whether reading from the socket is paused."""
         self.drained: asyncio.Event | None = None
         """None while writing is possible. While the write buffer is full: an event that is set when it has room."""
+        # `_connections.py` reads the next two attributes, to close connections that are idle or make no progress.
         self.answered = 0
         """How many responses have been completed."""
         self.idle_since: float | None = None
@@ -230,6 +232,7 @@ class HttpConnection(asyncio.Protocol):
         self.resume_writing()  # This wakes a `send` that waits for the client.
 
     def eof_received(self) -> None:
+        # A client that closes its sending side counts as gone, even if it still waits for a response.
         self.close()
 
     @property
@@ -293,9 +296,11 @@ class HttpConnection(asyncio.Protocol):
             self.close()
 
     def pause_writing(self) -> None:
+        """Make ``_Request.send`` wait. asyncio calls this when the write buffer is full."""
         self.drained = self.drained or asyncio.Event()
 
     def resume_writing(self) -> None:
+        """Wake ``_Request.send``, and write further slices. asyncio calls this when the write buffer has room again."""
         if self.drained is not None:
             self.drained.set()
             self.drained = None
@@ -310,7 +315,11 @@ class HttpConnection(asyncio.Protocol):
         self.read_on()
 
     def read_on(self) -> None:
-        """Parse what has arrived, and pause or resume reading."""
+        """Parse what has arrived, and pause or resume reading.
+
+        This runs when data arrives, and again when a reason for a pause may have gone: the application has taken a part
+        of the body, or a request has been answered.
+        """
         data = self._unparsed
         start = 0
         # Stop at two unanswered requests: one runs, and one is pipelined.
@@ -329,14 +338,14 @@ class HttpConnection(asyncio.Protocol):
 
     def _feed(self, parser: httptools.HttpRequestParser, data: bytes) -> None:
         """Give bytes to the parser, which runs the ``on_*`` callbacks. Their exceptions count as invalid HTTP."""
-        self._head_bytes += len(data)
+        self._head_bytes += len(data)  # The callbacks reset this whenever a head or a part of a body is complete.
         while data:
             try:
                 parser.feed_data(data)
                 break
             except httptools.HttpParserUpgrade as upgrade:
                 # The parser has stopped after the head, because it takes the rest for the other protocol. A new parser
-                # gets the head without the offer, followed by that rest.
+                # gets the head without the offer, followed by that rest, whose position is the exception's argument.
                 data = self._head_without_upgrade + data[upgrade.args[0] :]
                 self._head_without_upgrade = b""
                 parser = self._parser = httptools.HttpRequestParser(self)
@@ -420,6 +429,7 @@ class HttpConnection(asyncio.Protocol):
             request.wake()
 
     def on_message_complete(self) -> None:
+        """Note that the whole request has arrived, and prepare for the next one."""
         request = self._incoming
         self._incoming = None
         self._head_bytes = 0
@@ -434,6 +444,7 @@ class HttpConnection(asyncio.Protocol):
     # --- responses
 
     def _start(self, request: _Request) -> None:
+        """Run the application for a request, in a new task."""
         request.task = self.loop.create_task(self._answer(request), context=self._new_context())
         self._tasks.add(request.task)
 
@@ -442,7 +453,7 @@ class HttpConnection(asyncio.Protocol):
             if not request.is_over:  # Otherwise the connection was closed before this task began.
                 await self._app(request.scope, request.receive, request.send)
         except ResponseAborted:
-            pass
+            pass  # The application has cut its response off on purpose. The connection is ended below.
         except Exception:  # noqa: BLE001 - it ends only this connection
             log.exception("%r has failed", request.scope["path"])
         finally:
@@ -451,7 +462,7 @@ class HttpConnection(asyncio.Protocol):
                 if self._resetting is None:
                     self.close()
                 else:
-                    self.abort()
+                    self.abort()  # This keeps the reset that `reset_unless_answered` has prepared.
 
     def head(self, status: int, headers: Headers, *, is_last: bool) -> bytes:
         """Return the head of a response."""
@@ -484,7 +495,7 @@ class HttpConnection(asyncio.Protocol):
             self.close()
         elif self._unanswered:
             self._start(self._unanswered[0])
-        elif self._incoming is None:
+        elif self._incoming is None:  # Otherwise its body is still arriving, and `on_message_complete` does this.
             self.idle_since = self.loop.time()
         if self.is_paused:
             self.read_on()
@@ -498,7 +509,7 @@ def _date_header(second: int) -> tuple[bytes, bytes]:
 def _checked(version: str, headers: Headers) -> dict[bytes, bytes]:
     """Return the headers by name. Raise if a proxy may have read the request differently (request smuggling)."""
     by_name = dict(headers)
-    if len(by_name) < len(headers):
+    if len(by_name) < len(headers):  # Some header is repeated, which is fine for most names.
         names = [name for name, _ in headers]
         if names.count(b"host") > 1 or names.count(b"transfer-encoding") > 1:
             raise httptools.HttpParserError("a header is repeated")
@@ -518,7 +529,8 @@ def _with_host(host: bytes, headers: Headers) -> Headers:
 def _without_upgrade(method: bytes, target: bytes, version: str, headers: Headers) -> bytes:
     """Return the head of a request without its ``Upgrade`` header.
 
-    The parser also reports ``CONNECT`` as an upgrade.
+    The parser also reports ``CONNECT`` as an upgrade. Such a request may have no such header. Parsing it again would
+    then never end, so it is refused.
     """
     kept = [b"%b: %b\r\n" % header for header in headers if header[0] != b"upgrade"]
     if len(kept) == len(headers):

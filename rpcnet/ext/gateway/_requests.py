@@ -83,6 +83,7 @@ class IncomingRequest:
     """Whether a call has begun to read the stream of requests, so that no other call can."""
     _watcher: asyncio.Task[None] | None = None
     _messages: asyncio.Queue[Message]
+    """Where the watcher puts the parts of the body. It holds one, so the watcher only reads as fast as the call."""
     _is_receiving = False
     """Whether a task other than the watcher is waiting in ``receive``."""
     _body: bytes | None = None
@@ -172,9 +173,9 @@ class IncomingRequest:
         if content_type != JSON:  # The method takes a stream.
             self._check_length(self._limits.max_upload_bytes)
             args = method.arguments_from_query(self._query, max_depth)
-            self.start_watching()
+            self.start_watching()  # A call may stop reading its stream for long, but a disconnect must still end it.
             stream = self._blocks() if content_type == BYTES else _flattened(self._items(method))
-            args.insert(description.requests_index or 0, stream)
+            args.insert(description.requests_index or 0, stream)  # at the position of the stream's parameter
             return args
         if self._query:
             raise InvalidInput("the arguments of this method belong in the body, not in the query")
@@ -186,7 +187,8 @@ class IncomingRequest:
 
     def _check_content_type(self, expected: str) -> None:
         media_type, *parameters = self._headers.get(b"content-type", b"").lower().replace(b" ", b"").split(b";")
-        if media_type == BYTES.encode() and expected == JSON_LINES:  # all that some generated clients can send
+        # Lines of JSON may also be labelled as plain bytes, because some generated clients can send nothing else.
+        if media_type == BYTES.encode() and expected == JSON_LINES:
             media_type = expected.encode()
         if media_type != expected.encode() or not all(map(_CHARSET.fullmatch, parameters)):
             message = f"Content-Type: must be {expected}" + (" in UTF-8" if media_type == expected.encode() else "")
@@ -239,6 +241,7 @@ class IncomingRequest:
         unfinished = bytearray()
         async with contextlib.aclosing(self._blocks()) as blocks:
             async for block in blocks:
+                # A line may span several blocks. `unfinished` has its beginning, which the first line here completes.
                 *lines, rest = block.split(b"\n")
                 if lines:
                     lines[0] = bytes(unfinished) + lines[0]
@@ -247,7 +250,7 @@ class IncomingRequest:
                     yield lines[start : start + _LINES_AT_ONCE]
                 unfinished += rest
                 _check_size("a line", len(unfinished), self._limits.max_body_bytes)
-        yield [bytes(unfinished)]
+        yield [bytes(unfinished)]  # The last line needs no line break. If it has one, this is blank and is skipped.
 
     async def _items(self, method: Method) -> AsyncGenerator[list[Any], None]:
         """Yield the items that have arrived, a few at a time. An error is raised after the items before it."""
@@ -275,7 +278,7 @@ class IncomingRequest:
                         else:
                             items.append(await asyncio.to_thread(convert, line, max_depth))
                 except (InvalidInput, HttpError) as error:
-                    yield items
+                    yield items  # The valid items before the error still reach the handler.
                     raise (
                         error if isinstance(error, HttpError) else InvalidInput(f"line {line_number}: {error}")
                     ) from None
@@ -285,7 +288,7 @@ class IncomingRequest:
         """Return a node's error unchanged, unless it is about an item of the stream: then name that item's line."""
         if self._gaps and is_own_error(error) and (match := _ITEM.fullmatch(error.message)):
             refused_item = int(match[1])
-            for item, line in reversed(self._gaps):
+            for item, line in reversed(self._gaps):  # From the last pair at or before the item, no line is blank.
                 if item <= refused_item:
                     return InvalidInput(f"line {line + refused_item - item}: {match[2]}")
         return error
@@ -330,7 +333,7 @@ def _check_size(what: str, size: int, limit: int) -> None:
 def _decompress(body: bytearray, limit: int) -> bytes:
     gzip = zlib.decompressobj(16 + zlib.MAX_WBITS)  # Adding 16 selects the gzip format.
     with contextlib.suppress(zlib.error):
-        data = gzip.decompress(body, limit + 1)
+        data = gzip.decompress(body, limit + 1)  # One byte beyond the limit is enough to detect a larger body.
         _check_size("the decompressed body", len(data), limit)
         if gzip.eof and not gzip.unused_data:
             return data

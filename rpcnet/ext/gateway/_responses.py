@@ -81,7 +81,7 @@ class _Unsendable:
         self._reason = reason
 
     def __bool__(self) -> bool:
-        return True
+        return True  # Without this, a test such as `if body:` in middleware would call `__len__`, and raise too early.
 
     def __len__(self) -> int:
         raise ResponseAborted(self._reason)
@@ -103,6 +103,7 @@ class OutgoingResponse:
         self.content_type: str | None = None
         """The type of the response, once it has started."""
         self.is_complete = False
+        """Whether the end of the body has been sent."""
 
     async def send_json(self, body: bytes) -> None:
         """Send a whole response."""
@@ -165,7 +166,7 @@ class OutgoingResponse:
             async with call as results:
                 async for block in results:
                     data = _checked(method, block)
-                    await self._start(BYTES, _UNBUFFERED, *headers)
+                    await self._start(BYTES, _UNBUFFERED, *headers)  # This only has an effect for the first block.
                     await self._write(data)
             await self._start(BYTES, *headers)  # In case the stream was empty.
         await self._write(b"", is_last=True)
@@ -209,7 +210,7 @@ class _Events:
     """Writes the values of a stream as server-sent events, and keep-alive comments while there are no values.
 
     A timer starts a task for each comment, because a timeout around ``anext`` could lose a value. Two writes never
-    overlap.
+    overlap. If the response has not started yet, the first comment also sends its status and headers.
     """
 
     _timer: asyncio.TimerHandle
@@ -227,13 +228,13 @@ class _Events:
     async def write_all(self, results: AsyncIterator[Any]) -> None:
         """Write all values of a stream. ``next_values`` returns the values that have arrived, and None at the end."""
         method = self._method
-        unwritten = self._unwritten
+        unwritten = self._unwritten  # `+=` below changes this same buffer in place, and `_flush` empties it.
         self._timer = self._loop.call_at(self._comment_at, self._on_timer)
         try:
             while (values := await next_values(results)) is not None:
                 for value in values:
                     if method.is_large(value):
-                        await self._flush()
+                        await self._flush()  # The earlier events should not wait for the slow conversion.
                         unwritten += _EVENT % await _encode(method, value)
                     else:
                         unwritten += _EVENT % method.result_json(value)
@@ -266,7 +267,9 @@ class _Events:
         now = self._loop.time()
         if now >= self._comment_at:
             self._comment_at = now + KEEP_ALIVE_INTERVAL
+            # If the previous comment is still being written, because the client reads slowly, no second one starts.
             self._comment = self._comment or self._loop.create_task(self._write_comment())
+        # `_flush` only moves `_comment_at`, and not the timer. So the timer must also run while that is infinite.
         self._timer = self._loop.call_at(min(self._comment_at, now + KEEP_ALIVE_INTERVAL), self._on_timer)
 
     async def _write_comment(self) -> None:

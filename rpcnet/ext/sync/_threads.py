@@ -74,9 +74,11 @@ class _RecordingEnvironment(RealEnvironment):
         return port
 
     def note_connection(self, connection: HasDescriptor) -> None:
+        """Record a further descriptor, such as a TCP connection to a relay, and forget the closed descriptors."""
         self.ports = [*(port for port in self.ports if port.fileno() >= 0), connection]
 
     def note_retry(self, reason: str | None) -> None:
+        """Record why connecting is being retried, for a caller whose deadline passes meanwhile; None clears it."""
         self.retry_reason = reason
 
 
@@ -101,12 +103,15 @@ class ClientThread:
         self._settled = Latch()
         """Set when connecting has succeeded or failed."""
         self._bridge: ThreadBridge | None = None
+        """The way into the run from other threads. It exists before the client has connected."""
         self._task: trio.lowlevel.Task | None = None
         """The main task of the run. It is only referred to, so that :meth:`abandon` keeps the whole run alive."""
         self._opened: tuple[ThreadBridge, Any] | None = None
         """The way into the run, and the async client, once that is connected."""
         self._error: BaseException | None = None
         self._is_over = False
+        """Whether the thread has ended, or :meth:`stop` has told it to."""
+        # The thread runs in an empty context, so that it inherits no context variables from the first caller.
         self._thread = threading.Thread(target=Context().run, args=(self._run,), name="rpcnet client", daemon=True)
 
     def start(self) -> None:
@@ -136,12 +141,12 @@ class ClientThread:
         """
         while (opened := self._opened) is None:
             self.check_not_current()
-            seconds = next_wait(until)
-            if not self._settled.wait(seconds) and not seconds:  # no time is left
+            seconds = next_wait(until)  # only a part of the remaining time, and 0 once the deadline has passed
+            if not self._settled.wait(seconds) and not seconds:
                 if (reason := self._environment.retry_reason) is not None:
                     raise Unavailable(reason, never_ran=True)  # as when the client itself gives up
                 raise CallTimeout(f"the deadline passed while connecting to {self._peer}", never_ran=True)
-            if self._settled.is_set() and self._opened is None:
+            if self._settled.is_set() and self._opened is None:  # The thread has ended without connecting.
                 raise _for_caller(self._error)
         return opened
 
@@ -164,9 +169,9 @@ class ClientThread:
                 run_with_callbacks(self._stay)
             else:  # the loop of `run_with_callbacks` has timers of its own, which would not follow this clock
                 trio.run(self._stay, clock=self._clock)
-        except BaseException as error:  # the callers get it
+        except BaseException as error:  # The callers that wait in `opened` raise it.
             self._error = error
-            if self._opened is not None:
+            if self._opened is not None:  # The client was connected, so nobody waits there. Log the error instead.
                 log.exception("the client of %s has failed, and its next call connects again", self._peer)
         finally:
             self._is_over = True
@@ -214,7 +219,7 @@ def _pause(paused: Latch, forked: Latch) -> None:
 def _for_caller(error: BaseException | None) -> BaseException:
     """Return a caller's own copy of the reason why connecting failed; many threads may wait for one attempt."""
     if error is None:
-        return closed_error()
+        return closed_error()  # The client was closed while it was connecting.
     if isinstance(error, JoinError):
         return Unavailable(str(error), never_ran=True)
     if isinstance(error, StatusError):
@@ -272,7 +277,7 @@ def process() -> Process:
         return previous
     for thread in previous.threads:
         thread.abandon()
-    forget_idle_threads()
+    forget_idle_threads()  # Trio's cache still lists the parent's idle threads, which do not exist in the child.
     _process = previous.successors.setdefault(pid, Process())
     return _process
 

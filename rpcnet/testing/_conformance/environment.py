@@ -3,6 +3,7 @@
 An environment is everything that a node gets from outside: ports, DNS, files, randomness, the wall clock and threads.
 A failed check raises an AssertionError that names the call (``where``), the observation (``what``) and the ``rule``.
 The helpers of ``common.py`` take these three texts. ``must_end`` requires that a call ends when it is cancelled.
+``checked_call(method, is_right, rule, *args)`` calls a synchronous method, tests its result, and returns that result.
 
 The rules of this file:
 
@@ -148,7 +149,7 @@ async def _check_names(environment: Environment, within: float) -> None:
         where = f"{method}() of a name that cannot exist"
         look_up = getattr(environment, method)
         error = await must_raise((OSError, ConfigError), where, partial(look_up, _NOWHERE), "it raises OSError")
-        if isinstance(error, OSError):
+        if isinstance(error, OSError):  # The method is available, so also check that a real lookup can be cancelled.
             await must_end(f"{method}()", partial(look_up, _UNKNOWN), within)
         elif "has to be installed" not in str(error):  # A ConfigError is only allowed for a missing optional package.
             raise broken(where, f"raised {shown(error)}", "it raises OSError") from error
@@ -166,7 +167,7 @@ async def _check_threads(environment: Environment, within: float) -> None:
 
     await _must_return(0.5, where, partial(environment.run_in_thread, invert, 2), rule)
     await must_raise(ZeroDivisionError, where, partial(environment.run_in_thread, invert, 0), rule)
-    await must_end(where, partial(environment.run_in_thread, list), within)
+    await must_end(where, partial(environment.run_in_thread, list), within)  # `list` is just a harmless function.
     require(runs == [2, 0], where, f"ran the function {len(runs)} times in two calls", rule)
 
 
@@ -181,7 +182,9 @@ async def _check_files(environment: Environment, path: str, within: float) -> No
     await _must_return(None, "read_file() of a missing file", partial(environment.read_file, missing), rule)
     read_missing = partial(environment.read_head, missing, 10)
     await must_raise(OSError, "read_head() of a missing file", read_missing, "it raises OSError")
-    with suppress(OSError):  # a node's own disk may be separate from the one that read_head() reads
+    # An environment may give each node a disk of its own for `write_file()`, on which `read_head()` does not look. So
+    # the file may be missing here, but if it is found, its head must be right.
+    with suppress(OSError):
         head = await environment.read_head(path, 2)
         require(
             head == b"th",

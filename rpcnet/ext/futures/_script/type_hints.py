@@ -28,7 +28,9 @@ from .scopes import MAIN, Namespace
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
 _CanTravel: TypeAlias = Callable[[object], bool]
+"""Tests whether a value can be pickled."""
 _is_second_attempt = ContextVar("is_second_attempt", default=False)
+"""Set by :func:`despite_annotations`. The picklers reach it deep inside, through the other functions of this file."""
 
 
 def despite_annotations(pickle: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
@@ -52,6 +54,7 @@ def travelling(annotations: Namespace, can_travel: _CanTravel) -> Namespace:
 
 
 def _or_text(annotation: object, can_travel: _CanTravel) -> object:
+    """Return an annotation itself if it can be pickled, and otherwise its text."""
     if can_travel(annotation):
         return annotation
     return annotation.__qualname__ if isinstance(annotation, type) else repr(annotation)
@@ -107,6 +110,7 @@ def _evaluated(definition: Any) -> Namespace:
 
 
 def _is_importable(value: Any) -> bool:
+    """Return whether a worker can import a value by its module and name, so that the usual pickle works."""
     return value.__module__ != MAIN and getattr(sys.modules.get(value.__module__), value.__name__, None) is value
 
 
@@ -118,13 +122,14 @@ def _reduce_parameter(parameter: Any) -> Any:
 def _reduce_type_variable(variable: Any) -> Any:
     """Leave a ``TypeVar`` to cloudpickle, unless evaluating its bound or its constraints fails."""
     try:
-        _ = variable.__bound__, variable.__constraints__
+        _ = variable.__bound__, variable.__constraints__  # For `def f[T: Bound]`, reading them evaluates them.
     except NameError:  # They name something that only a type checker imports, so leave them out.
         return TypeVar, (variable.__name__,)
     return NotImplemented
 
 
 def _reduce_new_type(value: Any) -> Any:
+    """Reduce a ``NewType``. The third element is its state, which restores the module in which it was defined."""
     if _is_importable(value):
         return NotImplemented
     return typing.NewType, (value.__qualname__, value.__supertype__), {"__module__": value.__module__}
@@ -150,7 +155,8 @@ def _reduce_alias(alias: Any) -> Any:
             value = repr(value)  # The constructor needs the value before the alias exists.
         return partial(alias.__class__, type_params=alias.__type_params__), (alias.__name__, value)
     # The value may contain the alias itself, as in `type Tree = list[Tree]`. So loading first creates an alias that
-    # refers to an empty list, then loads the value, and finally puts the value into that list.
+    # refers to an empty list, then loads the value, and finally puts the value into that list. The tuple is the long
+    # form of `__reduce__`: a function, its arguments, the state, no items of a list or dict, and the state's setter.
     holder: list[object] = []
     return _make_alias, (alias.__name__, holder), (holder, value), None, None, _set_alias_value
 
