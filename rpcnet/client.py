@@ -136,6 +136,7 @@ class ClusterClient:
         """Caches the result of ``rpcnet.ext.sync.current_node()``, if this is the client of a node."""
         self._by_name = MethodsByName(host.config)
         self._has_warned_of_processes = False
+        """Whether :meth:`call_all_workers` has warned that it reaches only one process on each node."""
         self.workers: WorkerRegistry = WorkerRegistry(host.registry, self._caller.choose_among, self._caller.view_of)
         """The nodes that serve something, and how many calls of this client are in flight on each."""
 
@@ -378,7 +379,7 @@ class ClusterClient:
             target = remote.target
             remote.check_unary()
 
-        # Find the workers to call.
+        # Find the matching workers, without those whose version of the method is known to be incompatible.
         nodes = self._caller.usable(target, len(args))
         if not nodes:
             # If all workers have an incompatible version, call them anyway, so that the caller gets their errors.

@@ -118,7 +118,7 @@ class Node(AsyncOnly):
         NodeCrashed: a task of the node failed too often.
     """
 
-    _usage = "async with rpcnet.Node(...) as node:"
+    _usage = "async with rpcnet.Node(...) as node:"  # `AsyncOnly` shows this to a user who writes a plain `with`.
 
     def __init__(
         self,
@@ -180,7 +180,7 @@ class Node(AsyncOnly):
 
     @property
     def _running(self) -> NodeAssembly:
-        """The assembly, for uses that require the node to have been entered."""
+        """The assembly, for uses that require the node to have been entered. Raises if it has not been."""
         return self._assembly.running
 
     def _kill(self) -> None:
@@ -188,6 +188,7 @@ class Node(AsyncOnly):
         self._assembly.is_killed = True
 
     def _client_host(self) -> ClientHost:
+        """Return the parts of this node that a ``ClusterClient`` needs to make its calls through the node."""
         return self._assembly.client_host()
 
     @property

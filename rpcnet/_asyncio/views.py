@@ -95,6 +95,7 @@ class View(TrioReader):
         bridge = self.__bridge
         if isinstance(values, ReceivedValues):
             # The fast path: take a value that has arrived. Each `for` below takes one value, or none if there is none.
+            # `arrived()` is lazy, so the further values stay in the stream.
             if self.__left:
                 for value in values.arrived():
                     self.__left -= 1
@@ -102,7 +103,7 @@ class View(TrioReader):
             # There is no value, or it is time to let other tasks run.
             bridge.check()
             await _wait_readable(values, bridge.loop)
-            self.__left = CHUNK - 1
+            self.__left = CHUNK - 1  # the next statement returns the first value of the new chunk
             for value in values.arrived():
                 return value
             if values.is_exhausted:
@@ -117,7 +118,7 @@ class _SizedView(View):
         return len(_original(self))
 
     def __bool__(self) -> bool:
-        return True
+        return True  # otherwise Python would use `__len__`, and the view of an empty iterator would be false
 
 
 async def next_values(stream: AsyncIterator[Any]) -> Iterable[Any] | None:
@@ -130,6 +131,7 @@ async def next_values(stream: AsyncIterator[Any]) -> Iterable[Any] | None:
             return itertools.chain((first,), arrived)
         if values.is_exhausted:
             return None
+    # An error, a bulky value or another kind of iterator: read one value in the ordinary way.
     try:
         return (await anext(stream),)
     except StopAsyncIteration:
@@ -162,8 +164,8 @@ def shown(value: Any, bridge: AsyncioBridge) -> Any:
 
 
 def call(bridge: AsyncioBridge, function: Any, /, *args: Any, **kwargs: Any) -> Any:
-    """Call a method, and convert its result for asyncio."""
-    if trio.lowlevel.in_trio_task() and not in_asyncio_task():
+    """Call a method, and convert its result for asyncio. ``function`` is the method of the view's target."""
+    if trio.lowlevel.in_trio_task() and not in_asyncio_task():  # an asyncio loop may itself run inside a Trio task
         return function(*map(_original, args), **{name: _original(value) for name, value in kwargs.items()})
     if isinstance(function, CallableFromAsyncio):  # the method of a stub, which has a fast path
         return function.from_asyncio(bridge, args, kwargs)
@@ -188,6 +190,7 @@ def call_in_trio(
     if inspect.iscoroutine(result):
         return _run(bridge, result)
     if isinstance(result, AbstractAsyncContextManager):
+        # `shown` converts the value that `async with ... as` gets.
         return BridgedBlock(lambda: result, bridge, shown)
     return shown(result, bridge)
 
@@ -196,6 +199,8 @@ def passed(value: Any) -> Any:
     """Convert an argument from asyncio for Trio."""
     if type(value) in _PLAIN_TYPES:
         return value
+    # Trio can iterate the target of a view and the blocks of a file directly. Any other async iterable belongs to
+    # asyncio, so `CallerIterator` fetches its items in the asyncio loop.
     if isinstance(value, AsyncIterable) and not isinstance(value, (View, FileBlocks)):
         return CallerIterator(asyncio.get_running_loop(), value)
     return _original(value)
@@ -216,7 +221,8 @@ async def _run(bridge: AsyncioBridge, coroutine: Coroutine[Any, Any, Any]) -> An
     try:
         return await bridge.call(lambda: coroutine)
     finally:
-        if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:  # the bridge has refused it
+        # If the bridge has refused the coroutine, close it, or Python would warn that it was never awaited.
+        if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:
             coroutine.close()
 
 

@@ -36,12 +36,14 @@ _VIEW = pa.binary(16)
 
 def encode_table(table: pa.Table) -> memoryview:
     """Return the stream for a table."""
-    validate(table)
+    validate(table)  # This comes first, because the next steps would read beyond the buffers of a malformed table.
     table = in_one_chunk(_cast(table, _without_view))
     try:
         stream = _written(table)
     except (ValueError, pa.ArrowException):
-        check_stream(memoryview(table.schema.serialize()).cast("B"))  # Unlike pyarrow's, this error names the column.
+        # If the writer has failed because of an unsupported type, checking the schema alone raises a better error.
+        # Unlike pyarrow's, that error names the column.
+        check_stream(memoryview(table.schema.serialize()).cast("B"))
         raise
     check_stream(stream)  # The receiver checks this too, but a server should learn that its result is unacceptable.
     return stream
@@ -104,6 +106,7 @@ def check_sizes(values: pa.ChunkedArray | pa.Array) -> None:
     waiting = list(getattr(values, "chunks", [values])) if _has_parts(values.type) else []
     while waiting:
         array = waiting.pop()
+        # A list of fixed size has no offsets. Row i has the next `size` values from (array.offset + i) * size on.
         size = getattr(array.type, "list_size", 0)
         if size and len(array) and len(array.values) < (array.offset + len(array)) * size:
             raise ValueError("a list of fixed size lacks values")  # pyarrow 18 overlooks the offset
@@ -128,6 +131,7 @@ def _viewed_bytes(array: pa.Array) -> int:
     kind = array.type
     if kind.id in _PLAIN and len(array):
         # Read the views as 32-bit words, without the nulls. Each view has four words, and the first is the length.
+        # The first two buffers of the array are the bitmap of nulls and the views. The others hold the values.
         views = pa.Array.from_buffers(_VIEW, len(array), array.buffers()[:2], offset=array.offset).drop_null()
         words = memoryview(views.buffers()[1] or b"")[16 * views.offset : 16 * (views.offset + len(views))].cast("I")
         return sum(words[::4])
@@ -160,7 +164,11 @@ def _own_values(column: pa.ChunkedArray, name: str) -> pa.Array:
 
 
 def in_one_chunk(table: pa.Table) -> pa.Table:
-    """Join the chunks of each column."""
+    """Join the chunks of each column.
+
+    Raises:
+        ValueError: the chunks of a column cannot be joined, or joining them would reorder ordered categories.
+    """
     try:
         joined = table.combine_chunks()
     except (pa.ArrowInvalid, pa.ArrowNotImplementedError):  # Some dictionaries cannot be joined as they are.
@@ -184,6 +192,7 @@ def _check_order(column: pa.ChunkedArray, joined: pa.ChunkedArray) -> None:
     for position, categories in enumerate(_ordered_categories(joined.chunk(0))):
         for chunk in filter(len, column.chunks):
             of_chunk = _ordered_categories(chunk)[position]
+            # Reduced to the categories that this chunk has, the joined categories must be in the chunk's order.
             if not of_chunk.equals(categories) and not categories.filter(_is_in(categories, of_chunk)).equals(of_chunk):
                 raise ValueError("its chunks have different ordered categories; give all of them the same dictionary")
 
@@ -269,8 +278,9 @@ def _changed(change: Callable[[pa.Field], pa.Field], field: pa.Field) -> pa.Fiel
     elif pa.types.is_large_list(kind):
         kind = pa.large_list(inside(kind.value_field))
     elif pa.types.is_list(kind) or pa.types.is_fixed_size_list(kind):
-        kind = pa.list_(inside(kind.value_field), getattr(kind, "list_size", -1))
+        kind = pa.list_(inside(kind.value_field), getattr(kind, "list_size", -1))  # -1 means a variable size.
     return change(field.with_type(kind))
 
 
 TYPES = {"Table": CustomType(memoryview, encode_table, decode_table, least_bytes=viewed_bytes)}
+"""The classes of pyarrow that can be sent, by name. A table is sent as a ``memoryview`` of its stream."""

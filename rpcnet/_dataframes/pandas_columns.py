@@ -90,7 +90,7 @@ def pack_column(values: Any, depth: int = MAX_CELL_DEPTH) -> Any:
         return np.asarray(values)
     if isinstance(dtype, np.dtypes.ObjectDType):
         return _pack_objects(np.asarray(values), depth)
-    array = getattr(values, "array", values)
+    array = getattr(values, "array", values)  # The array of pandas inside a series or an index.
     match type(dtype):
         case pd.StringDtype:
             storage = "python" if dtype.storage == "python" else "pyarrow"
@@ -98,7 +98,7 @@ def pack_column(values: Any, depth: int = MAX_CELL_DEPTH) -> Any:
         case pd.CategoricalDtype:
             return ["category", array.codes, _pack_level(dtype.categories), bool(dtype.ordered)]
         case pd.DatetimeTZDtype:
-            return ["zoned", np.asarray(array.tz_convert(None)), _pack_zone(dtype.tz)]
+            return ["zoned", np.asarray(array.tz_convert(None)), _pack_zone(dtype.tz)]  # The times are in UTC.
         case pd.PeriodDtype:
             return ["period", array.asi8, array.freqstr]
         case pd.IntervalDtype:
@@ -121,7 +121,10 @@ def _arrow_stream(table: Any) -> Any:
 
 
 def unpack_values(sent: Any) -> Any:
-    """Like :func:`unpack_column`, but never copy plain numbers out of the message. The frame decides that later."""
+    """Like :func:`unpack_column`, but never copy plain numbers out of the message.
+
+    The code that builds the frame decides later whether to copy them.
+    """
     return _checked_vector(sent, _NUMERIC_KINDS) if isinstance(sent, np.ndarray) else unpack_column(sent)
 
 
@@ -205,6 +208,7 @@ def _pack_objects(cells: Any, depth: int) -> list[Any]:
     """
     cell_types = set(map(type, cells))
     value_types = cell_types - set(map(type, _MISSING))
+    # The column must have one type of value, and at most one type of missing value.
     if len(cell_types) <= 2 and value_types in ({str}, {dt.date}):
         mask = pd.isna(cells)
         # NaN is a float, so the column may also have floats that are not missing.
@@ -226,7 +230,7 @@ def _missing(sent: Any) -> Any:
 
 def _dates(missing: Any, days: Any, mask: Any) -> Any:
     """Return a column of ``date`` objects. ``days`` has the ordinals for the rows that ``mask`` does not mark."""
-    cells = np.full(len(mask), np.array(missing, object))
+    cells = np.full(len(mask), np.array(missing, object))  # All rows start as the missing value.
     # Each distinct date is created only once.
     distinct, positions = np.unique(days, return_inverse=True)
     cells[~mask] = np.fromiter(map(dt.date.fromordinal, distinct), object, len(distinct))[positions]
@@ -243,6 +247,7 @@ def _pack_text(text: Any) -> list[Any]:
         text = text.fill_null("")
     # Arrow has all text in one buffer, and a 64-bit offset for each boundary. Lengths are sent, as they are smaller.
     _, offsets, data = text.buffers()
+    # A slice shares the buffers of its parent, so its offsets begin at `text.offset`, and need not begin with 0.
     bounds = np.frombuffer(offsets, np.int64, len(text) + 1, 8 * text.offset) if len(text) else np.zeros(1, np.int64)
     lengths = bounds[1:] - bounds[:-1]
     smallest_dtype = np.min_scalar_type(lengths.max(initial=0))
@@ -255,6 +260,7 @@ def _unpack_text(lengths: Any, data: Any, mask: Any) -> Any:
     np.add.accumulate(lengths, dtype=np.int64, out=bounds[1:])
     if bounds[-1] != data.nbytes or (mask is not None and len(_checked_vector(mask, "b")) != len(lengths)):
         raise ValueError("the lengths of its text are wrong")
+    # Arrow marks the rows that are present, with one bit for each.
     present = None if mask is None else pa.py_buffer(np.packbits(~mask, bitorder="little"))
     text = pa.Array.from_buffers(pa.large_string(), len(lengths), [present, pa.py_buffer(bounds), pa.py_buffer(data)])
     text.validate(full=True)
@@ -286,7 +292,9 @@ def _text_objects(text: Any, missing: Any) -> Any:
     # Sharing saves memory, but takes time. So first look at the start, and at rows that are spread over the column.
     samples = cells[:_SAMPLE], cells[:: len(cells) // _SAMPLE + 1]
     if any(len(set(sample)) < 0.99 * len(sample) for sample in samples):
-        seen: dict[str, str] = {}  # pyarrow could find the repetitions too, but a peer can make its hashes collide.
+        # `setdefault` returns the first object with each text. pyarrow could find the repetitions too, but a peer can
+        # make its hashes collide.
+        seen: dict[str, str] = {}
         cells = np.fromiter(map(seen.setdefault, cells, cells), object, len(cells))
     return np.where(np.asarray(text.is_null()), np.array(missing, object), cells)
 
@@ -302,7 +310,7 @@ def _pack_zone(zone: Any) -> list[Any] | None:
         return ["zoneinfo", key]
     if type(zone).__module__.startswith("pytz") and zone.zone in zone_keys():
         return ["pytz", zone.zone]
-    offset = zone.utcoffset(None)
+    offset = zone.utcoffset(None)  # None unless the zone has a fixed offset.
     sent = ["offset", int(offset.total_seconds()) if offset else 0]
     # The offset will do if pandas takes it for the same zone. UTC always does, although pandas tells its classes apart.
     if offset == dt.timedelta(0) or pd.DatetimeTZDtype(tz=_unpack_zone(sent)) == pd.DatetimeTZDtype(tz=zone):
@@ -345,7 +353,8 @@ def _check_pytz_agrees(instants: Any, zone: zoneinfo.ZoneInfo) -> None:
     first, last = _PYTZ_YEARS
     # Between 1972 and pytz's last year, the two libraries always agree. After that year, pytz keeps the last offset.
     instants = instants[(instants < _LAST_ODD_OFFSET) | (instants > last)]
-    offsets = instants.tz_localize(dt.UTC).tz_convert(zone).tz_localize(None) - instants
+    offsets = instants.tz_localize(dt.UTC).tz_convert(zone).tz_localize(None) - instants  # according to ZoneInfo
+    # pytz would differ before its first year, at an offset with seconds, and where the offset has changed since `last`.
     is_wrong = (instants < first) | (offsets.total_seconds() % 60 != 0)
     is_wrong |= (instants > last) & (offsets != zone.utcoffset(last))
     if is_wrong.any():
@@ -399,13 +408,14 @@ def pack_axis(labels: Any) -> list[Any]:
     """Pack the labels of the rows or columns."""
     if type(labels) is pd.MultiIndex:
         levels = list(map(_plain_labels, labels.levels))
-        if any(map(operator.is_not, levels, labels.levels)):
+        if any(map(operator.is_not, levels, labels.levels)):  # Some level had labels that were converted.
             labels = labels.set_levels(levels, verify_integrity=False)
     return _pack_index(_plain_labels(labels))
 
 
 def plain_label(label: Any) -> Any:
     """Return a label of a subclass of ``str``, such as SQLAlchemy's names of columns, as a ``str``."""
+    # Unlike `str(label)`, this bypasses a `__str__` of the subclass.
     return str.__str__(label) if _is_text_subclass(type(label)) else label
 
 
@@ -469,7 +479,7 @@ def _pack_level(labels: Any) -> list[Any]:
 def _unpack_level(sent: Any) -> Any:
     """Return the labels that ``_pack_level`` has packed, after checking that they are distinct."""
     match sent:
-        case ["range", *_, expanded]:
+        case ["range", *_, expanded]:  # The expanded labels only prove that the sender has paid for the range's length.
             labels = unpack_axis(sent[:-1])
             if len(labels) == len(_vector(expanded, "i")):
                 return labels
@@ -482,7 +492,7 @@ def _unpack_level(sent: Any) -> Any:
 
 def _check_level(labels: Any) -> Any:
     """Return the labels of a level, unless comparing them could take far more memory than their encoding has."""
-    kind = getattr(labels.dtype, "pyarrow_dtype", None)
+    kind = getattr(labels.dtype, "pyarrow_dtype", None)  # None unless the labels are an Arrow array.
     # The last condition finds labels that take less than one bit each, as Arrow's nulls do.
     if kind is not None and (
         pa.types.is_nested(kind) or pa.types.is_dictionary(kind) or len(labels) > 8 * labels.array.nbytes + 1
@@ -496,7 +506,7 @@ def _check_level(labels: Any) -> Any:
 def _are_distinct(labels: Any) -> bool:
     """Return whether no label repeats. Raises ``TypeError`` or ``ValueError`` if that cannot be checked safely."""
     if isinstance(labels, pd.CategoricalIndex):
-        labels = pd.Index(labels.codes)
+        labels = pd.Index(labels.codes)  # The categories are distinct, so equal labels have equal codes.
     if labels.dtype == object:
         hash(tuple(labels.to_numpy()))  # This rejects labels that are arrays, whose comparison would broadcast.
         if labels.inferred_type != "string":
@@ -638,6 +648,7 @@ def _comparable(keys: Any) -> list[Any]:
 
     The scalars are replaced because comparing one with a tuple would turn the tuple into an array.
     """
+    # Comparing two frozensets looks up each member of one in the other, so colliding hashes are slow there too.
     set_members = 0  # how many members other than text the frozensets in all keys have so far
 
     def plain(key: Any) -> Any:

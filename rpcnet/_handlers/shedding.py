@@ -47,6 +47,8 @@ DRAINING = "the node is draining"
 def overloaded(call: IncomingCall, message: str) -> StatusError:
     """Return the error that refuses a call from inside its middleware, for example for lack of a thread.
 
+    The error is ``Unavailable`` if the message is ``DRAINING``, and otherwise ``ResourceExhausted``.
+
     The error is remembered in the call, as its ``final_error``. Only that very object tells the caller that the call
     never ran, so a handler cannot make this claim by raising a similar error.
     """
@@ -113,15 +115,21 @@ class Shedder:
         self._max_running = config.max_running_handlers
         self._refuses_late = config.refuse_late_calls
         self.loop = QueuePolicy(1)
-        """Knows for how long methods occupy the event loop."""
+        """Predicts the wait for the event loop, which serves one call at a time. ``ActiveCalls`` reports to it for how
+        long each call has occupied the loop."""
         self.slots = QueuePolicy(self._max_running)
-        """Knows for how long the handlers of each method stay suspended."""
+        """Predicts the wait for a slot. ``ActiveCalls`` reports to it for how long each handler has been suspended."""
         self.limits: dict[int, ConcurrencyLimit] = {}
         """The limits of the unary ``async def`` methods that have had a call with a deadline, by number."""
         self.has_seen_deadline = False
-        """Whether a call with a deadline has arrived. Until then, the handlers are not measured."""
+        """Whether a call with a deadline has arrived. Until then, the handlers are not measured. ``ActiveCalls`` sets
+        this, also when a drain with a time limit begins."""
         self.is_behind = False
-        """Whether calls have had to wait for the event loop since the queue was last empty."""
+        """Whether calls have had to wait since the queue was last empty.
+
+        :meth:`fall_behind` and :meth:`on_full` set it, and :meth:`on_empty` clears it. While it is set, the dispatchers
+        call :meth:`on_behind` from time to time, before they start further calls.
+        """
 
     def check_limit(self, call: IncomingCall, method: MethodDefinition, now: float) -> None:
         """Check that the running calls of an ``async def`` would not slow a new call down beyond its deadline.
@@ -133,6 +141,7 @@ class Shedder:
         if limit is None:  # the method's first call with a deadline, so start measuring
             if self._refuses_late:
                 self.limits[call.number] = ConcurrencyLimit()
+        # `refusal` returns the seconds that the call would take if it must be refused, and otherwise None.
         elif limit.running and (expected := limit.refusal(call.deadline - now, now)) is not None:
             self._queue.shed += 1
             raise ResourceExhausted(too_slow(method.full_name, limit.running, expected, call.deadline - now))
@@ -150,15 +159,20 @@ class Shedder:
         """Record that no call waits."""
         self.is_behind = False
         self.loop.on_empty(now)
-        self.slots.on_empty(now, self._max_running)
+        self.slots.on_empty(now, self._max_running)  # The second argument says how many slots count as free.
 
     def _review(self, policy: QueuePolicy, running: Iterable[tuple[int, float]], resource: str, now: float) -> None:
-        """Refuse the waiting calls that, according to a policy, would get a resource too late."""
+        """Refuse the waiting calls that, according to a policy, would get a resource too late.
+
+        ``running`` has the method number and the start of each call that occupies the resource now. ``resource`` is its
+        name for the error message.
+        """
         waiting = self._queue.waiting
+        # `late` maps each call that should be refused to the seconds that it would still have to wait.
         late = policy.review([call for call in waiting if call.deadline > now and not call.is_cancelled], running, now)
         if late and self._refuses_late:
             kept = [call for call in waiting if call not in late]
-            waiting.clear()
+            waiting.clear()  # The deque is changed in place, because the dispatchers refer to it too.
             waiting.extend(kept)
             for call, wait in late.items():
                 self._shed_call(call, too_late(resource, wait, call.deadline - now))
@@ -171,6 +185,7 @@ class Shedder:
         self.is_behind = True
         if self.has_seen_deadline and now >= self.slots.review_at:
             self._review(self.slots, self._running(), "a handler to end (max_running_handlers)", now)
+        # Enforce `max_waiting_calls`: first drop cancelled calls at the head, and then refuse the newest calls.
         while len(waiting) > self._max_waiting and waiting[0].is_cancelled:
             self._drop(waiting.popleft())
         while len(waiting) > self._max_waiting:
@@ -179,6 +194,7 @@ class Shedder:
             )
         if waiting and not self._is_watching and self._timeout != math.inf:
             self._is_watching = True
+            # The task serves all calls, so it starts in an empty context instead of a copy of the current one.
             contextvars.Context().run(self._nursery.start_soon, self._watch)
 
     def _admit_new(self, now: float) -> None:
@@ -208,7 +224,7 @@ class Shedder:
         waiting = self._queue.waiting
         try:
             while waiting:
-                since = waiting[0].waits_since
+                since = waiting[0].waits_since  # None if `_admit_new` has not seen the oldest call yet.
                 left = self._timeout if since is None else since + self._timeout - trio.current_time()
                 if left > 0:
                     await trio.sleep(left)

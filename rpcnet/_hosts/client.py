@@ -160,6 +160,7 @@ def _silence_timeout(config: RpcConfig) -> float:
 def _with_defaults(host: Host, workers: int | None, variables: Variables) -> Host:
     """Apply the client's ``workers`` and ``env`` to a host. A list in ``env`` implies a number of workers."""
     merged = Variables(variables.values, host.env)
+    # The host's own settings come first: its `workers`, then its `env`. Then the client's follow, in the same order.
     count = host.workers or Variables(host.env).workers or workers or merged.workers
     return attrs.evolve(host, workers=count, env=merged.values)
 
@@ -197,8 +198,10 @@ class HostsAssembly(ClientAssembly):
         self._demand = UnseenDemand()
         self._hub.thread = endpoint.pump.thread
         self.ports = hosts = _Hosts(endpoints=[endpoint], plan=plan, port=port, bus=bus, hub=self._hub, rng=self._rng)
+        # `serving` starts the tasks, also those of `hosts.start_more`, and awaits `hosts.enter` before the block.
         async with serving(hosts, hosts.enter):
             client = ClusterClient(self, retry=self._retry, middleware=self._middleware)
+            # A call that finds no worker asks this function whether it should wait for one.
             client._caller.waiting.expects_workers = hosts.expects_workers  # noqa: SLF001 - private only for users
             yield client
 
@@ -243,16 +246,18 @@ class _Hosts(ClientPorts):
     _changes: trio.lowlevel.ParkingLot = attrs.field(factory=trio.lowlevel.ParkingLot)
     """Where :meth:`enter` waits for a host to change its state."""
     _is_open: bool = False
+    """Whether :meth:`enter` has finished. It reports the starts until then, and ``_move`` reports the later ones."""
     _followed: FollowedCluster = attrs.field(factory=FollowedCluster)
     """The merged records of the nodes of all hosts."""
     _logins: trio.Semaphore = attrs.field(factory=lambda: trio.Semaphore(_CONCURRENT_LOGINS))
+    """Limits the ssh commands that have started, but whose hosts have not greeted yet."""
 
     def start_more(self, nursery: trio.Nursery) -> None:
         """Start all hosts."""
-        self.bus.post(self._followed.snapshot())
+        self.bus.post(self._followed.snapshot())  # The registry reads its snapshots from the bus. The first is empty.
         self._records = [_Record(name) for name in self.plan.hosts]
         for host in self._records:
-            self._move(host, HostState.STARTING)
+            self._move(host, HostState.STARTING)  # The state does not change, but this enters the host in the roster.
             nursery.start_soon(self._keep_running, host, name=f"rpcnet host {host.name}")
 
     async def enter(self) -> None:
@@ -356,7 +361,7 @@ class _Hosts(ClientPorts):
         while True:
             began = trio.current_time()
             await self._run_once(host)
-            self._check_patience(host)
+            self._check_patience(host)  # Its timer may have fired during a setup that has now failed.
             if host.node is None:
                 return  # It has never started, so it is left out.
             if trio.current_time() > began + 2 * _LONGEST_PAUSE:
@@ -386,7 +391,10 @@ class _Hosts(ClientPorts):
             host.directory = session.directory
 
     async def _follow(self, host: _Record, session: Session) -> NoReturn:
-        """Keep the record of a host's node up to date."""
+        """Keep the record of a host's node up to date.
+
+        This watches the node's built-in service ``Cluster``, and raises ``HostLost`` when that stream ends.
+        """
         await session.is_ready.wait()
         address = format_address(session.address)
         caller = OnePeerCaller(self.endpoint, OnePeer(address, host.name), RetryPolicy(max_attempts=1), child(self.rng))
@@ -402,6 +410,7 @@ class _Hosts(ClientPorts):
                         await session.join_mirror()
                         for node in report.nodes:
                             if node.name == host.name:
+                                # The client reaches the node at the address of its tunnel, not at the node's own.
                                 self._update(host, attrs.evolve(node, address=address), session)
             except RpcNetError as error:
                 problem = f"has lost its node: {on_one_line(str(error))}"
@@ -418,12 +427,12 @@ class _Hosts(ClientPorts):
 
     def _update(self, host: _Record, node: NodeEntry, session: Session) -> None:
         """Take a new record of a host's node, which shows that the host runs."""
-        if host.problem and host.node is not None:
+        if host.problem and host.node is not None:  # This is the first report after a loss.
             log.warning("%s has started again", host.name)
             # The registry expects a restarted node to have a higher boot id. But the boot id comes from the host's
             # clock, which may have gone back. So forget the old record first.
             self._apply(ClusterReport(ReportKind.CHANGE, [], forgotten=[host.node.id]), host)
-        host.node = node  # for `_tags_of`
+        host.node = node  # `_tags_of` reads it below, where the record gets its final tags.
         host.problem = ""
         host.versions = session.versions
         host.missing_variables = session.missing_variables
@@ -444,15 +453,16 @@ class _Hosts(ClientPorts):
         if host.node is None:
             self._move(host, HostState.LEFT_OUT)
             return
-        if problem != before:
+        if problem != before:  # A restart that fails in the same way is not logged again.
             log.warning("a host is lost, and will be started again: %s", host.described)
-        if host.state is HostState.RUNNING:
+        if host.state is HostState.RUNNING:  # Otherwise only a restart has failed, and the rest was done at the loss.
             patience = max(waiting.OUTAGE_TIMEOUT, *(settings.start_timeout for settings in self.plan.hosts.values()))
             host.expected_until = trio.current_time() + patience
             self.endpoint.expiries.add(host.expected_until, functools.partial(self._check_patience, host))
             self._move(host, HostState.RESTARTING)
             failed = attrs.evolve(host.node, state=NodeState.FAILED)
             self._apply(ClusterReport(ReportKind.CHANGE, [failed], reason=problem), host)
+            # Close the connections with the node, which fails their calls with the first line of the problem.
             self.endpoint.cut(host.name, failed.boot_id, f"{host.name} {problem.splitlines()[0].rstrip(':')}")
 
     def _apply(self, report: ClusterReport, host: _Record) -> None:

@@ -1,7 +1,11 @@
 """Carries the client's QUIC datagrams through the standard streams of the hosts' commands, instead of UDP.
 
-A *tunnel* is the pair of pipes to one command, such as ssh. :class:`TunnelPort` looks like a UDP port to the client,
-and gives each tunnel a made-up address. So calls, retries and flow control work as in any cluster.
+The *script* is the user's program, and it starts one command, such as ssh, for each host that runs its tasks. A
+*tunnel* is the pair of pipes to one command. :class:`TunnelPort` looks like a UDP port to the script's client, and
+gives each tunnel a made-up address. So calls, retries and flow control work as in any cluster.
+
+The port only writes to the pipes. The owner of a tunnel reads its frames, and passes each datagram to
+:meth:`TunnelPort.deliver`. The owner also writes the frames that are not datagrams, with :meth:`Pipe.write`.
 
 The rules of this file:
 
@@ -84,7 +88,7 @@ class Pipe:
         was_empty = not self._queued
         self._queued += parts
         self._queued_bytes += sum(map(len, parts))
-        if was_empty:
+        if was_empty:  # Otherwise the pipe was full, and `keep_writing` is already waiting for it.
             self._write_some()
         if self._queued:
             self._has_queued.set()
@@ -99,6 +103,7 @@ class Pipe:
             self._has_queued = trio.Event()
 
     def _write_some(self) -> None:
+        """Write as much of the queue as the pipe takes without blocking."""
         if sys.platform == "win32":
             raise NotImplementedError
         queued = self._queued
@@ -106,7 +111,7 @@ class Pipe:
             written = os.writev(self._descriptor, list(itertools.islice(queued, _WRITTEN_AT_ONCE)))
         except BlockingIOError:
             return
-        except OSError:  # the command has ended, which the reader of its output reports
+        except OSError:  # The command has ended, which the reader of its output reports. Discard the whole queue.
             written = self._queued_bytes
         self._queued_bytes -= written
         # Remove what was written from the queue.
@@ -132,7 +137,7 @@ class TunnelPort:
 
     def attach(self, pipe: Pipe) -> Address:
         """Return a new address, whose datagrams go into a pipe."""
-        address = str(_FIRST_ADDRESS + next(self._numbers)), 1
+        address = str(_FIRST_ADDRESS + next(self._numbers)), 1  # The port is always 1, which `_ADDRESS` relies on.
         self._pipes[address] = pipe
         return address
 
@@ -152,6 +157,7 @@ class TunnelPort:
 
     def explain(self, message: str) -> str:
         """Return the message of a failed connection without the address of its tunnel, which means nothing to users."""
+        # " at 240.0.0.1:1" is removed as a whole, and an address alone becomes "the host".
         return _ADDRESS.sub(lambda match: "" if match[0].startswith(" ") else "the host", message)
 
     async def wait_readable(self) -> None:
@@ -168,6 +174,7 @@ class TunnelPort:
     def send(self, datagrams: Sequence[tuple[bytes, Address]]) -> int:
         """Send datagrams through the tunnels of their addresses, and return how many were not dropped."""
         taken = 0
+        # Consecutive datagrams for the same address are written together.
         for address, run in itertools.groupby(datagrams, lambda datagram: datagram[1]):
             if (pipe := self._pipes.get(address)) is not None and not pipe.is_full:
                 payloads = [data for data, _ in run]

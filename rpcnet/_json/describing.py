@@ -8,6 +8,9 @@ Three terms are used here:
   serializer for it.
 * A class *hides* a value if its JSON excludes the value, masks it, or shows what a serializer makes of it.
 
+Two helpers from other files appear throughout. ``describe`` analyses one level of an annotation: its ``form``, such as
+a list or a class, its ``type`` and its ``arguments``. ``layout_of`` says how the fields of a class appear in JSON.
+
 The rules of this file:
 
 * A class has two schemas: one for requests (``is_input``), and one for results, which matches what ``writers.py``
@@ -106,19 +109,21 @@ class _Describer:
     def method(self, method: MethodDefinition) -> JsonMethod:
         """Describe the parameters, the result and the declared errors of a method."""
         inputs = {parameter.name: parameter.annotation for parameter in method.parameters}
+        # The further names under which a request may give a parameter. An alias never hides another parameter.
         aliases = {
             alias: name
             for name in inputs
             for alias in input_names(setting_of(method.written(name), "validation_alias"))
             if alias not in inputs
         }
+        # A stream of requests is described like a parameter, by the type of its items, unless it is raw bytes.
         if method.requests is not None and not describe_type(method.requests).is_raw_bytes:
             inputs[method.requests_name] = method.requests
         schemas = {}
         as_json = []  # the inputs whose JSON the gateway must pass on unconverted, for the node to read
         for name, annotation in inputs.items():
             schemas[name], is_pydantic = self._whole(method, annotation, method.written(name), is_input=True)
-            if is_pydantic or message_readers(annotation):
+            if is_pydantic or message_readers(annotation):  # The latter finds protobuf messages.
                 as_json.append(name)
         return JsonMethod(
             parameters={
@@ -157,6 +162,7 @@ class _Describer:
             return {}, adapter is not None
 
     def _parameter_default(self, parameter: Parameter, method: MethodDefinition) -> Schema:
+        """Return the keyword ``default`` for the schema of a parameter. ``attrs.NOTHING`` stands for no default."""
         default = attrs.NOTHING if parameter.is_required else parameter.default
         return self._default(default, parameter.annotation, method.written(parameter.name))
 
@@ -171,6 +177,7 @@ class _Describer:
             if type(default) in (list, dict) and not default:
                 # An empty container hides nothing, so the slow search through the classes of its items is not needed.
                 return {"default": default.copy()} if customising_adapter(written) is None else {}
+            # The second condition: this code would write the bytes of the default otherwise than pydantic reads them.
             if may_hide(annotation, written) or (self._style is Style.FASTAPI and _has_bytes(annotation, written)):
                 return {}
             write = Writers(self._style).of(annotation, written)
@@ -182,7 +189,11 @@ class _Describer:
     # --- schemas that pydantic generates
 
     def _from_pydantic(self, adapter: Any, *, is_input: bool, field: str | None = None) -> Schema:
-        """Return pydantic's schema for an annotation, or for one field of a class."""
+        """Return pydantic's schema for an annotation, or for one field of a class.
+
+        pydantic generates a root schema, and named schemas for the classes in it. ``adopt`` copies the named schemas
+        that are needed into ``self.schemas``, and makes the references point to the copies.
+        """
         if (adapter, is_input) not in self._generated:
             # Unlike json_schema, json_schemas also gives the outermost class a named schema.
             roots, definitions = adapter.json_schemas(
@@ -191,6 +202,7 @@ class _Describer:
                 ref_template=REFERENCES + "{model}",
                 schema_generator=_generator(),
             )
+            # `json_data` turns both into plain JSON data. `roots` has only one entry.
             self._generated[adapter, is_input] = json_data(
                 [*roots.values(), definitions.get("$defs", {})], Style.FASTAPI
             )
@@ -241,11 +253,12 @@ class _Describer:
         if is_secret(described) and not is_input:
             return {"type": "string", "format": "password"}
         match described.form:
-            case Form.CUSTOM:
+            case Form.CUSTOM:  # a class from `register_type`
                 custom = CUSTOM_TYPES[described.type]
                 if custom.message is not None:  # a protobuf message
                     schema, named = custom.message.json_schemas(reference)
                     return adopt(self.schemas, named, schema, key_of)
+                # The class is described by the type that it is sent as, or by its separate form for JSON.
                 return schema_of(root_of(described) if custom.json is None else custom.json.annotation)
             case Form.CLASS | Form.ENUM:
                 return self._named(described, is_input=is_input and described.form is Form.CLASS)
@@ -253,7 +266,7 @@ class _Describer:
                 return choice_schema(map(sent_literal, described.arguments))
             case Form.UNION:
                 members = union_members(kind)
-                tags = union_tags(described.arguments)
+                tags = union_tags(described.arguments)  # The names of the members that are sent with their name.
                 names = [tags.get(strip(member)) for member in members]
                 return union_schema(list(map(schema_of, members)), names, self._style, is_input=is_input)
             case Form.TUPLE:
@@ -261,7 +274,7 @@ class _Describer:
             case Form.DICT:
                 has_int_keys = describe(described.arguments[0]).type is int
                 return dict_schema(schema_of(described.arguments[1]), has_int_keys=has_int_keys)
-            case Form.LIST | Form.RUN | Form.SET:
+            case Form.LIST | Form.RUN | Form.SET:  # RUN is tuple[T, ...].
                 unique = {"uniqueItems": True} if described.form is Form.SET else {}
                 return {"type": "array", "items": schema_of(described.arguments[0]), **unique}
         formats = [_FORMATS[base.__name__] for base in getattr(kind, "__mro__", ()) if base.__name__ in _FORMATS]
@@ -284,7 +297,8 @@ class _Describer:
         """Return the schema of a class with fields."""
         layout = layout_of(described, self._style)
         is_fastapi = self._style is Style.FASTAPI
-        is_root = is_root_model(described.type)
+        is_root = is_root_model(described.type)  # Such a model has one field, `root`, and its JSON is that field alone.
+        # Only pydantic knows what a serializer makes of a whole object.
         if not is_input and (layout.is_customised or (is_root and layout.fields["root"].is_customised)):
             return self._from_pydantic(layout.adapter, is_input=False)
 
@@ -299,6 +313,7 @@ class _Describer:
         properties = {key: self._field(field, layout, is_input=is_input) for key, field in fields.items()}
         if is_root:
             return properties["root"]
+        # A field with `exclude_if` may be missing from a result, depending on its value.
         required = [
             key for key, field in fields.items() if not field.field.is_optional and (is_input or not field.exclude_if)
         ]
@@ -312,16 +327,19 @@ class _Describer:
             tag_key, tag_value = layout.tag
             properties = {tag_key: choice_schema([tag_value])} | properties
             required = [tag_key, *required]
-        if is_fastapi and layout.is_array:
+        if is_fastapi and layout.is_array:  # msgspec's `array_like`: the values in order, without their keys
             return tuple_schema(list(properties.values())) | {"minItems": len(required)}
         schema = object_schema(properties, required, is_input=is_input)
         if (extra := extra_of(described)) is not None:
             extra_schema = self._value(extra, written_extra(described), is_input=is_input, is_outside_model=True)
-            schema["additionalProperties"] = extra_schema or True
+            schema["additionalProperties"] = extra_schema or True  # An empty schema allows anything, as True does.
         return schema
 
     def _field(self, field: JsonField, layout: Layout, *, is_input: bool) -> Schema:
-        """Return the schema of a field of a class, with its default if that may be shown."""
+        """Return the schema of a field of a class, with its default if that may be shown.
+
+        ``field`` describes the field in JSON, and ``field.field`` is the codec's description of the same field.
+        """
         annotation = field.field.annotation
         if field.field.delegate is not None or (field.is_customised and not is_input):  # pydantic converts the field.
             schema = self._from_pydantic(layout.adapter, is_input=is_input, field=field.key)
@@ -384,7 +402,7 @@ def _generator() -> type:
     class Generator(base):  # type: ignore[misc]
         def generate_definitions(self, inputs: Any) -> Any:
             _, _, core_schema = inputs[0]  # `_from_pydantic` asks for only one schema.
-            self._schema = CoreSchema(core_schema)
+            self._schema = CoreSchema(core_schema)  # The methods below ask it what a part hides.
             return super().generate_definitions(inputs)
 
         def field_title_should_be_set(self, _: Any) -> bool:
@@ -414,6 +432,7 @@ def _generator() -> type:
             return _without_hidden_defaults(schema, super().dataclass_schema(schema))
 
         def model_field_schema(self, schema: Mapping[str, Any]) -> Schema:
+            # Describe a field, without its default if the field is excluded from JSON or has a serializer.
             json_schema: Schema = self.generate_inner(schema["schema"])
             default = json_schema.get("default")
             is_hidden = schema.get("serialization_exclude") or schema.get("serialization_exclude_if")

@@ -18,6 +18,10 @@ The rules of this file:
   ``text_inputs.py``. The same goes for validators outside classes, as in ``Annotated[User, BeforeValidator(check)]``.
 * The types of values are checked as strictly as by the ordinary codec, and have the same limits.
 * With ``RpcConfig.validate_once``, validators run only once, on the JSON data; see ``OnceConversions``.
+
+Here, JSON data contains a ``Text`` for each value with two forms, such as a date and its string. ``filled(data, {})``
+returns a copy with the JSON form of each. Invalid input raises ``Mismatch``. ``SkippedCheck`` is the ``Mismatch`` that
+says that a validator would refuse or change an inner model as an object, although it lets the dict pass.
 """
 
 from __future__ import annotations
@@ -142,6 +146,7 @@ class _ModelConversions(Conversions):
         level of a recursive class could double the work.
         """
         self._adapter = functools.cache(lambda described: adapter_of(described.type))
+        # These caches, like the one above, belong to this object. `OnceConversions` replaces some of the functions.
         self._converters = functools.cache(self._field_converters)
         self._reader = functools.cache(_reader)
         self._seen = functools.cache(fields_seen_as_input)
@@ -160,18 +165,22 @@ class _ModelConversions(Conversions):
         return Conversion(usual.exact, usual.pack, unpack) if described.form is Form.CLASS else usual
 
     def _validated(self, packed: Any, described: Annotation, seen: frozenset[str]) -> Any:
-        """Create an object from packed data, giving its validators the ``seen`` fields as JSON data."""
+        """Create an object from packed data, giving its validators the ``seen`` fields as JSON data.
+
+        If seen fields contain inner models, the validators then run again with those models as objects. That run only
+        serves to find a skipped check, and its result is discarded.
+        """
         nested = seen & self._with_classes(described)  # the seen fields that contain inner models
         read = self._reader(described).read
-        # With inner models, `packed` may be needed a second time, so this conversion gets a copy.
+        # Validators may modify their input. With inner models, `packed` is needed again, so this step gets a copy.
         data = self._class_input(copied_data(packed) if nested else packed, described, seen)
-        tries_objects = nested and self._for_data is not self
+        tries_objects = nested and self._for_data is not self  # `_for_data` is `self` if objects are not tried.
         if tries_objects:
-            read = isolated(read, data)
+            read = isolated(read, data)  # Each run gets its own copies, because validators may modify their input.
         try:
             result = read_in_both_forms(read, data)
             if tries_objects and (objects := self._fields_as_objects(packed, described, nested)):
-                check_inner_objects(read, data, objects, result)
+                check_inner_objects(read, data, objects, result)  # This raises `SkippedCheck`.
         except Mismatch as mismatch:
             if nested and _needs_object(mismatch.__cause__) and _has_one_validator(described.type):
                 # The only validator was written for objects. Start again, with the inner models as objects.
@@ -183,11 +192,12 @@ class _ModelConversions(Conversions):
         """Return the named fields as objects, as a stub would send them. Fields that are invalid alone are left out."""
         packed_fields = {"root": packed} if is_root_model(described.type) else packed
         objects = {}
+        # With no field seen, every converter returns objects.
         for name, convert in self._converters(described, frozenset()).items():
             try:
                 if name in names and packed_fields.get(name) is not None:
                     objects[name] = convert(copied_data(packed_fields[name]))
-            except SkippedCheck as mismatch:
+            except SkippedCheck as mismatch:  # Unlike other mismatches, this one rejects the whole request.
                 raise mismatch.inside(f".{name}") from None
             except Mismatch:  # The field is only valid after a validator of the outer class has completed it.
                 continue
@@ -218,11 +228,11 @@ class _ModelConversions(Conversions):
                     data = self._data(member, packed[1])
                     # JSON data keeps the name of its member. Other values, such as finished objects, go without it.
                     return [tag, data] if type(data) in (dict, list, str, int, Text) else data
-        elif form is Form.UNION and packed_type in (dict, list):
+        elif form is Form.UNION and packed_type in (dict, list):  # Without a tag, the packed type selects the member.
             if member := members_by_wire(arguments).get(packed_type):
                 return self._data(member, packed)
         elif form is Form.DICT and packed_type is dict:
-            # Unpacking the keys alone checks their hashes.
+            # Let the codec unpack the keys alone, and discard the result. It refuses keys whose hashes collide.
             self._value(types.GenericAlias(dict, (strip(arguments[0]), None)), dict.fromkeys(packed))
             keys = [self._data(arguments[0], key) for key in packed]
             values = self._items_as_data((key, arguments[1], item) for key, item in packed.items())
@@ -289,6 +299,7 @@ class _ModelConversions(Conversions):
 
         def converter(name: str, annotation: Any) -> _Convert:
             conversions = self._for_data if seen and name in seen else self
+            # A field with a `delegate` is converted by pydantic in any case, so its packed value is still encoded.
             if name in encoders and not fields_of(described)[name].delegate:
                 # pydantic decodes the input of this field, as for Base64Str, so the value must be encoded again.
                 return lambda packed: encoders[name](conversions._value(annotation, packed))  # noqa: SLF001 - this class
@@ -318,7 +329,7 @@ class InputConversions(_ModelConversions):
             return usual
 
         def unpack(packed: Any, _: Any) -> Any:
-            with_objects = usual.unpack(copied_data(packed), None)
+            with_objects = usual.unpack(copied_data(packed), None)  # The first run of the validators, as for a stub.
             if packed == []:  # An empty list is the same in both forms, and may be a default, which need not be valid.
                 return with_objects
             sent = self._as_object(strip(annotation), copied_data(packed))  # the value without these validators
@@ -329,7 +340,7 @@ class InputConversions(_ModelConversions):
             except Mismatch as mismatch:
                 if not _needs_object(mismatch.__cause__):
                     raise
-                return with_objects
+                return with_objects  # A validator was written for objects, so only the first run counts.
 
         return Conversion(usual.exact, usual.pack, unpack)
 
@@ -352,7 +363,8 @@ class OnceConversions(InputConversions):
         # The second condition covers what pydantic would not convert or check, such as msgspec's constraints.
         if reader is None or needs_objects(for_pydantic(annotation)):
             return super().of(annotation)
-        usual = _ModelConversions.of(self, annotation)  # This bypasses the extra runs of InputConversions.
+        # `super().of` would add the extra runs of `InputConversions`, so the class above that one is called directly.
+        usual = _ModelConversions.of(self, annotation)
 
         def unpack(packed: Any, _: Any) -> Any:
             if packed == []:  # An empty list may be a default, which need not be valid.
@@ -369,7 +381,8 @@ class OnceConversions(InputConversions):
             raise _rejection(described, mismatch) from None
 
     def _check_set(self, element: Any, packed: list[Any]) -> None:
-        # The check creates the elements, which would run their validators a second time. A short set does not need it.
+        # The check creates the elements, which would run their validators a second time. So it is skipped if the
+        # elements contain classes, and the set is too short for its collisions to matter.
         if len(packed) > MAX_COLLISIONS or not any(part.form is Form.CLASS for part in parts(element)):
             super()._check_set(element, packed)
 
@@ -393,6 +406,7 @@ def _needs_object(error: BaseException | None) -> bool:
     """Return whether an error shows that a validator expected an object: it read an attribute that JSON data lacks."""
     if not isinstance(error, AttributeError) or type(error.obj) not in (dict, str, int):
         return False
+    # If any container or string of JSON has such an attribute, the validator may have expected that type instead.
     return not any(hasattr(kind, str(error.name)) for kind in (dict, list, str))
 
 

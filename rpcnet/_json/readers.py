@@ -97,11 +97,13 @@ class PydanticReader:
         """The ``(name, alias)`` of the fields in all classes of the annotation."""
         self._validator_for = functools.cache(lambda member: make_validator(adapter_of(member)))
         """Returns the validator for a part of the annotation, such as one member of a union."""
+        # The reader may call pydantic many times for one value. If the work is limited, these calls share one limit.
         shares_limit = self._validator.is_limited and not is_converted
         self._validate = with_shared_limit(self._validate_data) if shares_limit else self._validate_data
         self._seen_as_input = {part["type"] for part in CoreSchema(adapter.core_schema).seen_as_input()}
         """The kinds of pydantic's schemas, such as ``"union"``, whose raw input a validator can see."""
-        omit = pydantic().OnErrorOmit  # Invalid keys are skipped here, and reported by the real validation.
+        # With `OnErrorOmit`, the validators below skip invalid keys, which the real validation reports later.
+        omit = pydantic().OnErrorOmit
         self._key_validators = [
             (part.form, make_validator(adapter_of(types.GenericAlias(list, omit[part.arguments[0]]))))
             for part in unchecked_parts
@@ -122,7 +124,7 @@ class PydanticReader:
             if self._aliases and any(_given_twice(container, self._aliases) for container in containers_in(data)):
                 self._check_aliases(data, self._described)
             result = self._validate(data)
-            return with_lists(result) if self._is_lazy else result
+            return with_lists(result) if self._is_lazy else result  # This reads, and so validates, each Iterable.
         except Mismatch:
             raise
         except RecursionError:
@@ -137,7 +139,8 @@ class PydanticReader:
             has_names = self._names and any(map(self._is_named, containers_in(data)))
             return self._validate_with_names(data) if has_names else self._validator(data)
         except Mismatch as mismatch:
-            # If a validator sees the raw input of a union, finished objects could make it skip its check.
+            # `TOO_DEEP` is the message of the limit on work. There is no second attempt if a validator sees the raw
+            # input of a union, because finished objects could make it skip its check.
             if TOO_DEEP not in mismatch.problem or self._seen_as_input & _UNIONS:
                 raise
         return self._validator(self._with_members(data, self._described, _Create.BY_LITERALS))
@@ -150,12 +153,13 @@ class PydanticReader:
         # `bare` is what FastAPI would get. `exact` is the same, but has objects wherever pydantic would choose wrongly.
         bare = self._with_members(copied(data, {}), self._described, _Create.NONE)
         exact = self._with_members(copied(data, {}), self._described, _Create.MISTAKEN)
-        if difference(exact, bare) is None:
+        if difference(exact, bare) is None:  # pydantic chooses every member correctly without its name.
             return self._validator(exact)
 
         # Some members had to become objects, in which a validator may miss something. So validate the bare form too.
         bare_result = self._validator(copied_data(bare))
         exact_result = self._validator(exact)
+        # If a validator sees the raw input of a union, the two results must agree too.
         differing = differing_paths(bare_result, exact_result) if self._seen_as_input & _UNIONS else None
         # Values such as timestamps differ in every run. A second run with the bare form shows which paths those are.
         if differing and not differing <= differing_paths(bare_result, self._validator(bare)):
@@ -171,8 +175,10 @@ class PydanticReader:
         """
         for container in containers_in(data, also_in_text=self._parses_text):
             if len(container) > MAX_COLLISIONS:
-                distinct = list({repr(item): item for item in container}.values())  # This only hashes text.
+                # Equal items are no collision, so they are removed, by their repr: hashing text is safe.
+                distinct = list({repr(item): item for item in container}.values())
                 for form, convert_keys in self._key_validators:
+                    # Lists and dicts cannot be hashed, so they cannot become keys.
                     hashes = [hash(key) for key in convert_keys(distinct) if type(key) not in _CONTAINER_FORMS]
                     _check_collisions(hashes, form)
 
@@ -251,7 +257,7 @@ class PydanticReader:
             data = data[1]
         else:
             fitting = [option for option in union.arguments if describe(option).form in _CONTAINER_FORMS[type(data)]]
-            if len(fitting) == 1:
+            if len(fitting) == 1:  # Only one member is this kind of container, so pydantic has no choice to make.
                 return self._with_members(data, describe(fitting[0]), create)
             fitting = [
                 option for option in fitting if type(data) is dict and self._fits_literals(data, describe(option))
@@ -259,7 +265,7 @@ class PydanticReader:
             if len(fitting) != 1:
                 return data  # The member is unknown, so the choice is left to pydantic.
             member = fitting[0]
-            if create is not _Create.BY_LITERALS:
+            if create is not _Create.BY_LITERALS:  # The other modes only create members that were named.
                 return self._with_members(data, describe(member), create)
 
         # Replace the members further inside, and then decide whether this member becomes an object.
@@ -354,6 +360,7 @@ class _Validator:
         validate = with_work_limit(adapter.validator.validate_python, all_parts)
         # Converted data has only names. If one field's alias is another field's name, aliases would mix the two up.
         self._by_alias = not (is_converted and has_ambiguous_keys(all_parts))
+        # `with_work_limit` returns its argument if no limit is needed.
         self.is_limited = validate != adapter.validator.validate_python
         """Whether the schema has a union that could take too long, so that the work for a value is limited."""
         # Converted data already has checked types, and strict mode would refuse JSON forms, such as text for a date.
@@ -368,6 +375,7 @@ class _Validator:
             if self._keys is None:
                 return self._validate(data, by_alias=self._by_alias, by_name=True)
             # A validator may look for a field under its name or under its alias. `Spellings` translates the keys.
+            # With `once`, there is a single run, with aliases. Otherwise `validated` may try both spellings.
             if self._once:
                 return Spellings(self._keys, self._validate_eagerly, data, is_by_name=self._is_converted).with_aliases()
             # Converted data may contain objects, which one run must not modify for the next.

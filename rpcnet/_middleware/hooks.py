@@ -85,7 +85,7 @@ def hook(function: Callable[..., Iterator[None] | None], /) -> Middleware[Any]:
     Raises:
         ConfigError: the argument is async, or is not a function.
     """
-    candidate: object = function
+    candidate: object = function  # As an `object`, so that mypy does not take the checks below for redundant.
     if isinstance(candidate, Hook) and is_hook(candidate):
         return candidate
     if not callable(candidate) or _is_async(candidate) or _is_async(type(candidate).__call__):
@@ -189,7 +189,7 @@ def _start_generator(current_hook: Hook, returned: object, opened: OpenHooks) ->
             returned.close()  # Otherwise Python would warn that it was never awaited.
         raise _unexpected(_name_of(current_hook), "returned", returned)
     scope = innermost_scope()
-    if _step(returned, None):
+    if _step(returned, None):  # A generator that ends without yielding has nothing to do after the call.
         opened.append(returned)
         # A hook may be resumed in another task, and a cancel scope must be left in the task that has entered it.
         if innermost_scope() is not scope:
@@ -222,23 +222,25 @@ def leave_hooks(opened: OpenHooks, error: BaseException | None = None, deadline:
 
     If a hook raises a different error, the outer hooks get that error, and this function raises it. The original
     ``error`` is not raised here; that is left to the caller. ``deadline`` is the call's deadline, which decides what
-    error the hooks get if the call was cancelled.
+    error the hooks get if the call was cancelled. This function empties ``opened``, so no hook is resumed twice.
     """
     if error is not None and _is_cancellation(error):
-        cancel_hooks(opened, deadline)
+        cancel_hooks(opened, deadline)  # It calls this function again, with a status in place of the cancellation.
         return
     current_error = error
     traceback = None if error is None else error.__traceback__
     while opened:
         generator = opened.pop()
         try:
+            # A hook that swallows the error and ends leaves `current_error` as it is, so it cannot suppress the error.
             if _step(generator, current_error):
                 generator.close()
                 current_error = RuntimeError(f"the hook {generator.__qualname__} yields more than once")
         except BaseException as raised:  # noqa: BLE001 - it becomes the error of the call
             current_error = raised
     if error is not None:
-        # Remove the frames of the hooks from the traceback. A frozen class would refuse an assignment to __traceback__.
+        # Remove the frames of the hooks from the traceback. `with_traceback` changes the error in place, and works even
+        # for a frozen class, which would refuse an assignment to __traceback__.
         error.with_traceback(traceback)
     try:
         if current_error is not None and current_error is not error:

@@ -106,9 +106,11 @@ class CallbackLoop:
         """When Trio needs its next turn, unless it gets an event before."""
         self._outcomes: list[Outcome[Any]] = []  # Gets the result of the run when the run has ended.
         self._wakeup: EventWakeup | None = EventWakeup()
+        """An eventfd with which other threads wake this loop; None once the loop is closed."""
         self._wakeup_descriptor = self._wakeup.descriptor
         if sys.platform == "linux":
             self._epoll = select.epoll()
+            # With edge triggering, each write wakes the loop, so the counter of the eventfd never has to be read.
             self._epoll.register(self._wakeup_descriptor, select.EPOLLIN | select.EPOLLET)
 
     def close(self) -> None:
@@ -172,16 +174,18 @@ class CallbackLoop:
         try:
             self._guest = SteppedGuest(first_tick)
         except AttributeError:
-            # The run has begun, so Trio's public way must take it to its end.
+            # The run has begun, so Trio's public way must take it to its end. `host_loop` is not set, so `_run_main`
+            # returns without calling `main`, and the caller can start again with `trio.run`.
             first_tick()
             while not self._outcomes:
                 ticks.get()()
             self._outcomes.pop().unwrap()
             return False
         self._token = trio.lowlevel.current_trio_token()
+        # If code outside a turn gives Trio work, as by waking a task, Trio calls `_request_turn`.
         self._guest.report_to(self._request_turn, on_close=lambda: None)
         self._guest.close_wakeup_sockets()  # a program may have a blocking client in each of many threads
-        self._watch(self._guest.descriptor)
+        self._watch(self._guest.descriptor)  # Trio's own epoll object, which is readable when Trio has I/O events
         trio.lowlevel.spawn_system_task(self._stand_in, name="rpcnet callbacks")
         trio.lowlevel.spawn_system_task(self._wait_for_end, name="rpcnet end of callbacks")
         host_loop.set(self)
@@ -206,6 +210,7 @@ class CallbackLoop:
     async def _stand_in(self) -> None:
         """Be the current task of the callbacks. A cancel scope that one of them opens must not wake it."""
         self._guest.stand_in = trio.lowlevel.current_task()
+        # Refusing every abort makes this wait immune to cancellation. Only `_on_end` ends it.
         await trio.lowlevel.wait_task_rescheduled(lambda _: Abort.FAILED)
 
     async def _wait_for_end(self) -> None:
@@ -251,15 +256,16 @@ class CallbackLoop:
         if timer_at <= now:
             self._run_timers(now)
         if trio_has_events or self._turn_at <= now:
-            pause = self._guest.turn(has_events=trio_has_events)
+            pause = self._guest.turn(has_events=trio_has_events)  # For how many seconds Trio needs no further turn.
             if pause is None:  # The run has ended.
                 return
             self._turn_at = perf_counter() + pause
         if ready:
-            for _ in range(len(ready)):
+            for _ in range(len(ready)):  # Callbacks that are added meanwhile wait for the next iteration.
                 self._call(ready.popleft())
 
     def _call(self, callback: _Callback) -> None:
+        """Run a callback. If it raises, Trio raises the error again in a callback of its own, which ends the run."""
         context, function, args = callback
         try:
             context.run(function, *args)
@@ -270,6 +276,7 @@ class CallbackLoop:
         self._call((self._context, function, ()))
 
     def _run_timers(self, now: float) -> None:
+        """Run the timers that are due. They are collected first, so that a timer which they start has to wait."""
         heap = self._timer_heap
         due = []
         while heap and heap[0][0] <= now:

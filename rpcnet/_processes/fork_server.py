@@ -129,16 +129,17 @@ if sys.platform == "linux":  # pragma: no branch: for mypy
         with socket.socket(fileno=requests_descriptor) as requests:
             while _wait_for_request(requests, node):
                 _, received, flags, _ = socket.recv_fds(requests, 1, _MAX_DESCRIPTORS)
-                if not received:
+                if not received:  # the node has closed the socket
                     break
                 descriptors = received[1:]
                 with socket.socket(fileno=received[0]) as status:
                     if flags & socket.MSG_CTRUNC:  # the limit of open files has cut off the request
                         _refuse(status)
                     elif _fork_twice(status):
+                        # This is the new worker process. It keeps its descriptors, and gets its signals back.
                         signal.pthread_sigmask(signal.SIG_SETMASK, inherited_mask)
                         return Forked(descriptors, _receive_variables(status))
-                for descriptor in descriptors:
+                for descriptor in descriptors:  # This is the server, which no longer needs its copies.
                     os.close(descriptor)
         return None
 
@@ -146,7 +147,9 @@ if sys.platform == "linux":  # pragma: no branch: for mypy
         """Return True when the socket is readable, or False when the node has died."""
         poller = select.poll()
         poller.register(requests, select.POLLIN)
-        while os.getppid() == node:  # a fork of a killed node would keep the socket open
+        # The parent's id changes when the node dies. The end of the socket would not always show that, because a fork
+        # of the killed node may keep the socket open.
+        while os.getppid() == node:
             if poller.poll(_NODE_CHECK_INTERVAL * 1000):
                 return True
         return False
@@ -176,15 +179,18 @@ if sys.platform == "linux":  # pragma: no branch: for mypy
             _refuse(status)
             os._exit(1)
         # This pair carries no data. Each side waits for the end of the other's stream.
-        if worker != 0:
+        if worker != 0:  # This is the middle process.
             to_middle.close()
-            to_worker.recv(1)  # The node kills a process by its group, so that must exist first.
+            # Wait until the worker has called `setsid`. The node kills a worker by its group, which must exist first.
+            to_worker.recv(1)
             _hand_over_and_exit(worker, status)  # only the exit may close `to_worker`
+        # This is the worker process.
         to_worker.close()
         with to_middle:
             os.setsid()
             to_middle.shutdown(socket.SHUT_WR)
-            to_middle.recv(1)  # Until the middle process exits, the node's messages on the status socket are for it.
+            # Wait until the middle process has exited. Until then, the node's messages on the status socket are for it.
+            to_middle.recv(1)
 
     def _hand_over_and_exit(worker: int, status: socket.socket) -> NoReturn:
         """End the middle process when the node is ready to adopt the worker process."""

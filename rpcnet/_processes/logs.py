@@ -61,7 +61,7 @@ def log_levels() -> dict[str, int]:
     """Return the levels that were set in this process, by the name of their logger."""
     loggers = [logging.root, *logging.root.manager.loggerDict.values()]
     levels = {logger.name: logger.level for logger in loggers if isinstance(logger, logging.Logger) and logger.level}
-    return {**levels, logging.root.name: logging.root.level}
+    return {**levels, logging.root.name: logging.root.level}  # The root's level is included even if it is NOTSET (0).
 
 
 def send_log(sock: ProcessSocket, levels: Mapping[str, int]) -> None:
@@ -94,26 +94,30 @@ def offer_own_log(sock: ProcessSocket) -> None:
     handlers = [handler for logger in loggers for handler in logger.handlers if handler not in exporters]
     has_own_handler = not all(isinstance(handler, (_Sender, logging.NullHandler)) for handler in handlers)
     if "sentry_sdk" in sys.modules or has_own_handler:
-        sock.tell(Message.LOG, 0)
+        sock.tell(Message.LOG, 0)  # No record has the number 0; it stands for the offer.
 
 
 def log_for_node(sock: ProcessSocket, number: int, encoded: bytes) -> None:
     """Pass a record of the node to the handlers of this worker process, and confirm that."""
-    with contextlib.suppress(Exception):  # if a filter fails, the node writes the record
+    # If a filter raises, the record is not confirmed, and the node then writes the record itself.
+    with contextlib.suppress(Exception):
         record = _unpickled(encoded)
         logger = logging.getLogger(record.name)
         # Sentry keeps its scope in a context variable, and only an error needs that scope. Other records get an empty
         # context, or they would stay in the scope as breadcrumbs.
         context = copy_context() if record.levelno >= logging.ERROR else Context()
         context.run(is_received.set, True)  # noqa: FBT003 - it takes no keywords
+        # `logger.handle` would drop the record if the logger is disabled, and by default `dictConfig` disables all
+        # existing loggers. So the filters and the handlers are called directly.
         if record.levelno >= logger.level and context.run(logger.filter, record):
-            context.run(logger.callHandlers, record)  # even if dictConfig has disabled the logger, which is its default
+            context.run(logger.callHandlers, record)
         sock.tell(Message.LOG, number)
 
 
 def pickled(record: logging.LogRecord) -> bytes:
     """Pickle a record so that another process can read it without importing the application."""
     _FORMATTER.format(record)  # sets the message, and the text of the traceback
+    # The formatted message replaces the template and its arguments, which may be objects of the application.
     fields = {**vars(record), "msg": record.message, "args": (), "exc_info": None}
     del fields["message"]
     fields[_EXPORTED] = [str(type(exporter)) for exporter in exporters if exporter in logging.root.handlers]
@@ -127,6 +131,8 @@ def _unpickled(encoded: bytes) -> logging.LogRecord:
     if described is not None:
         error = described.rebuilt()
         fields["exc_info"] = type(error), error, error.__traceback__
+    # The other process has already exported the record with exporters of these classes. An exporter of the same class
+    # in this process gets a filter, for good, that rejects all received records. Adding it again has no effect.
     exported_by = fields.pop(_EXPORTED, ())
     for handler in logging.root.handlers:
         if str(type(handler)) in exported_by:
@@ -167,7 +173,7 @@ def _plain(value: Any, above: tuple[int, ...]) -> Any:
     """
     if type(value) in _SCALARS:
         return value
-    if type(value) is dt.datetime:
+    if type(value) is dt.datetime:  # Its time zone may be of any class, so a fixed offset replaces the zone.
         offset = value.utcoffset()
         return value.replace(tzinfo=None if offset is None else dt.timezone(offset))
     if id(value) not in above and len(above) < _MAX_DEPTH:
@@ -200,6 +206,7 @@ def _describe(error: BaseException | None, seen: list[BaseException]) -> _Error 
     kind = type(error)
     seen = [*seen, error]
     members = [_describe(member, seen) for member in error.exceptions] if isinstance(error, BaseExceptionGroup) else []
+    # The nearest built-in base class, such as ValueError. Unlike `kind`, the receiver is sure to have it.
     builtin_base = next(base for base in kind.__mro__ if getattr(builtins, base.__name__, None) is base)
     return _Error(
         module=kind.__module__,

@@ -97,6 +97,7 @@ def _extra_annotation(cls: Any) -> Any:
     """Return the annotation of a model's extra fields, which is the T in ``__pydantic_extra__: dict[str, T]``."""
     for base in cls.__mro__:
         if base.__module__ != "pydantic.main" and (hint := own_annotations(base).get(EXTRA_KEY)) is not None:
+            # The annotation may be a string. `get_type_hints` needs an object that has it, to evaluate it.
             holder = SimpleNamespace(__annotations__={"it": hint})
             module_names = getattr(sys.modules.get(base.__module__), "__dict__", {})
             try:
@@ -114,6 +115,7 @@ def _accepts_aliases(infos: Mapping[str, Any]) -> bool:
 
 def _alias_keys(info: Any) -> list[Any]:
     """Return the first key of each validation alias of a field, given its ``FieldInfo``; ``[None]`` if it has none."""
+    # An `AliasChoices` has several aliases in `choices`, and an `AliasPath` has several keys in `path`.
     aliases = getattr(info.validation_alias, "choices", [info.validation_alias])
     return [getattr(alias, "path", [alias])[0] for alias in aliases]
 
@@ -145,7 +147,7 @@ def read_pydantic_dataclass(cls: Any, plain: Model, as_json: Sequence[str] = ())
     pydantic.dataclasses.rebuild_dataclass(cls, raise_errors=False)
     _reject_imports(cls)
     args_kwargs = importlib.import_module("pydantic_core").ArgsKwargs
-    new = empty_object(cls)
+    new = empty_object(cls)  # creates an instance without calling its constructor
     infos = cls.__pydantic_fields__
     fields = plain.fields
     encoders = encoders_of(cls, as_json)
@@ -244,6 +246,7 @@ class _Models:
         }
         """The name of the field for each alias that is a plain key."""
         self.has_code = bool(self._encoders) or self._is_lazy or runs_code(cls)
+        """Whether building an object does more than pydantic's own validation."""
         decorators = cls.__pydantic_decorators__
         hooks = (cls.__pydantic_post_init__, cls.__pydantic_custom_init__)
         self._sees_unset = any((decorators.model_validators, decorators.root_validators, *hooks))
@@ -264,7 +267,7 @@ class _Models:
     def content(self, value: Any) -> _Fields:
         """Return the fields of an object that are sent. ``UNSET_KEY`` lists the sent fields that were never set."""
         if self._is_lazy:
-            with_limited_lists(value)
+            with_limited_lists(value)  # This replaces the iterators in the object itself.
         stored = value.__dict__
         set_names = value.__pydantic_fields_set__
         values = {}
@@ -277,7 +280,7 @@ class _Models:
                     # The field was never set, but the receiver cannot know its value.
                     values[name] = stored[name]
                     unset.append(name)
-            elif field.may_be_absent:
+            elif field.may_be_absent:  # The object lacks the field, as after `del`, and its absence means the default.
                 raise ValueError(f"its field {name!r} has no value, and would arrive as its default; set it")
         if extra := value.__pydantic_extra__:
             if not self._is_open:
@@ -288,7 +291,11 @@ class _Models:
         return _adapted(values, self._members) if self._members else values
 
     def build(self, values: _Fields) -> Any:
-        """Return the object with these fields, as ``content`` has returned them."""
+        """Return the object with these fields, as ``content`` has returned them.
+
+        For example, ``id: UUID = Field(default_factory=uuid4)`` was never set. It arrives with the sender's value, and
+        with its name under ``UNSET_KEY``. The new object gets that value, and ``id`` is then marked as unset.
+        """
         if UNSET_KEY not in values:
             return self._validated(values)
 
@@ -341,6 +348,7 @@ class _Models:
         if taken := self._read_aliases.union(aliases_of_missing).intersection(extra):
             raise ValueError(f"its extra field {min(taken)!r} is the alias of a field; use the name of that field")
         reject_repeated(self._hidden_aliases, extra)
+        # `_keys_of` is None if no validator sees the keys. The input is then never translated to aliases.
         if self._alias_keys.isdisjoint(extra) or _keys_of(self._cls) is None:
             return self._validate(inputs)
 
@@ -358,6 +366,7 @@ class _Models:
 
 def _field(name: str, info: Any, *, is_root: bool) -> Field:
     """Describe a field of a model. Only a field with a fixed default may be left out of a message."""
+    # `argument` is the name under which the constructor takes the field.
     argument = info.validation_alias if isinstance(info.validation_alias, str) else name
     if is_root or info.is_required():
         return Field(name, info.annotation, argument, attrs.NOTHING)
@@ -381,7 +390,7 @@ def _named_validator(cls: Any, validate: Callable[..., Any], *, by_alias: bool) 
         if takes_names:
             # The class accepts names, so its validators should know them. One run is enough if it keeps every value,
             # that is, if the result only differs from the input by additional fields.
-            result = outcome(run, copied_data(inputs), by_name=True)
+            result = outcome(run, copied_data(inputs), by_name=True)  # This returns an error instead of raising it.
             if all(difference.first is ABSENT for difference in differences(inputs, result)):
                 return result
         # Validate with names and with aliases, and take the result in which the validators have seen each field.
@@ -432,6 +441,7 @@ def validator_of(cls: Any) -> Callable[..., Any]:
 
 def has_work_limit(cls: Any) -> bool:
     """Return whether a class is one of pydantic's, and some data would take its validator exponential time."""
+    # `with_work_limit` returns its argument if no limit is needed.
     return has_validator(cls) and validator_of(cls) != cls.__pydantic_validator__.validate_python
 
 
@@ -486,7 +496,10 @@ def field_adapters(annotations: Mapping[str, Any], for_part: Callable[[Any], _Ad
 
 
 def _adapter(annotation: Any, for_part: Callable[[Any], _Adapter | None], above: tuple[Any, ...]) -> _Adapter | None:
-    """Return the adapter for an annotation, if it needs one. ``above`` ends the recursion of an alias."""
+    """Return the adapter for an annotation, if it needs one.
+
+    ``above`` has the annotations that enclose this one, which ends the recursion if an alias contains itself.
+    """
     direct = for_part(annotation)
     if direct is not None or annotation in above:
         return direct
@@ -498,6 +511,7 @@ def _adapter(annotation: Any, for_part: Callable[[Any], _Adapter | None], above:
     for name in ("__supertype__", "__value__"):  # a NewType or an alias
         if origin is None and hasattr(annotation, name):
             return inside(getattr(annotation, name))
+    # The adapters for the type arguments, or None for each that needs none. The arguments of a Literal are not types.
     inner = [] if origin is typing.Literal else [inside(argument) for argument in arguments if argument is not Ellipsis]
     if not any(inner):
         return None

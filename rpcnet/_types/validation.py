@@ -40,8 +40,11 @@ class Validation(enum.Enum):
 
 
 def validation_of(cls: Any) -> Validation:
-    """Return what validation amounts to for a class of pydantic or msgspec. The class must not have validators."""
-    if hasattr(cls, "__struct_fields__"):
+    """Return what validation amounts to for a class of pydantic or msgspec.
+
+    The caller must have ruled out that the class has validators, because this function does not look for them.
+    """
+    if hasattr(cls, "__struct_fields__"):  # a msgspec struct
         return Validation.TYPES if _is_plain_struct(cls) else Validation.CONSTRAINTS
     parts = class_parts(cls)
     if any(map(_has_callback, parts)):
@@ -108,11 +111,12 @@ def _is_plain_schema(part: Mapping[str, Any]) -> bool:
     keys = _PLAIN_KEYS.get(part["type"])
     if keys is None or any(key not in keys and key not in _COMMON_KEYS for key in part):
         return False
+    # For a union, these are the types of its members. Two kinds of union are not plain, even with plain members.
     choices = [choice.get("type") for choice in part.get("choices", ()) if isinstance(choice, dict)]
     if choices.count("list") > 1:
-        return False  # The native codec would accept a list that mixes the item types of both members.
+        return False  # For `list[int] | list[str]`, the native codec would accept a list that mixes both item types.
     if "any" in choices and any(kind in ("model", "dataclass", "definition-ref") for kind in choices):
-        return False  # pydantic may turn plain data into an object.
+        return False  # For `Model | Any`, pydantic may turn plain data into an object.
     return all(
         name in _PLAIN_SETTINGS or (name == "extra_fields_behavior" and value in ("ignore", "forbid"))
         for name, value in part.get("config", {}).items()
@@ -128,6 +132,7 @@ def _has_own_schema(annotation: Any, seen: list[Any]) -> bool:
         return False
     seen.append(annotation)
     hook = getattr(annotation, "__get_pydantic_core_schema__", None)
+    # pydantic's own classes have this hook too, so only a hook from another module counts.
     is_foreign = hook is not None and not (getattr(hook, "__module__", None) or "").startswith("pydantic.")
     if is_foreign or type(annotation).__name__ == "GetPydanticSchema":
         return True
@@ -135,9 +140,9 @@ def _has_own_schema(annotation: Any, seen: list[Any]) -> bool:
     # variable, and the fields of a class.
     inner = [typing.get_origin(annotation), *typing.get_args(annotation)]
     inner += [getattr(annotation, name, None) for name in ("__supertype__", "__value__", "__bound__")]
-    if is_field_info(annotation):
+    if is_field_info(annotation):  # pydantic's description of a field
         inner += [annotation.annotation, *annotation.metadata]
-    elif has_validator(annotation):
+    elif has_validator(annotation):  # a model or a dataclass of pydantic
         inner += annotation.__pydantic_fields__.values()
     return any(_has_own_schema(part, seen) for part in inner if part is not None)
 
@@ -177,7 +182,7 @@ def _is_plain_struct(cls: type) -> bool:
         waiting = [msgspec.inspect.type_info(cls)]
     except TypeError:  # msgspec cannot validate it
         return False
-    seen = set()
+    seen = set()  # the ids of the descriptions that were examined, because a struct may contain itself
     while waiting:
         info = waiting.pop()
         if type(info).__name__ not in _PLAIN_INFOS:

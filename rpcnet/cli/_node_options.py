@@ -171,6 +171,7 @@ class NodeOptions:
         Raises:
             ConfigError: a setting is invalid; the message names it.
         """
+        # Each profile is named after the class method that returns its settings, such as `NodeConfig.lan`.
         config = configured(getattr(rpcnet.NodeConfig, self.profile.value)(), self.file)
         return config if self.drain_timeout is None else attrs.evolve(config, drain_timeout=self.drain_timeout)
 

@@ -100,6 +100,7 @@ async def serve(
     # leave again. That endpoint also answers health probes, from then on until the server has stopped.
     endpoint = nullcontext() if metrics is None else metrics_endpoint("--metrics", metrics)
     async with endpoint as serve_metrics:
+        # The first signal arrives in `signals`, and also starts the exit limit with these extra seconds.
         with ending_signals(drain_timeout + _extra_leave_seconds(server)) as signals:
             serving = _Serving(server, drain_timeout, output, shows_events, serve_metrics)
             async with (
@@ -138,9 +139,11 @@ class _Serving:
     _scope: trio.CancelScope = attrs.field(factory=trio.CancelScope, init=False)
     """Cancels the start of the server."""
     _stop_requested: trio.Event = attrs.field(factory=trio.Event, init=False)
+    """Set after a signal, after a ``sys.exit`` in a signal handler, or when the node has left its cluster."""
     _signal: signal.Signals | None = attrs.field(default=None, init=False)
     """The signal that has requested the stop; None if the stop has another reason."""
     _entered: trio.Event = attrs.field(factory=trio.Event, init=False)
+    """Set when the server's block has been entered. From then on, a signal no longer cancels ``_scope``."""
     _is_drained: bool = attrs.field(default=True, init=False)
     """False while calls are being drained, and afterwards if some of them did not finish in time."""
 
@@ -184,6 +187,7 @@ class _Serving:
             in_background(partial(notify_service_manager, self._stop_requested)),
         ):
             await self._stop_requested.wait()
+            # Without a signal, the node has drained before it left, or the end of its block is going to drain it.
             if self._signal is not None:
                 await self._drain(self._signal)
 
@@ -201,7 +205,8 @@ class _Serving:
             async for event in departures:
                 if isinstance(event, rpcnet.NodeLeft) and event.node.id == node.id:
                     self._start_exit_limit_after_leaving(node)
-                    # The node has drained before it left. Wait briefly for the callers that are asking for its state.
+                    # The node has drained before it left. Draining again only waits for calls that have arrived since,
+                    # such as those of callers that are asking for its state.
                     self._is_drained = False
                     with trio.move_on_after(node.config.leave_timeout):
                         await node.drain()
@@ -210,6 +215,7 @@ class _Serving:
 
     def _start_exit_limit_after_leaving(self, node: rpcnet.Node) -> None:
         """Start the exit limit. The drain timeout counts from the moment when the node began to stop."""
+        # `begin_stop` notes that the node is stopping, and returns the time at which that was first noted.
         began_at = node._assembly.begin_stop()  # noqa: SLF001 - the command is part of the package
         seconds_left = max(began_at + self.drain_timeout - trio.current_time(), 0.0)
         exit_limit.start(seconds_left + _extra_leave_seconds(node))
@@ -222,6 +228,7 @@ class _Serving:
         self._say(text, "draining", signal=name, timeout=timeout)
         self._is_drained = False
         if isinstance(self.server, (rpcnet.Node, rpcnet.Server)):
+            # The drain timeout counts from now, so the end of the block does not wait for calls a second time.
             self.server._assembly.begin_stop()  # noqa: SLF001 - the command is part of the package
         with trio.move_on_after(timeout):
             await self.server.drain()
@@ -288,7 +295,8 @@ def run_until_signal(
         serve: the function.
         application: imports and returns the application, which determines whether an asyncio loop is needed.
         log_level: the level for the root logger, unless the application sets another.
-        middleware: imports and returns the middleware, which may need asyncio too.
+        middleware: imports and returns the middleware, which may need asyncio too. The default of this function and of
+            ``application`` is ``tuple``, which returns an empty tuple.
 
     Raises:
         typer.Exit: always.
@@ -312,7 +320,7 @@ async def _serve_and_note_end(serve: Callable[[], Awaitable[int]]) -> int:
 
     This happens inside the event loop, because asyncio waits for its threads before it closes, which may take forever.
     """
-    code = 1
+    code = 1  # The exit limit gets this code if `serve` is cancelled or interrupted.
     try:
         code = await serve()
     except SystemExit as end:
@@ -330,7 +338,7 @@ def _report_failure(error: Exception) -> int:
     code = 1
     if isinstance(error, (rpcnet.ConfigError, rpcnet.SecurityError, ApplicationConfigError)):
         text = f"rpcnet: {error}"
-        if not may_pass(error):
+        if not may_pass(error):  # The cause is not a temporary one, such as an address that is still in use.
             code = 2
     elif isinstance(error, rpcnet.RpcNetError):
         text = f"rpcnet: {type(error).__name__}: {error}"

@@ -78,6 +78,7 @@ def _repeatable(name: str, metavar: str, text: str) -> object:
 
 
 def _limit(name: str, metavar: str, text: str) -> object:
+    """Return the declaration of an option that sets a limit."""
     return typer.Option(name, metavar=metavar, help=text)
 
 
@@ -178,21 +179,22 @@ def gateway(
     """
     if options.processes > 1:
         _check_system()
-        leave_process_one()
+        leave_process_one()  # As process 1 of a container, this forks, so that another process reaps the orphans.
     application, server, security = _create_parts(options, expose)
     warn_of_unused_secret(context)
     warn_of_other_variables(context, reads=[TOKEN_VARIABLE])
     if options.hosts and read_variable(TOKEN_VARIABLE):
         warn_unused("--allow-host", "a gateway with a token answers to every host name")
-    context.call_on_close(set_default_log(standard_error_handler()))
+    context.call_on_close(set_default_log(standard_error_handler()))  # `set_default_log` returns its own undo.
     check_middleware_sources(context)
 
     # Importing the middleware runs the user's code, which may change the environment. So remember it first.
     watched = ReadVariables([*variables_read(context), TOKEN_VARIABLE])  # This notices if one of them changes.
-    environment = Hidden(dict(os.environ))  # `Hidden` keeps the secrets in it out of any `repr`.
+    environment = Hidden(dict(os.environ))  # For the children. `Hidden` keeps the secrets in it out of any `repr`.
     if options.processes > 1 and options.client_middleware:
         # The parent imports the middleware too, to report a mistake only once, and to log in the application's format.
-        with chdir(os.curdir):  # The module may change the directory, but the children must start in this one.
+        # The module may change the directory, but the children must start in this one. `chdir` returns to it.
+        with chdir(os.curdir):
             middleware = _middleware(options)
     else:
         middleware = _middleware(options)
@@ -240,7 +242,11 @@ def _serve_as_parent(
     security: rpcnet.Security | None,
     environment: Hidden[dict[str, str]],
 ) -> int:
-    """Bind the address, and supervise the child processes until they have ended. Return the exit code."""
+    """Bind the address, and supervise the child processes until they have ended. Return the exit code.
+
+    The parent serves no requests, and uses ``server`` only to bind the address. ``environment`` has the variables from
+    before the import of the middleware.
+    """
     from rpcnet.ext.gateway._parent import GatewayParent  # noqa: PLC0415 - an extra
 
     if security is None:
@@ -252,7 +258,7 @@ def _serve_as_parent(
         parent = GatewayParent(
             listener,
             options.processes,
-            main="rpcnet.cli._run_gateway_child",
+            main="rpcnet.cli._run_gateway_child",  # Each child runs this module, which calls `serve_as_child`.
             # Options go by name, because a restarted child may come from a newer release, which has further options.
             settings=(attrs.asdict(options), expose, debugging.get()),
             drain_timeout=options.drain_timeout,
@@ -267,7 +273,10 @@ def serve_as_child(messages: int, connections: int) -> int:
     from rpcnet.ext.gateway._child import GatewayChild  # noqa: PLC0415 - an extra
 
     def collect() -> list[Family]:
-        """Return the metrics of this child. The parent asks for them, and serves those of all children."""
+        """Return the metrics of this child. The parent asks for them, and serves those of all children.
+
+        This function uses variables that the block below assigns before its first call.
+        """
         if options.metrics is None:
             return []
         from rpcnet.ext.prometheus._gateway import plain_metrics  # noqa: PLC0415 - an extra
@@ -287,7 +296,7 @@ def serve_as_child(messages: int, connections: int) -> int:
             return child.run(server, _connector(options, security, middleware), collect)
         except rpcnet.RpcNetError as error:
             return report_error(error, as_json=False)
-        except typer.Exit as reported:
+        except typer.Exit as reported:  # `_middleware` has already printed the error.
             return reported.exit_code
 
 
@@ -359,6 +368,7 @@ def _application(options: _Options, expose: list[str]) -> Gateway:
         log_metadata=items_of(options.log_metadata),
         access_log=bool(options.access_log),
         json_style=options.json_style.value,
+        # Each field of `GatewayLimits` has an option of the same name.
         limits=GatewayLimits(**{field.name: getattr(options, field.name) for field in attrs.fields(GatewayLimits)}),
         wait_for_worker=options.wait_for_worker,
     )

@@ -154,7 +154,7 @@ class Process:
     is_unwound: trio.Event = attrs.field(factory=trio.Event)
     """Set when all tasks of the process have ended."""
     may_open_node: bool = True
-    """Whether a program has opened no port yet. It may still open a node then, so ``converged`` waits for it."""
+    """True until a program has opened its first port. It may still open a node then, so ``converged`` waits for it."""
     owes_node: bool = False
     """Whether ``converged`` must wait for a node of this process, because the previous process of the host had one."""
     nodes: dict[Node, bool] = attrs.field(factory=dict)
@@ -225,7 +225,7 @@ class Process:
         for endpoint in self.endpoints:
             endpoint.close()
         for node in self.nodes:
-            node._assembly.hub.close()  # noqa: SLF001 - as above
+            node._assembly.hub.close()  # noqa: SLF001 - as above; the hub serves the subscriptions
 
     def drop_connections(self) -> None:
         """Free the connections of a dead process, which are half of its memory."""
@@ -254,12 +254,12 @@ def on_exit(callback: Callable[[], object]) -> None:
         ConfigError: the callback is not a plain function.
         RuntimeError: the caller is not in a simulation.
     """
-    argument: object = callback
+    argument: object = callback  # As an `object`, so that mypy does not take the check below for redundant.
     if not callable(argument) or inspect.iscoroutinefunction(argument):
         raise ConfigError(f"on_exit: {callback!r}: must be a plain function")
     if (process := current_process()) is None:
         raise RuntimeError("on_exit only works inside a simulation")
-    process.exit_callbacks.append(partial(copy_context().run, callback))
+    process.exit_callbacks.append(partial(copy_context().run, callback))  # It runs with the caller's context variables.
 
 
 @attrs.define(eq=False)
@@ -269,6 +269,7 @@ class Job(Generic[T]):
     function: Callable[..., Awaitable[T]]
     args: tuple[Any, ...]
     scope: trio.CancelScope = attrs.field(factory=trio.CancelScope)
+    """The cancel scope around the function, which :meth:`result` cancels if its caller is cancelled."""
     over: trio.Event = attrs.field(factory=trio.Event)
     """Set when the function has ended, or when the process has."""
     results: list[T] = attrs.field(factory=list)

@@ -11,6 +11,9 @@ Terms:
 * A finished item is *ahead* if results are ordered, and an earlier item has to be read first.
 * The *farm* is the set of workers (``farm.py``), and its *slots* are the calls that they can run concurrently. They are
   unrelated to the class :class:`Slot`, which is the record of one item.
+* The *supply* is the farm's latest estimate of what the workers can take. ``farm.supply`` is None until a worker has
+  answered, and ``supply.slots`` is 0 if the method has no slots. ``supply.room`` is the slots plus the short calls that
+  workers accept in advance, and ``supply.retries`` counts the calls that have failed and wait for another attempt.
 
 The rules of this file:
 
@@ -91,10 +94,14 @@ class Slot:
     is_ahead: bool = False
     """Whether it has finished before an earlier item, which is read first."""
     begun: float = -math.inf
-    """When its call began. It is only set if the call has a timeout and has not failed."""
+    """When its call began. It is only set if the call has a timeout and has not failed. So a failed call never counts
+    as having ended early."""
 
     def watch(self, target: Target, peer: Peer) -> tuple[Target, Callable[[BaseException | None], None]]:
-        """Note the peer if an attempt on it succeeds; see ``Target.on_attempt``."""
+        """Note the peer if an attempt on it succeeds.
+
+        This is a ``Target.on_attempt``: it returns the target to send, and a function that gets the attempt's outcome.
+        """
 
         def end(error: BaseException | None) -> None:
             if error is None:
@@ -120,10 +127,13 @@ class ScatterWindow:
         if concurrency is not None:
             check_concurrency(concurrency)
         self.sized: Sized | None = items if isinstance(items, Sized) else None
+        """The items, if they have a length."""
         self.farm: Farm = Farm()
         self._limit = concurrency or MIN_WINDOW
+        """The limit on held items if it is fixed. If it follows the farm, this is its minimum."""
         self._follows_farm = concurrency is None
         self.max_limit: int = concurrency or MAX_WINDOW
+        """The maximum of the limit on the number of items."""
         self._held = 0
         self._running = 0
         self._ahead = 0
@@ -144,6 +154,7 @@ class ScatterWindow:
         self._slots: deque[Slot] = deque()
         """The items in the order in which they will be read. If results are unordered, only finished items are here."""
         self._error: Exception | None = None
+        """The error that has ended everything, until :meth:`raise_error` gives it to the reader."""
         self.has_failed: bool = False
         """Whether an error has ended everything."""
         self.latest: Slot | None = None
@@ -172,8 +183,9 @@ class ScatterWindow:
             # result is ready, so that a slow reader stops new calls.
             held -= self._ahead
             held_bytes -= self._ahead_bytes
-        # With a timeout, the farm reports only a few retries. Otherwise a broken node would start the timeouts of a
-        # whole batch. Retries beyond this window's running calls belong to other calls of the client.
+        # Each call that waits for a retry makes room for one more item. With a timeout, the farm reports only a few
+        # retries, because a broken node would otherwise start the timeouts of a whole batch. Retries beyond this
+        # window's running calls belong to other calls of the client.
         retries = min(supply.retries, self._running)
         room = min(max(self._limit, 2 * supply.room) + retries, self.max_limit) - held
 
@@ -183,11 +195,12 @@ class ScatterWindow:
         held_bytes = max(held_bytes, self._running * supply.request_bytes)
         # Twice the slots may always be held, and beyond that as many items as fit into `MAX_BYTES`.
         fitting = max(2 * supply.slots - held, (MAX_BYTES - held_bytes) // size)
+        # If there is no room, this decides which reason is reported. While a result is ready, the reader is the cause.
         lacks_memory = (fitting < room or self._ahead_bytes >= MAX_AHEAD_BYTES) and not self.is_ready
         room = min(room, fitting)
         reason = WaitReason.MEMORY if lacks_memory else _WINDOW
 
-        # The limit that a timeout sets.
+        # The limit that a timeout sets. `slots_in_time` is how many calls can have a slot and be uploaded in time.
         if self._timeout is not None:
             in_time = farm.slots_in_time(supply, size, self._timeout) + self._may_wait + retries - self._running
             room, reason = min((room, reason), (in_time, WaitReason.TIMEOUT))  # the smaller limit, with its reason
@@ -221,6 +234,7 @@ class ScatterWindow:
         self.farm.taken += 1
         self._held += 1
         self._running += 1
+        # Memory and time are only tracked if the limit follows the farm, and the method has slots or may have them.
         if self._follows_farm and ((supply := self.farm.supply) is None or supply.slots):
             self._resize(slot, _running_bytes(slot))
             if self._timeout is not None:
@@ -242,7 +256,7 @@ class ScatterWindow:
             self._slots.append(slot)
         supply = self.farm.supply
         if not self._follows_farm or (supply is not None and not supply.slots):  # the limit is fixed
-            return self._slots[0] is slot
+            return self._slots[0] is slot  # only `take` makes room then, so only the next result matters
         if self._timeout is not None and supply is not None:
             # Adapt how many calls may wait for a slot: one more after a call that has ended early, else one fewer.
             # While fewer calls may wait than there are slots, waiting at most doubles the time of a call, so "early" is
@@ -284,7 +298,7 @@ class ScatterWindow:
             self.has_failed = True
             self._error = error
             while self._slots:
-                self._slots.pop().decode = None
+                self._slots.pop().decode = None  # the function may refer to its slot, which would be a cycle
             self.farm.close()
 
     def take(self) -> Slot | None:

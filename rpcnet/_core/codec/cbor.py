@@ -155,6 +155,8 @@ def _write_with_arrays(packed: Any, max_bytes: int) -> Parts:
         parts.extend((b"".join(written[start:]), elements))
         start = len(written)
 
+    # cbor2 calls `write_array` for each value that it does not know. The parts then alternate between ordinary CBOR,
+    # which ends with the head of an array, and the memory of that array's elements.
     cbor2.CBOREncoder(written, default=write_array).encode(packed)  # type: ignore[arg-type] # as above
     return Parts((*parts, b"".join(written[start:])))
 
@@ -202,6 +204,7 @@ class MessageSizer:
         Raises:
             TooLarge: the message exceeds the limit. The caller must check the length of the result as well.
         """
+        # A message that is only one string needs no encoder to copy it, or to find that it is too long.
         if type(packed) is bytes and len(packed) > LONG_STRING:
             return cast(bytes, long_bytes(packed))
         if type(packed) is str and len(packed) > self.max_bytes:
@@ -212,7 +215,7 @@ class MessageSizer:
         except cbor2.CBOREncodeError:  # The message may contain arrays, which is rare.
             parts = _write_with_arrays(packed, self.max_bytes if is_measured else sys.maxsize)
         pieces, _ = parts.content
-        has_arrays = len(pieces) > 1
+        has_arrays = len(pieces) > 1  # There is only one piece if `Encoded` was all that cbor2 did not know.
         # Joining the pieces copies the arrays. That is only avoided for a long message with few values.
         is_copied = may_change or not has_arrays or len(parts) <= LONG_MESSAGE or self.tally.count >= LARGE
         # A message that is too large is not copied, because the caller only looks at its length.
@@ -261,10 +264,11 @@ class MessageSizer:
         size = self.size_of(packed)
         # In the event loop, a lower limit applies, above which the work moves to a thread.
         most = self.max_bytes if self.max_count == sys.maxsize else min(self.max_bytes, BULKY_PART_BYTES)
-        if size > most:
+        if size > most:  # This only happens in the event loop, because `size_of` has enforced `max_bytes`.
             raise Bulky
         # Measure again when the container would reach the limit at its present rate, but not before it has grown by a
-        # quarter. So the measurements together take linear time.
+        # quarter. So the measurements together take linear time. For example, if 1,000 values take a tenth of the
+        # limit, the next measurement comes after 9,000 more.
         growth = max(0.25, most / size - 1)
         return self.tally.count + int((self.tally.count - start) * growth)
 
@@ -327,6 +331,14 @@ def _load_stream(data: bytes, trailer: Trailer | None, **options: Any) -> Any:
     return trailer.apply(value, second)
 
 
+# A reader consists of three functions:
+#
+# * `load` is one call of cbor2 with the strict options. It is enough for a short message without a trailer.
+# * `load_long` counts the values of a bulky message, chooses between `load` and decoding as a stream, and checks the
+#   keys of long maps.
+# * `read` chooses between those two. From a long message, it first cuts out the long strings: `rest` has a tag in the
+#   place of each, and `put_back` has the decoder that turns such a tag into its string again. That works only once for
+#   each string, so only a message from which nothing was cut out may be decoded twice.
 def reader(
     *,
     max_depth: int,
@@ -375,7 +387,7 @@ def reader(
 
     def read(body: bytes | bytearray | ReceivedParts | Spliced) -> Any:
         if type(body) is ReceivedParts:  # A long message that is still in the pieces in which it arrived.
-            string = None if buffers else body.only_string()
+            string = None if buffers else body.only_string()  # A message that is a single string needs no decoder.
             if string is not None:
                 return string
             body = body.joined()

@@ -94,7 +94,7 @@ class SplitConversions(Conversions):
         copier: Callable[[plans.Copying], Copier],
     ) -> None:
         super().__init__(whole.max_depth, lists_unset=whole.lists_unset)
-        self.sizer = whole.sizer
+        self.sizer = whole.sizer  # Both pack parts of one message, so they share the counts of its size.
         self._whole = whole
         self._planner = planner
         self._encoder = encoder
@@ -102,6 +102,7 @@ class SplitConversions(Conversions):
 
     def of_each(self, annotations: list[Any]) -> list[Conversion]:
         """Return the conversions of some annotations. Their classes use a native copier to check their fields."""
+        # The base class hands `_copier` to the conversion of each class, so it must be set before these are created.
         self._copier = self._native_copier(copying_plan(annotations))
         return list(map(self.of, annotations))
 
@@ -113,11 +114,14 @@ class SplitConversions(Conversions):
         """Create the usual conversion. If the values can be pieces, let its functions write and accept wrappers."""
         conversion = super()._make(described)
         plan = self._planner.without_constraints(described)
-        # A piece must have no arrays, because their elements do not count towards the size at which cbor.py stops.
+        # Sending: `may_not_encode` is true if the native codec might decline a part, or if there are arrays. A piece
+        # must have no arrays, because their elements do not count towards the size at which cbor.py stops. If the piece
+        # is declined after all, `_whole` packs it, and so makes no attempts with the smaller pieces inside it.
         if described.form not in (*_SCALARS, Form.UNION) and not self._planner.may_not_encode(plan):
             conversion = attrs.evolve(
                 conversion, pack=self._or_encoded(self._whole.without_constraints(described).pack, plan)
             )
+        # Receiving: `SplitPlanner` asks `_is_decoded` too, so a `Decoded` only arrives where it is expected.
         return (
             attrs.evolve(conversion, unpack=_or_decoded(conversion.unpack))
             if _is_decoded(plan, self._planner)
@@ -127,14 +131,15 @@ class SplitConversions(Conversions):
     def _or_encoded(self, pack: Pack, plan: Plan) -> Pack:
         """Return a function that lets the native codec encode a value, and falls back to ``pack``."""
         sizer = self.sizer
-        tally = sizer.tally
-        encoded_bytes = sizer.encoded_bytes
+        tally = sizer.tally  # how many values this thread has packed for its message
+        encoded_bytes = sizer.encoded_bytes  # how many bytes the pieces of that message take
         # The codec is created on first use, because a piece inside another piece rarely needs its own.
         encoder = functools.cache(lambda: self._encoder(plan))
 
         def pack_piece(value: Any) -> Any:
             if encoded_bytes.count < PIECES_BYTES:
-                piece = encoder()(value)  # its bytes, and the number of its elements
+                piece = encoder()(value)  # its bytes and the number of its elements; NotImplemented if declined
+                # Beyond `max_count` values, the message is too bulky for the event loop, which `pack` will report.
                 if piece is not NotImplemented and tally.count + piece[1] <= sizer.max_count:
                     data, elements = piece
                     tally.count += elements
@@ -169,6 +174,7 @@ class SplitPlanner:
     def __init__(self, planner: Planner) -> None:
         self._planner = planner
         self._made: dict[Annotation, Plan] = {}
+        """The plans that read packed data, by their annotation."""
 
     def of(self, annotation: Any, *, may_be_piece: bool = True) -> Plan:
         """Return the plan for an annotation. The Python codec checks its outermost constraints."""
@@ -191,6 +197,7 @@ class SplitPlanner:
         arguments = described.arguments
         match described.form:
             case Form.ARRAY:
+                # The usual plan for the array, except that it returns packed data instead of the finished array.
                 return attrs.evolve(cast(plans.Array, self._planner.without_constraints(described)), read=read_packed)
             case Form.LIST | Form.RUN:  # RUN is tuple[T, ...].
                 return _list(self.of(arguments[0]))
@@ -211,6 +218,8 @@ class SplitPlanner:
         return plans.AnyScalar()
 
     def _union(self, described: Annotation) -> Plan:
+        """Return the plan that reads a union as packed data. Only a member with a tag may be a piece."""
+
         def plan(member: Any, tag: str | None) -> Plan:
             if tag is None:
                 return self.of(member, may_be_piece=False)
@@ -224,6 +233,7 @@ class SplitPlanner:
         fields = fields_of(described)
         planned = [_field(field.name, self.of(field.annotation)) for field in in_sent_order(fields)]
         # Under UNSET_KEY, a pydantic model may list the names of its fields that were never set.
+        # No class is listed, because this plan never sends. `Items` stores the fields in a dict instead of an object.
         return plans.Class((), [*planned, _field(UNSET_KEY, _list(plans.Plain(str)))], plans.Items())
 
 
@@ -237,4 +247,5 @@ def _list(element: Plan) -> Plan:
 
 
 def _field(name: str, plan: Plan) -> plans.Field:
+    """Return the plan of a field that gets no default if the message lacks it, but is left out of the dict."""
     return plans.Field(name, plan, default=None, is_optional=True, may_be_absent=True, if_missing="leave out")

@@ -57,10 +57,20 @@ def looks_isolated(outcomes: Sequence[tuple[str, bool]], accused_by_others: Sequ
 
 
 class Isolation:
-    """Whether this node is cut off, and when it gives up the unreachable members."""
+    """Whether this node is cut off, and when it gives up the unreachable members.
+
+    Two times encode its state::
+
+        not cut off                           `_gives_up_at` is infinite
+        cut off, nobody given up yet          both `_gives_up_at` and `_planned_at` are finite; set by `begin`
+        cut off, members have been given up   only `_gives_up_at` is finite; set by `give_up`, which is repeated
+
+    :meth:`end` returns to the first state from either of the others.
+    """
 
     def __init__(self) -> None:
         self._gives_up_at = math.inf
+        """When members are given up next, including the delays for stalls of this node."""
         self._interval = 0.0
         """The seconds from the start of the isolation to giving up members, and from then to the next time."""
         self._planned_at = math.inf
@@ -68,7 +78,8 @@ class Isolation:
         self._unresolved_since: float | None = None
         """When the isolation began; None once :meth:`take_end` has reported its outcome."""
         self.is_postponed = False
-        """Whether the next decision to give up members was postponed because this node was late."""
+        """Whether the next decision to give up members was postponed because this node was late. The detector does
+        that only once for each decision, to read the answers that may be waiting in its socket."""
         self._has_answered = False
         """Whether any member has answered during this isolation."""
         self._unreached: dict[str, None] = {}
@@ -87,6 +98,7 @@ class Isolation:
     def take_end(self, now: float) -> list[ClusterEvent]:
         """Return an event, once, when an isolation has ended or has led to giving up members."""
         since = self._unresolved_since
+        # There is nothing to report, or this node is still cut off and has given up nobody yet.
         if since is None or (self.is_on and self._planned_at < math.inf):
             return []
         self._unresolved_since = None
@@ -117,11 +129,11 @@ class Isolation:
         """
         if not self.is_on:
             return
-        if is_long and now - lag < self._planned_at:
+        if is_long and now - lag < self._planned_at:  # A long stall that began before the planned time: start again.
             self._gives_up_at = now + self._interval
-        elif is_long:
+        elif is_long:  # A later long stall: pause the clock, and leave at least a quarter of the wait for new probes.
             self._gives_up_at = max(self._gives_up_at + lag, now + self._interval / 4)
-        elif now <= self._planned_at + _MOST_INTERVALS_OVERDUE * self._interval:
+        elif now <= self._planned_at + _MOST_INTERVALS_OVERDUE * self._interval:  # A short stall: pause the clock.
             self._gives_up_at = max(self._gives_up_at + lag, judge_from)
 
     def postpone(self, at: float) -> None:
@@ -162,9 +174,11 @@ class Evidence:
         self._peers = peers
         self._suspicions = suspicions
         self._credibility = Credibility()
+        """Remembers whether the latest cycle to each recent target has failed, to estimate this node's own fault."""
         self._streaks: dict[str, int] = {}
         """How many cycles to each member have failed in a row."""
         self._latest: dict[str, float] = {}
+        """The phi of the latest cycle to each member that did not answer it."""
         self.isolation = Isolation()
         """Whether this node is cut off."""
 
@@ -178,13 +192,17 @@ class Evidence:
         return max(self._latest.values(), default=0.0)
 
     def forget(self, node_id: str) -> None:
+        """Drop everything that is known about a member."""
         self._streaks.pop(node_id, None)
         self._latest.pop(node_id, None)
         self._credibility.forget(node_id)
         self.isolation.forget(node_id)
 
     def clear(self, node_id: str) -> None:
-        """Drop the evidence against a member."""
+        """Drop the phi of the latest cycle to a member, when its suspicion ends.
+
+        Unlike :meth:`answered`, this keeps the count of its failures in a row.
+        """
         self._latest.pop(node_id, None)
 
     def answered(self, node_id: str) -> None:
@@ -206,12 +224,14 @@ class Evidence:
         self.isolation.note(node_id, failed=True)
         streak = self._streaks.get(node_id, 0)
         self._streaks[node_id] = streak + 1
-        # If the member is alive, either its answers were lost, or this node itself is the cause.
+        # If the member is alive, either its answers were lost, or this node itself is the cause. `silence` and `doubt`
+        # are the probabilities of these two. For example, 0.009 and 0.001 add up to 1 in 100, which is a phi of 2.
+        # Failed targets that other nodes accuse too do not raise the doubt.
         doubt = self._credibility.doubt(self._supported(self._credibility.failed()))
         phi = -math.log10(silence + doubt)
         if cycle.is_refused:
             phi = max(phi, REFUSED_PHI)
-        self._latest[node_id] = max(phi, 0.0)
+        self._latest[node_id] = max(phi, 0.0)  # The sum of the two estimates may exceed 1, which makes phi negative.
         return phi + streak * REPEATED_FAILURE
 
     def _supported(self, targets: Iterable[str]) -> list[str]:

@@ -104,7 +104,7 @@ class DatagramBuilder:
         start = encode_head(head)
         room = MAX_PAYLOAD_BYTES - len(start) - _COUNTS
         updates: list[bytes] = []
-        included: list[str] = []
+        included: list[str] = []  # The ids of the nodes in `first`, whose news must not be added a second time.
         for update in first:
             updates.append(encode_age(update.age) + encode_update(update.record, update.accusations))
             included.append(update.record.id)
@@ -122,6 +122,7 @@ class DatagramBuilder:
         if not isinstance(head, (ShortPing, ShortAck, Ping, Ack)):
             return SendDatagram(address, encode_datagram(start, updates, (), [*private, *user]))
         refreshes = self._refreshes.take(room, now)
+        # The loads travel as one further string among the user data, so they need room for its length.
         loads = self._loads.take(room - len(refreshes) * REFRESH_BYTES - _LENGTH_BYTES, now)
         return SendDatagram(address, encode_datagram(start, updates, refreshes, [*private, *user, *loads]))
 
@@ -130,8 +131,10 @@ class DatagramBuilder:
         user = self._user
         start = encode_head(None)
         room = MAX_PAYLOAD_BYTES - len(start) - _COUNTS
+        # One datagram is enough if the user data fits into its share, which is all the room while no news waits.
         if user is None or user.waiting_bytes <= (room // _USER_SHARE if len(self._queue) else room):
             return [self.send(address, None, now, about=about)]
+        # Otherwise the news gets a datagram to itself, and the user data gets further ones.
         news = self._queue.take(room, self._roster.n_present, about, now=now)
         # The number of datagrams that the user data needs, rounded up.
         n_datagrams = min(-(-user.waiting_bytes // room), _MOST_USER_DATAGRAMS)
@@ -158,9 +161,13 @@ class DatagramBuilder:
         return sent
 
     def _take_user(self, room: int, now: float) -> tuple[list[bytes], int]:
-        """Return the user data for a datagram with ``room`` free bytes, and the number of bytes that it takes."""
+        """Return the user data for a datagram with ``room`` free bytes, and the number of bytes that it takes.
+
+        For example, news is waiting, each datagram has 1,000 bytes of room, and the next string has 600. The claim
+        grows to 250 and 500 in two datagrams that only carry news. In the third it is 750, and the string is sent.
+        """
         if self._user is None or not len(self._user):
-            self._claim = 0
+            self._claim = 0  # Shares are only saved up while user data waits.
             return [], 0
         self._claim = min(self._claim + room // _USER_SHARE, MAX_PAYLOAD_BYTES)
         budget = min(self._claim, room) if len(self._queue) else room

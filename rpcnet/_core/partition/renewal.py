@@ -28,7 +28,8 @@ A halted node begins and expires nothing, while the writable side may go on to n
 
 ``partition.py`` calls :meth:`Renewal.step` on a timer, and soon after every change of the members. The state is in
 ``voters`` (``voters.py``): ``voters.boots`` has the voters, ``voters.lost`` and ``voters.suspected`` the ones that do
-not answer, and ``voters.follower.trust`` says whether this node is new or sure.
+not answer, and ``voters.follower.trust`` says whether this node is new or sure. ``voters.follower`` and
+``voters.generations`` are immutable, so their methods return a new state, which this file assigns.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ from .voters import Voters
 _PROMPTLY = 0.25  # Seconds from a change to the next step. A step that is later than this also counts as a stall.
 _STEPS_PER_OVERLAP = 14
 _OVERLAPS_TO_OUTDATE = 3  # This node's voters are outdated if another node was still sure this many overlaps later.
-_MAX_LAG_IN_OVERLAPS = 3
+_MAX_LAG_IN_OVERLAPS = 3  # The cap on `Renewal._lag`, which limits how long a node stays blind after its last stall.
 _FEW = 3
 """In a cluster with at most this many voters, no voter is ever away, so that one restarted host restores the quorum."""
 
@@ -137,7 +138,9 @@ class Renewal:
     def notice_pause(self, now: float) -> None:
         """If the next step is long overdue, this process was paused, and any node may have continued without it."""
         if now > self.at + self._pause_tolerance:
-            self.at = now
+            self.at = (
+                now  # The next step is then punctual, so the same pause is neither noticed again nor added as lag.
+            )
             self._doubt(self._voters.nodes, now)
 
     def notice_slow_probes(self, now: float, *, by_mass_join: bool) -> None:
@@ -164,6 +167,7 @@ class Renewal:
         elif late > _PROMPTLY:
             lag = self._lag + late
         else:
+            # A punctual step pays off the regular time between two steps.
             lag = max(self._lag - self._overlap / _STEPS_PER_OVERLAP, 0.0)
         self._lag = min(lag, max_lag)
         if self._lag >= self._pause_tolerance and self.is_active:
@@ -233,7 +237,7 @@ class Renewal:
         if voters.follower.trust is Trust.NEW and len(voters.generations.newest) == 1:
             self._doubted_at = now  # Time that a node has spent alone does not count towards being sure.
         if self._has_news:
-            boots = voters.admit(now)
+            boots = voters.admit(now)  # Makes the present members voters, and returns their boot ids by node id.
             is_new_and_misses_nobody = voters.follower.trust is Trust.NEW and not (voters.lost or voters.suspected)
             if is_new_and_misses_nobody:
                 # A new node does not know in which order the members have joined, so it keeps only one generation.
@@ -242,13 +246,16 @@ class Renewal:
                 voters.generations = voters.generations.followed_by(boots, now)
 
     def _expire(self, now: float, hold: float) -> None:
-        """If this node has been writable for one overlap, make it sure, and let old generations expire."""
+        """If this node has been writable for one overlap, make it sure, and let old generations expire.
+
+        Nothing happens while the node would lose its quorum if the suspected voters turned out to have failed.
+        """
         voters = self._voters
         overlap = self._overlap
         if now < self._doubted_at + overlap or not self._has_quorum_without_suspects():
             return
         if self._is_after_mass_join(now) and voters.follower.trust is not Trust.SURE:
-            # The detector would not have noticed a cut, so the node cannot be sure yet.
+            # The detector would not have noticed a cut, so the node cannot be sure yet. It only stops being new.
             voters.follower = voters.follower.established(now)
             return
         voters.follower = voters.follower.sure(is_lagging=self._lag > 0)
@@ -258,6 +265,7 @@ class Renewal:
         cutoff = now - overlap
         if self._needs_confirmation:
             # A blind node only clears marks and expires generations as far as they are confirmed. It needs no ``hold``.
+            # ``confirmations.until()`` is the time up to which all changes of the voters are confirmed.
             self._confirmed_until = max(self.confirmations.until(), self._confirmed_until)
             voters.generations = voters.generations.reunited(voters.nodes, self._confirmed_until)
             cutoff = min(cutoff, self._confirmed_until)
@@ -277,7 +285,7 @@ class Renewal:
         It may not if any node has joined or left since shortly before its successor began. In a cluster that is being
         resized, the next loss may come soon, and the old generation would then have no quorum any more.
         """
-        live = self._voters.generations.live
+        live = self._voters.generations.live  # The oldest comes first, so `live[1]` is its successor.
         return len(live) > 1 and self.resized_at < live[1].since - 2 * overlap
 
     def _has_quorum_without_suspects(self) -> bool:
@@ -291,7 +299,8 @@ class Renewal:
         """On a halted node: ask some halted members how new their voters are, and one writable member to vouch."""
         voters = self._voters
         others = [node for node in voters.alive() if node.id != voters.local_id and self._renews(node.id)]
-        # The members that are halted by their own count, and have not answered yet.
+        # The members that are halted by their own count, and have not answered yet. A member that `is_following` is
+        # only halted because other nodes are. `take` stores the answers in `voters.sure_at`.
         halted = [node for node in others if node.is_halted and not node.is_following and node.id not in voters.sure_at]
         self._turn += 1
         self._ask_some(halted, MOST_QUESTIONS, now)
@@ -310,13 +319,17 @@ class Renewal:
         if is_too_early or not (is_writable and len(live) > 1 and needs_answers):
             confirmations.stop()
             return
+        # `collect` schedules the rounds of questions. It returns how many members to ask now, or 0 if no round is due.
         n_questions = confirmations.collect(now, self._overlap / _STEPS_PER_OVERLAP)
         if n_questions:
             self._turn += 1
             self._ask_some(confirmations.candidates(), n_questions, now, confirmations.wanted)
 
     def _ask_some(self, nodes: list[NodeInfo], most: int, now: float, generations: tuple[bytes, ...] = ()) -> None:
-        """Queue questions to at most ``most`` of these nodes. The next turn continues with the nodes after them."""
+        """Queue questions to at most ``most`` of these nodes. The next turn continues with the nodes after them.
+
+        ``generations`` has the digests of the generations that this node wants confirmed; empty for a halted node.
+        """
         for offset in range(min(most, len(nodes))):
             node = nodes[(self._turn * most + offset) % len(nodes)]
             self.outbox.append((node.id, AskStanding(self._voters.local_id, now, generations)))
@@ -333,7 +346,9 @@ class Renewal:
         vouches = is_voter and is_writable and is_sure and is_informed and self._has_quorum_without_suspects()
         standing = Standing(voters.local_id, question.asked_at, age=max(0.0, now - voters.follower.sure_at))
         if vouches:
+            # To vouch is to send the hash of this node's voters, which the asker compares in `take`.
             standing = attrs.evolve(standing, voters=hash_of(voters.generations.newest))
+        # A tally passes on the confirmations that this node has collected, so that the asker needs fewer questions.
         tally = self.confirmations.tally(question, now) if is_writable else None
         self.outbox.append((asker, attrs.evolve(standing, tally=tally)))
 
@@ -341,7 +356,7 @@ class Renewal:
         """Process an answer to this halted node; return whether it has adopted the sender's voters."""
         voters = self._voters
         overlap = self._overlap
-        sure_at = now - standing.age
+        sure_at = now - standing.age  # When the sender was last sure, on this node's clock.
         if not 0 <= now - standing.asked_at <= overlap / 2:
             return False  # The answer is late.
         # A node first stays halted for one overlap. While a node of an old version is present, it moreover only adopts

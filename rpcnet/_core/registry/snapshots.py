@@ -68,7 +68,9 @@ class RegistrySnapshot:
         self._by_service: Mapping[str, tuple[NodeInfo, ...]] | None = None
         self._suspects: list[tuple[str, float]] | None = None
         self._selected: BoundedDict[tuple[str | None, Selector], tuple[NodeInfo, ...]] = BoundedDict(_MAX_REMEMBERED)
+        """The results of :meth:`workers`."""
         self._ready: _Selections | None = None
+        """The results of :meth:`ready_workers` and of :meth:`key_owners`, whose keys differ in their third item."""
 
     def __repr__(self) -> str:
         states = ", ".join(f"{node.name}={node.state.value}" for node in self.nodes)
@@ -104,6 +106,7 @@ class RegistrySnapshot:
 
     def get(self, id_or_name: str) -> NodeInfo | None:
         """Return the node with this id or name, or None."""
+        # Look for an id first, which needs no index. A forgotten node is None in `_changed`, which hides `_known`.
         entry = self._changed.get(id_or_name, self._known.get(id_or_name))
         if entry is not None:
             node, _ = entry
@@ -111,7 +114,7 @@ class RegistrySnapshot:
         if self._by_name is None:
             entries = self._entries()
             by_name = {node.name: node for node, _ in entries}
-            # Sorting is only needed to choose among nodes of one name.
+            # If nodes share a name, the sorted order decides, and the highest id wins. Otherwise sorting is not needed.
             self._by_name = by_name if len(by_name) == len(entries) else {node.name: node for node in self.nodes}
         return self._by_name.get(id_or_name)
 
@@ -166,7 +169,7 @@ class RegistrySnapshot:
         if workers is None:
             nodes = self.all_workers(service, where)
             alive = tuple([node for node in nodes if node.state is NodeState.ALIVE])
-            ready = ready_first(alive or nodes, service)
+            ready = ready_first(alive or nodes, service)  # The ready nodes among these; all of them if none is ready.
             workers = self._ready[key] = ready if degraded else best_of(ready)
         return workers
 
@@ -182,7 +185,7 @@ class RegistrySnapshot:
                 (node.id, at) for node, at in self._entries() if node.state is NodeState.SUSPECT and at is not None
             ]
         recent_suspects = tuple([node_id for node_id, at in self._suspects if at > suspected_after])
-        if not recent_suspects or self._ready is None:
+        if not recent_suspects or self._ready is None:  # `ready_workers` has set `_ready`; that test is for mypy.
             return ready
         key = (service, where, recent_suspects)
         if key not in self._ready:
@@ -201,7 +204,7 @@ class RegistrySnapshot:
         """Return all candidates of :meth:`workers`, including degraded and suspected nodes."""
         if service is None:
             serving = tuple([node for node in self.nodes if node.services and node.is_usable])
-        elif service.startswith(BUILTIN_PREFIX):
+        elif service.startswith(BUILTIN_PREFIX):  # Every node serves the built-in services, without advertising them.
             serving = tuple([node for node in self.nodes if node.is_usable])
         else:
             serving = self.services().get(service, ())
@@ -229,6 +232,7 @@ class RegistryMachine:
         self._changed: dict[str, _Entry | None] = {}
         """What has changed since that copy."""
         self._snapshot: RegistrySnapshot | None = RegistrySnapshot()
+        """The snapshot of the current state; None after a change, until :meth:`snapshot` creates the next one."""
 
     def apply(self, event: ClusterEvent) -> bool:
         """Apply an event; events that do not concern a node are ignored.
@@ -242,7 +246,7 @@ class RegistryMachine:
         known, since = self._entries.get(node.id, _NOTHING)
         if known is not None and _version(node) < _version(known):
             return False
-        if isinstance(event, NodeReaped):
+        if isinstance(event, NodeReaped):  # Membership has forgotten a node that had failed or left.
             return self._forget(known)
         if node == known:
             return False
@@ -277,7 +281,8 @@ class RegistryMachine:
     def snapshot(self) -> RegistrySnapshot:
         """Return the current state of all nodes; the same object until something changes."""
         if self._snapshot is None:
-            # Each snapshot copies the changes. At the square root of the table's size, one full copy becomes cheaper.
+            # Each snapshot copies the changes. Once their number exceeds the square root of the table's size, it is
+            # cheaper to copy the whole table once, and to start again without changes.
             if len(self._changed) ** 2 > len(self._entries):
                 self._known = self._entries.copy()
                 self._changed = {}
@@ -295,6 +300,7 @@ class RegistryMachine:
 
 
 _NOTHING: tuple[None, None] = (None, None)
+"""Stands in for the entry of an unknown node."""
 
 
 def _has_new_state(known: NodeInfo | None, node: NodeInfo) -> bool:

@@ -100,6 +100,7 @@ def changes(client: Mapping[str, Any], server: Mapping[str, Any]) -> Changes:
 
 
 def _compare(client: Side, server: Side) -> Changes:
+    """Compare the arguments and requests in one direction, and the result and the errors in the other."""
     to_server = _Comparison(client, server, client.method.full_name)
     to_server.parameters()
     sent = client.method.requests
@@ -151,6 +152,14 @@ class _Comparison:
 
     In its methods, ``written`` is a type of the writer, ``read`` is the reader's type at the same place, and ``path``
     names that place for the messages, as in ``parameter 'order', field Order.items, each element``.
+
+    The writer and the reader are ``Side`` objects, which answer questions about their own types:
+
+    * ``named(type)`` returns the fields of a class, or the values of an enum.
+    * ``finite(type)`` returns all values of a type such as a bool, a literal or an enum; None for other types.
+    * ``kinds(type)`` returns the kinds of CBOR items that it is sent as, such as ``"int"`` or ``"map"``.
+    * ``readers(type, kind)`` returns the members of a union, or the type itself, if they can read that kind.
+    * ``takes(type, value)`` returns whether a type accepts one scalar value.
     """
 
     def __init__(self, writer: Side, reader: Side, name: str) -> None:
@@ -178,7 +187,7 @@ class _Comparison:
             if positions.get(parameter.name, index) != index:  # The server has this name at another position.
                 there = positions[parameter.name] + 1
                 self._add_problem(f"{path} is number {index + 1} at the client and number {there} at the server")
-            elif index >= len(taken):
+            elif index >= len(taken):  # The server lacks it. Calls that leave an optional parameter out still work.
                 if parameter.required:
                     self._add_problem(f"{path} is sent by the client, the server does not know it")
             else:
@@ -199,7 +208,8 @@ class _Comparison:
         """Compare the writer's type with the reader's type at one place."""
         if len(self.problems) >= MAX_PROBLEMS:
             return
-        # Even if the reader accepts the data, it gets other values in these two cases: text for a date, for example.
+        # Even if the reader accepts the data, it gets other values in these two cases. A reader of `Any` gets text for
+        # a date, for example. And the [name, value] of a union is an ordinary list to the side without names.
         stays_unconverted = read.type == "any" and not _is_plain_data(written)
         only_one_has_names = bool(written.tags) is not bool(read.tags)
         if stays_unconverted or only_one_has_names:
@@ -215,7 +225,7 @@ class _Comparison:
             self._values(path, written, read, values)
             return
         # Find the member of the reader's type that would get such a value: the first with the same kind of CBOR item.
-        (kind,) = self._writer.kinds(written)
+        (kind,) = self._writer.kinds(written)  # Only a type with a finite list of values has several kinds.
         members = self._reader.readers(read, kind)
         if read.tags and kind == "list":  # Each member is a list [name, value], so the name selects one.
             members = [member for member in members if tag_of(member) == tag_of(written)]
@@ -228,6 +238,7 @@ class _Comparison:
         if not all(self._reader.takes(read, value) for value in values):
             self._add_problem(f"{path}: {self._sides(written, read)}{self._unknown_members(written, read)}")
             return
+        # All values are accepted. For each kind among them, check what it means to the member that reads that kind.
         for kind in dict.fromkeys(self._writer.kinds(written)):
             self._meaning(path, written, self._reader.readers(read, kind)[0])
 
@@ -253,9 +264,9 @@ class _Comparison:
             return self._maps(path, written, read)
         if kind == "array":
             return _is_array_compatible(written, read)
-        if written.message and read.message:
+        if written.message and read.message:  # Both are protobuf messages, and these are their full names.
             return written.message == read.message
-        if self._reader.is_flag(read):
+        if self._reader.is_flag(read):  # An `open` flag accepts any number. Any other flag only accepts its own bits.
             fits = self._reader.named(read).open or (
                 self._writer.is_flag(written) and self._is_flag_compatible(written, read)
             )
@@ -293,7 +304,7 @@ class _Comparison:
         names = {value: name for name, value in reversed(known.items())}  # If a value has several names, the first.
         for name, value in self._writer.named(written).values.items():
             member = f"{path}: {written.name}.{name}"
-            if known.get(name, value) != value:
+            if known.get(name, value) != value:  # The reader has this name with another value.
                 self._add_problem(f"{member} is {value!r:.60} at the {writer} and {known[name]!r:.60} at the {reader}")
             elif name not in known:
                 arrives = f"{read.name}.{names[value]}" if value in names else f"{value!r:.60}, without a name,"
@@ -338,7 +349,7 @@ class _Comparison:
                 self.compare(f"{path}, field {written.name}.{field.name}", field.type, value_type)
             self._warn_of_types(path, written, read)
             return all(self._reader.takes(key_type, field.name) for field in fields)
-        return self._dict_as_class(path, written, read)
+        return self._dict_as_class(path, written, read)  # The writer has a dict, and the reader a class.
 
     def _classes(self, path: str, written: TypeSchema, read: TypeSchema) -> None:
         """Compare the fields of two classes, including the extra fields that a class keeps without declaring them."""

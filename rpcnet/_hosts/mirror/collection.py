@@ -102,6 +102,7 @@ class _Visit:
         self.running = frozenset(report.activity.running)
         """The chunks of tasks that were still running on the host when it made the report."""
         self.scratch = frozenset(report.scratch)
+        """The deleted names that the host reports as scratch files."""
         self.failed = dict(report.failed)
         """Why some changes cannot come back in this pass, by name."""
         self.actions: dict[str, Action] = {}
@@ -168,7 +169,7 @@ class Collection:
         """Carry out the collection, and log warnings. Return a list with an error text if there are conflicts."""
         # Ask.
         for_each(remotes, self._ask)
-        self._ledger.note_losses()
+        self._ledger.note_losses()  # If a host was lost, the files that it has sent earlier may be incomplete.
         for host in sorted(self._visits):
             self._take_report(self._visits[host])
 
@@ -188,7 +189,7 @@ class Collection:
         # clock would leave a stamp unchanged and go unnoticed, so first wait for the next tick.
         let_a_tick_pass(ours.stamp for ours in self._ours.values())
         for_each(answering, self._settle)
-        if self._inherited:
+        if self._inherited:  # An earlier run has not ended properly, so it may have left drafts too.
             self._remove_abandoned_drafts()
         return self._report()
 
@@ -232,6 +233,7 @@ class Collection:
             real = self._project.without_alias(os.path.realpath(end))
             if real in self._project.roots:
                 return False  # Other links could pass through a link to the project's root, and so reach `.git`.
+            # `followed` has the real paths of the links that `mirror=` itself lists, which are mirrored too.
             is_inside = self._project.carries_link(name, real) or real in self._project.followed.values()
             return is_inside and not is_in_environment(real)
         # It must be either a directory or a file, and its digest must agree with that.
@@ -252,7 +254,11 @@ class Collection:
         return {name: self._changes.pop(name) for name in names}
 
     def _delete(self, deletions: dict[str, dict[str, Change]]) -> None:
-        """Carry out the postponed deletions of the hosts that have not been lost."""
+        """Carry out the postponed deletions of the hosts that have not been lost.
+
+        These deletions go back into :attr:`_changes`, with the action ``FORGET``, so that ``_settle`` settles them. The
+        deletions of a lost host are dropped, because a retry may need those files.
+        """
         for name, changes in deletions.items():
             for host, change in changes.items():
                 if not self._visits[host].remote.link.is_closed:
@@ -262,7 +268,12 @@ class Collection:
             self._remove(tree, deletions.keys() & self._changes.keys())
 
     def _remove(self, tree: Tree, changed: Iterable[str]) -> None:
-        """Remove the names that hosts have removed, as far as ``remover`` allows it, children before parents."""
+        """Remove the names that hosts have removed, children before parents.
+
+        A host removes a name by deleting it, or by replacing a file with a directory or the reverse. ``remover``
+        returns the host on whose behalf that happens. It returns None if the name must stay, for example because
+        another host has written it.
+        """
         project = self._project
         names = [name for name in changed if any(change.removes_base for change in self._changes[name].values())]
         for name in sorted(names, reverse=True):
@@ -287,6 +298,7 @@ class Collection:
         is_dispensable = is_scratch and not visit.lacks_files
         if not (ours.stamp.is_directory or is_dispensable):
             held = self._hold(name, ours)._replace(is_deleted=not is_scratch)
+        # `Old` says which stamp the file must still have, and where its content is moved; None discards the content.
         tree.remove(name, Old(ours.stamp, None if held is None else held.path))
         if held is not None and is_scratch:
             self._ledger.hold_scratch(visit.remote, held)
@@ -325,6 +337,8 @@ class Collection:
             for host, action in actions.items():
                 if action is Action.KEEP and changes[host].digest == DIRECTORY:
                     refused_directories.add(name)
+                # While tasks run, two actions are postponed: putting aside a finished version that has lost a conflict,
+                # and fetching half a file whose task runs again. The host reports such a change again later.
                 waits_for_last_task = self._look.is_early and must_wait(changes[host], action)
                 if not waits_for_last_task:
                     self._visits[host].actions[name] = action
@@ -368,7 +382,7 @@ class Collection:
                 stamps[name] = OTHER if stamp is None and self._is_unwanted(tree, name) else stamp
             except OSError as error:
                 self._fail(name, error)
-        let_a_tick_pass(stamps.values())
+        let_a_tick_pass(stamps.values())  # After this, any further write to these files changes their stamps.
         return stamps
 
     def _is_unwanted(self, tree: Tree, name: str) -> bool:
@@ -390,8 +404,8 @@ class Collection:
         changes = self._changes[name].values()
         # If a base has the same stamp, its digest saves reading the file.
         known = [change.base.digest for change in changes if change.base is not None and change.base.stamp == stamp]
-        # There are two exceptions. A power cut after an earlier run may have emptied the file without changing its
-        # stamp. And on a tmpfs, a write through a memory map does not change the stamp.
+        # There are two exceptions. If the script's machine has lost power after an earlier run, its file may be empty
+        # although the stamp is unchanged. And on a tmpfs, a write through a memory map does not change the stamp.
         is_left_over = any(change.origin is Origin.INHERITED and change.digest is not None for change in changes)
         trusts_stamp = not (is_left_over or tree.is_in_memory(name))
         digest = known[0] if known and trusts_stamp else tree.digest(name, stamp)
@@ -410,11 +424,13 @@ class Collection:
         with Tree(self._project) as tree, contextlib.ExitStack() as cleanup:
             if files:
                 progress.expect(sum(versions[name].stamp.size for name in files))
+                # The host sends the files one after another, in the order of the request, and then a final answer.
                 write_request(remote.link, Fetch(files))
                 for name in files:
                     self._receive(visit, tree, name, Arrival(remote.link, progress.count), cleanup)
                 remote.read_answer()
             others = set(taken).difference(files)  # directories, links, and files that only get a new time or mode
+            # A file that is kept aside has no draft, and is already in its place.
             for name in sorted([*others, *visit.drafts], key=visit.order_of_writing):
                 try:
                     self._place(visit, tree, name)
@@ -426,6 +442,7 @@ class Collection:
         version = visit.versions[name]
 
         def check(digest: str) -> None:
+            """Take the digest of the content, which ``arrival.blocks`` passes here after the last block."""
             if version.digest not in (digest, UNREAD):
                 raise Refused(CHANGED)  # The file has changed since the report, on which the decision was based.
             self._note_digest(visit, name, digest)
@@ -443,7 +460,7 @@ class Collection:
             visit.failed[name] = failure_of(error)
             if draft is not None:
                 draft.close()  # The other files may need its room.
-            arrival.skip()
+            arrival.skip()  # Read the rest of this file, because the next file follows on the same connection.
 
     def _top_of_new(self, name: str) -> str:
         """Return the highest directory above a name that does not exist yet, or else the name itself.
@@ -481,6 +498,7 @@ class Collection:
             stamp = _write(tree, path, version, None, None)
         else:
             stamp = tree.write(path, blocks, _attributes(version), None)
+        # The digest is read from `visit` again, because writing the blocks has filled it in if it was `UNREAD`.
         self._ledger.note_arrival(path, visit.versions[name].digest, stamp)
         self.kept.append(_Kept(name, visit.remote.host, version.origin, path))
 
@@ -493,7 +511,7 @@ class Collection:
         held = None
         if action is Action.TOUCH:
             stamp = _touch(tree, name, version, ours.stamp)
-        elif ours.digest is None:
+        elif ours.digest is None:  # The name is free.
             stamp = _write(tree, name, version, draft, None)
         else:
             held = self._hold(name, ours)
@@ -530,7 +548,7 @@ class Collection:
             if action is Action.KEEP:
                 # The script has another file under this name. `NEVER` matches no stamp, so that file is sent next.
                 bases[name] = Base(change.digest, NEVER)
-            elif action is Action.IGNORE:
+            elif action is Action.IGNORE:  # The script does not take this change, so the base stays as it was.
                 bases[name] = change.base
             elif change.digest != ours.digest:
                 # The script was to get the same content from another host, but that transfer has failed.

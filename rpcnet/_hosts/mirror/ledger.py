@@ -57,6 +57,7 @@ class Fetched(NamedTuple):
     """None for a deletion."""
     origin: Origin
     source: Remote
+    """The script's record of the host from which the change has come."""
 
 
 class Held(NamedTuple):
@@ -88,7 +89,9 @@ class Ledger:
         self.merged: set[str] = set()
         """The files to which several machines have given the same new content in this round."""
         self._lock = threading.RLock()
+        """Guards the containers below. :meth:`flush` does not hold it while it waits for the disk."""
         self._flushing = threading.Lock()
+        """Lets only one thread flush at a time. It is taken before ``_lock``."""
         self._fetched: dict[str, Fetched] = {}
         """The latest change that was taken from a host, by name."""
         self._arriving: set[str] = set()
@@ -134,6 +137,7 @@ class Ledger:
             self._arriving.discard(name)
 
     def is_arriving(self, name: str) -> bool:
+        """Return whether a new file is inside :meth:`arriving`, and :meth:`add` has not recorded it yet."""
         return name in self._arriving and name not in self._fetched
 
     def add(self, name: str, fetched: Fetched, running: frozenset[str], held: Held | None) -> None:
@@ -151,14 +155,17 @@ class Ledger:
             trial = self._trials.setdefault(fetched.source, {}).setdefault(running, {})
             if held is not None:
                 self._unflushed.add(held.path)  # It may be a copy from another disk.
-            self._interrupted.discard(name)
+            self._interrupted.discard(name)  # The version that the warning would be about has just been replaced.
             if held is not None and fetched.origin is not Origin.FINISHED:
                 self._save(held)  # The new version is already in doubt, so the old one is kept without a trial.
                 held = None
             self._extend(trial, name, [] if held is None else [held])
 
     def note_arrival(self, path: str, digest: str, stamp: Stamp) -> None:
-        """Note a file that must be flushed before its host relies on it."""
+        """Note a file that must be flushed before its host relies on it.
+
+        Its digest and stamp are remembered, so that ``_give_up`` can recognize it as a deleted file under a new name.
+        """
         with self._lock:
             self._unflushed.add(path)
             self._arrived[digest, stamp.modified] = path
@@ -183,7 +190,11 @@ class Ledger:
     # --- trials
 
     def note_activity(self, remote: Remote, activity: Activity) -> None:
-        """Learn of the failures on a host, before its further changes are judged."""
+        """Learn of the failures on a host, before its further changes are judged.
+
+        ``activity.doubt`` is the worst failure since the host's last report, or ``FINISHED`` if there was none.
+        ``activity.repeated`` names the files that failed tasks have begun to write, if those tasks will run again.
+        """
         with self._lock:
             if not remote.prefix:  # The host has no directory of copies, so it works in place.
                 self.in_place = max(self.in_place, activity.doubt)
@@ -202,6 +213,9 @@ class Ledger:
         """Release the old versions whose trials are over, given the chunks that still run on a host.
 
         The caller ensures that the files of all other chunks of that host are back.
+
+        For example, two trials wait for the chunks {a, b} and {b, c}. If only b still runs, both now wait for {b}, and
+        become one trial. When b has ended too, the old versions of that trial are released.
         """
         with self._lock:
             remaining: dict[frozenset[str], _Trial] = {}
@@ -249,7 +263,10 @@ class Ledger:
                     self._save(held)
 
     def _doubt(self, name: str, remote: Remote, origin: Origin) -> None:
-        """Lower the trust in the script's version of a name, if that version has come from the given host."""
+        """Lower the trust in the script's version of a name, if that version has come from the given host.
+
+        A higher ``Origin`` deserves less trust, so the version keeps the higher of its old origin and the given one.
+        """
         fetched = self._fetched.get(name)
         if fetched is not None and fetched.source is remote:
             self._fetched[name] = fetched._replace(origin=max(fetched.origin, origin))
@@ -286,7 +303,7 @@ class Ledger:
                     self._unflushed |= paths
                 raise
             with self._lock:
-                del self._released[: len(released)]
+                del self._released[: len(released)]  # Versions that were released meanwhile wait for the next flush.
             for held in released:
                 self._give_up(held)
 
@@ -354,6 +371,7 @@ def _flush(paths: set[str]) -> None:
     directories = set(map(os.path.dirname, paths))
     if len(paths) <= _SINGLY_FLUSHED and all(map(_flush_one, [*paths, *directories])):
         return
+    # There are many files, or one of them could not be flushed alone.
     by_device = {}  # one existing directory on each file system
     for directory in directories:
         for candidate in (directory, *parents_of(directory)):  # The script may have moved or deleted it.
@@ -378,5 +396,6 @@ def _flush_one(path: str) -> bool:
             raise
         return False
     finally:
+        # Closing any descriptor of a file drops this process's POSIX locks on it, so a locked file is closed later.
         RecordLocks().close(descriptor)
     return True

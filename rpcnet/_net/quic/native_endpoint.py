@@ -4,6 +4,14 @@
 their events on (*settle*), and flush. A *link* is the Python object for one connection, and its *handler* gets its
 events. The engine knows each connection by a number.
 
+These attributes of a link (``link.py``) appear throughout:
+
+* ``engine`` is the link's :class:`NativeConnection`. ``proof`` is None until the peer has been verified.
+* ``closing`` is a close that has not been sent yet, and ``closed`` is set once the link has ended.
+* ``touched`` means that the link has input and waits to be settled, and ``dirty`` that it waits for a flush.
+* ``acked`` means that the count of its unacknowledged bytes may be out of date. ``count`` updates it.
+* ``wake_at`` is the time of its earliest timer.
+
 The rules of this file:
 
 * The engine finds the connection of each datagram, and splits and joins streams. Python decides about new connections,
@@ -98,7 +106,9 @@ class NativeConnection(native.Connection):
     """One QUIC connection of the native engine; see :class:`~.connection.Connection`."""
 
     ended: Ended | None = None
+    """How the connection has ended; None while it is open."""
     allows_streams: bool = False
+    """Set when the peer allows further streams. The link clears it when it has told its handler."""
     address: Address
     """The peer's address; see :meth:`follow_peer`."""
     route: Callable[[bytes], None]
@@ -128,7 +138,7 @@ class NativeConnection(native.Connection):
 
     def end_idle(self, now: float) -> list[tuple[bytes, Address]]:
         """End an idle connection silently; return the datagrams for a peer that still sends."""
-        self.close(_INTERNAL_ERROR, None, IDLE_MESSAGE)
+        self.close(_INTERNAL_ERROR, None, IDLE_MESSAGE)  # This prepares the datagrams. The next line corrects `ended`.
         self.ended = Ended(_INTERNAL_ERROR, is_application=False, message=IDLE_MESSAGE, by_peer=False, is_silent=True)
         return self.datagrams_to_send(now)
 
@@ -159,14 +169,15 @@ class NativeEndpoint(QuicEndpoint):
             self._identity.wall_clock(),
             config.max_resumable_peers,
             config.ticket_lifetime,
-            is_signed,
+            is_signed,  # The engine calls this to check the signature of a peer's handshake.
         )
-        self._credentials: Credentials | None = None
+        self._credentials: Credentials | None = None  # The credentials that the engine has got last.
         self._generation = 0  # When the identity's generation differs from this, the engine's tickets are invalid.
         self._by_number: dict[int, QuicLink] = {}
         self._probe_bytes: BoundedDict[str, tuple[int, float]] = BoundedDict(_MAX_ROUTES)
         """For each host, the result of ``_max_probe_bytes`` and the time until which that result is used."""
         self._probing = self._port if isinstance(self._port, ProbingPort) else None
+        """The port, if it supports path MTU discovery."""
         self._lender: SocketPort | None = None
         """The port, if it has lent its socket to the engine."""
         can_use_socket = hasattr(self._native, "use_socket")  # only on Linux
@@ -187,6 +198,7 @@ class NativeEndpoint(QuicEndpoint):
                 certificate.public_bytes(Encoding.DER) for certificate in (credentials.certificate, *credentials.chain)
             ]
             key = credentials.private_key
+            # `sign` returns the number of the signature scheme, and the signature. The engine only wants the latter.
             self._native.set_credentials(chain, credentials.key_bytes(), lambda message: sign(key, message)[1])
         if self._generation != self._identity.generation:
             self._generation = self._identity.generation
@@ -208,6 +220,7 @@ class NativeEndpoint(QuicEndpoint):
     def _connect(
         self, link: QuicLink, configuration: Any, address: Address, ticket: Ticket | None, *, early: bool, now: float
     ) -> NativeConnection:
+        """Begin a handshake as the client. With a ticket, the session is resumed; ``early`` allows 0-RTT data."""
         session = None if ticket is None else cast(NativeTicket, ticket.session).session
         wall_now = self._identity.wall_clock()
         try:
@@ -240,7 +253,10 @@ class NativeEndpoint(QuicEndpoint):
         return super().reader(now) if self._lender is None else partial(self._next_datagram, self._lender, now)
 
     def _next_datagram(self, port: SocketPort, now: float) -> tuple[bytes, Address] | None:
-        """Return the next datagram that the engine leaves to Python; None when the turn is over."""
+        """Return the next datagram that the engine leaves to Python; None when the turn is over.
+
+        Each ``_read_socket`` adds such datagrams to ``held``, or lowers ``_left``, which ends the loop.
+        """
         while not self.held:
             if self._left <= 0:
                 return None
@@ -253,7 +269,7 @@ class NativeEndpoint(QuicEndpoint):
         if batch is None:
             self._left = 0
             return
-        taken = batch.taken
+        taken = batch.taken  # The number of datagrams of open connections, which the engine has processed itself.
         self._left = self._left - taken if batch.may_have_more else 0
         for number in batch.connections:
             link = self._by_number[number]
@@ -291,7 +307,7 @@ class NativeEndpoint(QuicEndpoint):
             self._count.refused += 1
         elif isinstance(outcome, native.Incoming):  # The first packet of a new connection.
             self._judge(outcome, data, source, now)
-        else:
+        else:  # No open connection has taken the datagram. The outcome is an answer that could be sent, or None.
             self._receive_unknown(data, source, now, answer=outcome)
 
     def _receive_unknown(self, data: bytes, source: Address, now: float, *, answer: bytes | None) -> None:
@@ -299,7 +315,7 @@ class NativeEndpoint(QuicEndpoint):
         is_long = len(data) > ID_OFFSET and data[0] & LONG_BIT
         connection_id = id_in_long_header(data) if is_long else data[1 : 1 + CID_BYTES]
         has_our_version = int.from_bytes(data[1:5], "big") == VERSION  # Only meaningful for a long header.
-        closed_link = self._routes.get(connection_id)
+        closed_link = self._routes.get(connection_id)  # With this engine, only ended connections have routes.
         if closed_link is not None:
             self._count.datagrams += 1
             self._repeat_close(closed_link)
@@ -307,7 +323,7 @@ class NativeEndpoint(QuicEndpoint):
             # A damaged datagram of an open connection gets here too. Only the engine knows whether a connection has
             # this id, so a reset is sent only if the engine suggests one.
             self._answer_unknown(connection_id, answer, source, now)
-        elif answer is not None and is_long and not has_our_version:
+        elif answer is not None and is_long and not has_our_version:  # The answer is a version negotiation.
             self._count.unknown_version += 1
             self._port.send([(answer, source)])
         elif is_long and data[0] & PACKET_TYPE and has_our_version:  # A later packet of an unknown handshake.
@@ -316,6 +332,7 @@ class NativeEndpoint(QuicEndpoint):
             self._count.garbage += 1
 
     def awaits(self, data: bytes) -> bool:
+        """Return whether a datagram belongs to a connection whose handshake is still in progress."""
         is_long = data[0] & LONG_BIT and len(data) > ID_OFFSET
         number = self._native.find(id_in_long_header(data) if is_long else data[1 : 1 + CID_BYTES], data)
         return number is not None and self._by_number[number].proof is None
@@ -367,12 +384,12 @@ class NativeEndpoint(QuicEndpoint):
     def _settle(self, link: QuicLink, now: float) -> None:
         """Deliver a link's events to its handler. Then end the link, or schedule its next flush or its timer."""
         connection: Any = link.engine  # without a cast, which would be a call for every turn
-        is_verified = link.proof is not None
+        is_verified = link.proof is not None  # as it was before the events below, which may complete the handshake
 
         # Take the events from the engine, and deliver them.
         try:
             poll: native.Poll = connection.poll()
-        except RuntimeError:
+        except RuntimeError:  # A panic. `_break` sets `connection.ended`, so the link ends below.
             self._break(link)
             link.count(0)
             has_output = False
@@ -401,12 +418,14 @@ class NativeEndpoint(QuicEndpoint):
             return
         if link.has_shrunk or connection.allows_streams:
             link.report_progress()
-        if link.closed is not None or link.dirty:
+        if link.closed is not None or link.dirty:  # The link has ended meanwhile, or its flush is already scheduled.
             return
+        # `has_output` dates from before the events. Completing a handshake may add output, so ask the engine again.
         if link.closing is not None or has_output or (not is_verified and connection.has_output):
             self._flush_soon(link, now)
         elif timer is not None and timer < link.wake_at and link.wake_at > now + SOON:
-            # Only an acknowledgement may be due: it goes out with the next data, or when the timer fires.
+            # Only an acknowledgement may be due: it goes out with the next data, or when the timer fires. The link's
+            # timer is moved forward to the engine's, unless it is about to fire anyway.
             self._wake_by(link, timer, now)
 
     def _handle(self, link: QuicLink, connection: NativeConnection, event: native.Event) -> None:
@@ -420,12 +439,12 @@ class NativeEndpoint(QuicEndpoint):
         elif isinstance(event, native.StreamsAvailable):
             connection.allows_streams = True
         elif isinstance(event, native.Ticket):
-            keep = self._identity.keeper(link)
+            keep = self._identity.keeper(link)  # The function that stores a ticket; None if tickets are off.
             if keep is not None:
                 keep(NativeTicket(event))
         elif link.handler is not None and link.carries_data:
             self._deliver_event(link, link.handler, event)
-        elif link.handler is None and link.closing is None:
+        elif link.handler is None and link.closing is None:  # The peer sends before the handshake is complete.
             self._begin_early(link, event)
 
     def _on_closed(self, link: QuicLink, connection: NativeConnection) -> None:
@@ -459,7 +478,7 @@ class NativeEndpoint(QuicEndpoint):
         if written.is_accepted:
             link.count_written(len(data))
         timer = written.timer
-        if timer is not None and timer < link.wake_at and link.wake_at > now + SOON:
+        if timer is not None and timer < link.wake_at and link.wake_at > now + SOON:  # as in `_settle`
             self._wake_by(link, timer, now)
         return True
 
@@ -480,7 +499,7 @@ class NativeEndpoint(QuicEndpoint):
             address = burst.destination
             if burst.is_probe:
                 sent += port.send_probe(data, address)
-            else:
+            else:  # A burst is several datagrams of one size in one buffer. The last datagram may be shorter.
                 sent += port.send([(data[at : at + size], address) for at in range(0, len(data), size)])
         return sent
 

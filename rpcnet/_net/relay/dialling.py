@@ -83,7 +83,7 @@ class FirstHops:
                 return await self.lookups.addresses_of(host)
         except OSError as error:
             raise _no_connection(proxy, unresolved(host, error)) from None
-        raise _no_connection(proxy, unresolved(host))
+        raise _no_connection(proxy, unresolved(host))  # The lookup has timed out.
 
 
 async def open_tunnel(
@@ -97,7 +97,7 @@ async def open_tunnel(
     proxy, authorization = proxy_for(url.address)
     ips = ips or await FirstHops(environment).ips(url)
     tunnel = Tunnel(await _connect(proxy, url, ips), is_client=True)
-    environment.note_connection(tunnel)
+    environment.note_connection(tunnel)  # Only the environment of a blocking client keeps track of its descriptors.
     with contextlib.ExitStack() as on_failure:
         on_failure.callback(tunnel.close)
         if proxy is not None:
@@ -116,18 +116,22 @@ async def open_tunnel(
         tunnel.keys = TunnelKeys(key, await tunnel.read_message(), is_client=True)
         tunnel.write_message(challenge_of(key) + tunnel.keys.prove(security, name))
         tunnel.keys.check(security, await tunnel.read_message())
-        on_failure.pop_all()
+        on_failure.pop_all()  # All steps have succeeded, so the tunnel stays open.
     return tunnel
 
 
 @hides_variables
 def proxy_for(relay: Address) -> tuple[Address | None, Hidden[str]]:
-    """Return the proxy for a relay, or None; and the line of the ``Proxy-Authorization`` header, which may be empty."""
+    """Return the proxy for a relay, or None; and the line of the ``Proxy-Authorization`` header, which may be empty.
+
+    That line contains the password. So it is wrapped in ``Hidden``, and ``hides_variables`` keeps the local variables
+    of this function out of tracebacks.
+    """
     proxies = getproxies_environment()
     if "https" not in proxies or is_loopback(relay[0]) or _is_exempt(relay, proxies.get("no", "")):
         return None, Hidden("")
     text = proxies["https"].strip()
-    with contextlib.suppress(ValueError):
+    with contextlib.suppress(ValueError):  # A malformed URL ends in the error below, which does not quote it.
         url = urlsplit(text if "://" in text else f"http://{text}")
         # An unescaped / ? or # in the password ends the host early, so a part of it would be taken for the host.
         if "@" in url.path + url.query + url.fragment:
@@ -142,8 +146,8 @@ def proxy_for(relay: Address) -> tuple[Address | None, Hidden[str]]:
 def _is_exempt(relay: Address, no_proxy: str) -> bool:
     """Return whether ``NO_PROXY`` lists a relay: by its network, by its name or a domain of it, or with a star."""
     entries = [entry.strip().removeprefix("*.") for entry in no_proxy.split(",")]
-    for entry in entries:
-        with contextlib.suppress(ValueError):
+    for entry in entries:  # Networks such as 10.0.0.0/8 are checked here, because urllib does not know them.
+        with contextlib.suppress(ValueError):  # The relay or the entry is a name, and not an IP address.
             if ipaddress.ip_address(relay[0]) in ipaddress.ip_network(entry, strict=False):
                 return True
     return "*" in entries or bool(proxy_bypass_environment(format_address(relay), {"no": ",".join(entries)}))
@@ -178,7 +182,7 @@ async def _connect(proxy: Address | None, url: RelayUrl, ips: Sequence[str]) -> 
     other_family = [ip for ip in ips if (":" in ip) != (":" in ips[0])]
     try:
         async with trio.open_nursery() as nursery:
-            for ip in dict.fromkeys([ips[0], *other_family[:1], *ips]):
+            for ip in dict.fromkeys([ips[0], *other_family[:1], *ips]):  # The dict removes repetitions.
                 has_failed = trio.Event()
                 nursery.start_soon(attempt, ip, has_failed)
                 with trio.move_on_after(_HEAD_START):
@@ -212,6 +216,7 @@ async def upgrade(tunnel: Tunnel, url: RelayUrl) -> None:
         meaning = _MEANINGS.get(status, "it is not a relay, or something on the way does not pass WebSocket")
         kind = NotReadyError if status == 503 else TunnelError
         raise kind(f"it answers with HTTP status {status}: {meaning}")
+    # wsproto checks the answer. Its first event is the acceptance, with the subprotocol that the server has chosen.
     with contextlib.suppress(ProtocolError, ValueError):
         handshake.receive_data(head)
         if getattr(next(handshake.events(), None), "subprotocol", None) == SUBPROTOCOL:

@@ -17,6 +17,9 @@ The rules of this file:
   the client's *seeds*, through which it finds the cluster.
 * The answers also show that the tunnel works. Silence is counted in unanswered questions, not in seconds, so that a
   blocked event loop does not end a tunnel.
+
+Two tasks use the port. :meth:`RelayPort.run` opens tunnels, sends their queues and asks the questions. The endpoint's
+task reads the tunnel, through ``wait_readable`` and ``receive``. Either task may find that the tunnel is lost.
 """
 
 from __future__ import annotations
@@ -125,12 +128,14 @@ class RelayPort:
         self._question = encode_frame(FIND, data=wanted.encode()[:1024])
         self._tunnel: Tunnel | None = None
         self._tunnel_scope = trio.CancelScope()
+        """The scope in which ``_serve`` runs the current tunnel. ``_end_tunnel`` cancels it."""
         self._has_changed = trio.Event()
-        """Set when a tunnel has opened, or the port was closed."""
+        """Set when a tunnel has opened, or the port was closed. ``wait_readable`` waits for it while there is no
+        tunnel, and ``_end_tunnel`` replaces it with a new event."""
         self._is_closed = False
         self._may_read = False
         """Whether the tunnel has become readable since it was last read."""
-        self._lost_at = -math.inf
+        self._lost_at = -math.inf  # When the latest tunnel was lost.
         self._arrived: deque[tuple[bytes, Address]] = deque()  # Datagrams that `receive` has not returned yet.
         self._kept: deque[bytes] = deque(maxlen=_KEPT_DATAGRAMS)  # Frames that wait for the next tunnel.
         self._refused: dict[Address, None] = {}  # The members whose port the relay has reported as closed.
@@ -144,6 +149,7 @@ class RelayPort:
         self._dropped = 0
         self._refusals = 0
         self._note_retry = environment.note_retry
+        """Tells a blocking client why connecting is being retried, for its error message. None means no longer."""
         self.environment = AliasEnvironment()
         """The environment for the endpoint of this port."""
         self.members: list[str] = []
@@ -187,7 +193,7 @@ class RelayPort:
                 ips = await self._first_hops.ips(url, within=lookup_timeout)
                 with trio.fail_after(self._timeout):
                     await self._open(url, ips)
-                nursery.cancel_scope.cancel()
+                nursery.cancel_scope.cancel()  # There is a tunnel, so stop the other attempts.
             except TunnelError as error:
                 self.failures[url.text] = error
             except trio.TooSlowError:
@@ -209,6 +215,7 @@ class RelayPort:
         pause = _MIN_PAUSE
         with trio.move_on_at(deadline):
             while not self.is_refused and any(isinstance(error, NotReadyError) for error in self.failures.values()):
+                # If the caller's time runs out during the retries, it reports this message.
                 self._note_retry(self.explain("the deadline passed while connecting"))
                 await trio.sleep(pause)
                 pause = min(_MAX_PAUSE, 2 * pause)
@@ -227,7 +234,7 @@ class RelayPort:
                 await tunnel.wait_readable()
                 frames = tunnel.receive()
             if self._tunnel is None and not self._is_closed:
-                self._take(frames)  # First, because it may raise.
+                self._take(frames)  # First, because a malformed answer raises, and the tunnel must then not be used.
                 self._tunnel = tunnel
                 self._tunnel_scope = trio.CancelScope()
                 self._urls.sort(key=lambda candidate: candidate != url)  # This moves the relay to the front.
@@ -266,7 +273,7 @@ class RelayPort:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(tunnel.keep_sending)
                 while tunnel.silent_checks < _MAX_SILENT_CHECKS:
-                    tunnel.silent_checks += 1
+                    tunnel.silent_checks += 1  # The tunnel resets this to 0 when a message arrives.
                     tunnel.send([self._question])
                     await trio.sleep(_ASK_INTERVAL)
                 self._lose(TunnelError(f"no answer within {_MAX_SILENT_CHECKS * _ASK_INTERVAL:g} s"))
@@ -337,7 +344,7 @@ class RelayPort:
             self._sent_bytes += len(data)
         if self._tunnel is None:
             self._kept.extend(frames)
-            dropped = len(frames)
+            dropped = len(frames)  # They count as dropped, although the last few are sent on the next tunnel.
         else:
             dropped = self._tunnel.send(frames)
         self._dropped += dropped
@@ -353,6 +360,7 @@ class RelayPort:
         return text
 
     def refused(self) -> list[Address]:
+        """Return and forget the members whose port the relay has reported as closed."""
         refused = self._refused
         self._refused = {}
         return list(refused)

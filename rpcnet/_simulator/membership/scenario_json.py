@@ -112,7 +112,8 @@ def _default(field: attrs.Attribute[Any]) -> object:
 def _read(data: Any, kind: Any, place: str, problems: list[str]) -> Any:
     """Convert plain data to a value with this annotation.
 
-    If the data is invalid, the reasons are added to ``problems``, and the result must not be used.
+    If the data is invalid, the reasons are added to ``problems``, and the result must not be used. The functions below
+    raise ``ConfigError`` for a mistake, and this function, which knows the place, turns that into a problem.
     """
     try:
         if get_origin(kind) is tuple:
@@ -153,6 +154,7 @@ def _read_object(data: Any, cls: type, place: str, problems: list[str]) -> Any:
             problems.append(f"{field_place}: it is missing")
     if unknown := sorted(data.keys() - types.keys()):
         raise ConfigError(f"there is no field {', '.join(unknown)}; there are {', '.join(types)}")
+    # The class checks its values too, and may raise `ConfigError`, which `_read` reports.
     return cls(**values) if len(problems) == n_problems_before else None
 
 
@@ -168,10 +170,11 @@ def _read_scalar(data: Any, kind: Any) -> Any:
     elif kind is int and data % 1 != 0:
         raise ConfigError(f"{data!r} is not a whole number")
     else:
-        return kind(data)
+        return kind(data)  # The annotation decides between int and float, so 5 may become 5.0.
     return data
 
 
 def _expect(data: object, kind: type, name: str) -> None:
+    """Raise ``ConfigError`` unless the data has a type. ``name`` describes that type in the message."""
     if not isinstance(data, kind):
         raise ConfigError(f"{short(data)} is not {name}")

@@ -93,7 +93,8 @@ class Recorder:
         self.ended_at: float | None = None
         """The virtual time at which the scenario ended; None if it has not."""
         self._shows_after = math.inf
-        """The trace that the test sees includes the messages after this sequence number."""
+        """The trace that the test sees includes the messages after this sequence number. It is infinite, for no
+        messages, until :meth:`show_messages` is called."""
         self._count = 0
         """The latest sequence number."""
         self._notes: deque[_NoteRecord] = deque()
@@ -103,7 +104,8 @@ class Recorder:
         self._shown_calls = 0
         """A hash of all steps of calls that are shown."""
         self.schedules: deque[object] = deque(maxlen=_MAX_SCHEDULES)
-        """The latest faults of schedules, for the report of a failure."""
+        """The latest faults of schedules, for the report of a failure. They are not a part of the trace, and the
+        recorder only stores them for others."""
         self._gaps: dict[str, _Gap] = {}
         """The discarded records, by the name of their queue."""
         self._fingerprint = 0
@@ -144,7 +146,7 @@ class Recorder:
         """
         self._details.append(((self._count, at, node, what, kind, cause), is_shown))
         if is_shown:
-            self._cached_trace = None
+            self._cached_trace = None  # `_count` has not changed, so `trace` would take its cache for current.
             if kind == "call":
                 self._shown_calls = hash((self._shown_calls, at, node, what))
         if len(self._details) > self._max:
@@ -154,7 +156,10 @@ class Recorder:
     def carry(  # noqa: PLR0917 - the signature of a network observer
         self, fate: str, at: float, source: Address, destination: Address, data: bytes, reason: str, number: int
     ) -> None:
-        """Record the fate of a datagram; use it as the observer of a network."""
+        """Record the fate of a datagram, such as "sent", "delivered" or "lost"; use it as the observer of a network.
+
+        ``reason`` says why the datagram did not arrive. ``number`` is the same in all steps of one datagram.
+        """
         self._count += 1
         purpose = _PURPOSES[data[0]] if data else ""
         self._messages.append((self._count, at, fate, source, destination, len(data), purpose, reason, number))
@@ -224,6 +229,8 @@ class Recorder:
         messages = (_entry_of_message(record, self._names) for record in self._messages if record[0] > shows_after)
         details = [_entry_of_note(record) for record, is_shown in self._details if is_shown or has_hidden]
         gaps = self._entries_of_gaps(shows_after, has_details=bool(details))
+        # Among equal numbers, `merge` keeps the order of its arguments. So a detail follows the record whose number it
+        # shares.
         merged = merge(notes, messages, gaps, details, key=lambda pair: pair[0])
         return Trace((entry for _, entry in merged), seed=self._seed, nodes=self._nodes)
 

@@ -131,6 +131,7 @@ class Timeline:
         self._carried: list[TraceEntry] = []
         """The kept entries of messages, except the entries that report a loss."""
         self._lost: list[TraceEntry] = []
+        """The entries that report a loss. The "sent" entry of a lost message may have been thinned out."""
         self._max = max_kept
         for entry in entries:
             self.add(entry)
@@ -175,7 +176,7 @@ def _flights(entries: list[TraceEntry]) -> Iterator[Flight]:
     is_held = any(entry.what == "held" for entry in entries)
     ends = [entry for entry in entries if entry.what == ARRIVED or entry.what in LOST_WORDS]
     for end in ends:
-        if end.message is not None:
+        if end.message is not None:  # Always true for the entry of a message; this narrows the type.
             yield Flight(end.message, end.cause, sent, end.at, end.what, is_held)
     message = entries[0].message
     if not ends and message is not None:  # The message is still on its way when the selection ends.

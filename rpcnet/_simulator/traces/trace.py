@@ -222,7 +222,7 @@ def read_trace(path: str | Path) -> tuple[TraceHeader, Iterator[TraceEntry]]:
         ConfigError: the file is not a valid trace; the message names file, line and rule. Reading an entry may raise
             this error too.
     """
-    lines = _read_lines(Path(path))
+    lines = _read_lines(Path(path))  # The header takes the first line, and `_entries` goes on with the rest.
     try:
         header = _header(next(lines, b""))
     except _WrongError as error:

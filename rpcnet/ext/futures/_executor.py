@@ -10,7 +10,9 @@ forked, and then imports the client while that process imports the workers' code
 
 from __future__ import annotations
 
-import concurrent.futures.thread  # noqa: F401 - thread pools must exit after the callbacks of the last tasks
+# Importing this registers the exit function of thread pools now. Such functions run in reverse order, so the pools
+# still accept work from the callbacks of the last tasks, while `_finish_at_exit` waits for those tasks.
+import concurrent.futures.thread  # noqa: F401 - for its side effect
 import logging
 import math
 import os
@@ -140,7 +142,7 @@ class ClusterExecutor(Executor):
         files = ProjectFiles(project, idempotent=idempotent)
         roster = Roster()
         for_hosts = {"install": install, "include": include, "exclude": project.exclude, "mirror": files.mirror}
-        with files.abandoned_on_error():
+        with files.abandoned_on_error():  # After an error, this ends the threads of the mirror.
             cluster = self._start_workers(max_workers, grant, Variables(env), hosts, {**for_hosts, "roster": roster})
 
         # Start the dispatcher, which closes the client from then on.
@@ -164,7 +166,7 @@ class ClusterExecutor(Executor):
             cluster.close()
             raise
         _dispatchers.add(self._dispatcher)
-        weakref.finalize(self, self._dispatcher.close)
+        weakref.finalize(self, self._dispatcher.close)  # An executor that is dropped ends after its last task.
 
     def _start_workers(
         self,
@@ -191,7 +193,7 @@ class ClusterExecutor(Executor):
             plan = {**plan_options, "workers": workers, "variables": variables, "needs_same_python": True}
             return start_on_hosts(pool, hosts, plan)
         variables.check_workers(pool.workers)
-        with pool.launching(variables.of_worker):
+        with pool.launching(variables.of_worker):  # This launches the process that forks the workers.
             from rpcnet.ext.sync._workers import start_here  # noqa: PLC0415 - see the top of this file
 
             return start_here(pool)
@@ -216,7 +218,7 @@ class ClusterExecutor(Executor):
             if error is None:
                 raise
             # An error of the mirror must not replace the exception of the `with` block, so it is only logged.
-            if str(problem) not in str(error):
+            if str(problem) not in str(error):  # Otherwise the block's exception already reports this problem.
                 log.error("%s", problem)  # noqa: TRY400 - its traceback says nothing
 
     @property
@@ -270,7 +272,7 @@ class ClusterExecutor(Executor):
             group.pickling_seconds = time.perf_counter() - begun
             # Workers import modules from their files, so look for changes by the script that they would miss.
             group.settings = self._dispatcher.advisor.check_modules(group.contents)
-            self._dispatcher.add(group, [Task(0, pickled)])
+            self._dispatcher.add(group, [Task(0, pickled)])  # The only task of its group has the index 0.
         return group
 
     def _pickle(self, group: Submission, fn: object, args: object, kwargs: object) -> Pickle:
@@ -279,7 +281,8 @@ class ClusterExecutor(Executor):
         fn, args, kwargs = GeneratorCopies().in_call(fn, args, kwargs)
         dispatcher = self._dispatcher
 
-        # Values that the previous long task had too are pickled first, so that both pickles can share memory.
+        # Values that the previous long task had too are pickled first, so that both pickles can share memory. For
+        # example, a loop submits many tasks with one large list and different numbers. Their pickles then begin alike.
         repeats = None
         if (previous := self._latest_long_task()) is not None:
             repeats = previous.repeats
@@ -326,6 +329,7 @@ class ClusterExecutor(Executor):
             ValueError: ``chunksize`` or ``buffersize`` is below 1.
             RuntimeError: the executor is shut down, or its initializer has failed.
         """
+        # `max_tasks_per_child` counts chunks, so by default each task is then a chunk of its own.
         chunksize = _checked_count("chunksize", chunksize) or (1 if self._max_tasks_per_child else None)
         buffered = _checked_count("buffersize", buffersize) or math.inf
         self._check_open()
@@ -368,6 +372,7 @@ def _checked_count(name: str, value: Any, most: float = math.inf) -> int | None:
     """Return an optional argument as an ``int`` from 1 to ``most``, or raise ``ConfigError``."""
     if value is None:
         return None
+    # `__index__` converts other integers, such as numpy's. A bool is left as it is, and refused below.
     count = value.__index__() if hasattr(value, "__index__") and not isinstance(value, bool) else value
     if not (is_whole_number(count) and 0 < count <= most):
         rule = "a whole number" if most == math.inf else f"a whole number of at most {most}"
@@ -401,6 +406,7 @@ def _finish_at_exit() -> None:
     _exiting.set()
     dispatchers = list(_dispatchers)
     for dispatcher in dispatchers:
+        # Python sets `sys.last_value` to the exception that has ended the program.
         if isinstance(getattr(sys, "last_value", None), KeyboardInterrupt):
             dispatcher.cancel(kills=True)
         dispatcher.close()

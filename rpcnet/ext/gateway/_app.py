@@ -109,6 +109,7 @@ class Gateway:
         if json_style not in [style.value for style in Style]:
             raise rpcnet.ConfigError(f"json_style = {json_style!r}: must be 'rpcnet' or 'fastapi'")
         self._style = Style(json_style)
+        # `listed` checks each name against a pattern, and raises a `ConfigError` with the rule if one does not match.
         self._headers = listed("header", headers, _HEADER, _HEADER_RULE)
         logged = listed("log_metadata", log_metadata, _HEADER, _HEADER_RULE)
         if token_header is not None:
@@ -117,6 +118,7 @@ class Gateway:
                 raise rpcnet.ConfigError(f"log_metadata: {token_header!r} has the token, which is never logged")
         self._token_header = token_header
         self._has_traces = checked("trace_context", trace_context, bool)
+        # A request goes from `_log` through `_guarded` to `_guard`, which passes it to `_answer`.
         self._log = RequestLog(self._guarded, logged, has_access_log=checked("access_log", access_log, bool))
         self._backend = Backend(limits or GatewayLimits(), WaitingRoom(wait_for_worker))
         self._meter = CallMeter([OTHER], room=_MAX_COUNTED_METHODS)
@@ -149,6 +151,7 @@ class Gateway:
             raise RuntimeError("the gateway is already serving")
         catalog = self._backend.catalog = Catalog(cluster, self._exposure, self._style)
         try:
+            # The waiting room follows the cluster, to wake the requests that wait for a worker when one appears.
             async with self._backend.waiting.following(cluster, catalog, lambda: self.statistics().waiting):
                 yield
         finally:
@@ -194,7 +197,7 @@ class Gateway:
             trace = scope[_TRACE] = trace_headers(scope) if self._has_traces else {}
             if trace or self._log.is_enabled:
                 await self._log.answer(scope, receive, send, trace)
-            else:
+            else:  # There is nothing to log, and no trace context for the log's fields, so the log is skipped.
                 await self._guarded(scope, receive, send)
 
     def _guarded(self, scope: Scope, receive: Receive, send: Send) -> Awaitable[None]:
@@ -213,13 +216,13 @@ class Gateway:
         request = IncomingRequest(scope, receive, self._backend.limits)
         response = OutgoingResponse(scope, send, self._spools)
         exchange = Exchange(self._backend, request, response)
-        status = _CANCELLED
+        status = _CANCELLED  # It stays so after a disconnect, a cancellation or an aborted response.
         self._running.add(exchange)
         try:
             await self._route(scope, exchange)
             if not exchange.has_disconnected:
                 status = _OK
-        except ResponseAborted:
+        except ResponseAborted:  # It must reach the ASGI server, which then closes the connection.
             raise
         except Exception as error:  # noqa: BLE001 - the client gets an answer in any case
             # The name `error` is reused, because Python deletes it after this block. Any other variable would keep the
@@ -241,20 +244,23 @@ class Gateway:
 
         Like ``_guarded``, this is not an ``async def``, which saves one coroutine for each request.
         """
-        if len(self._running) > (limit := self._backend.limits.max_requests):
+        if len(self._running) > (limit := self._backend.limits.max_requests):  # `_running` includes this request.
             self._backend.shed += 1
             raise overloaded(f"the gateway is at its limit of {limit} requests in progress")
-        path = own_path(scope)
+        path = own_path(scope)  # The path without the prefix under which the gateway is mounted.
         service, _, name = path.removeprefix("/").partition("/")
         is_method = name.isidentifier() and self._exposure.includes(service, name)
         if not is_method or scope["method"] != "POST":
             return self._send_page(scope, path, exchange.response, is_method=is_method)
-        if (fields := request_fields.get()) is not None:
+        if (fields := request_fields.get()) is not None:  # The fields for the log records of this request, if any.
             fields["method"] = field_text(f"{service}.{name}")
         return exchange.call(service, name, self._metadata(scope) if self._headers else scope[_TRACE])
 
     def _metadata(self, scope: Scope) -> dict[str, str]:
-        """Return the metadata for the call of a request: its trace context, and the headers in ``headers``."""
+        """Return the metadata for the call of a request: its trace context, and the headers in ``headers``.
+
+        ``Authorization`` is left out if it has the gateway's own token.
+        """
         return {**scope[_TRACE], **listed_headers(scope, self._headers, self._guard.has_own_token)}
 
     async def _send_page(self, scope: Scope, path: str, response: OutgoingResponse, *, is_method: bool) -> None:

@@ -87,7 +87,8 @@ class Backend:
         """Start watching the exchanges that have lasted long enough."""
         self._timer_loop = None
         before = time.monotonic() - WATCH_AFTER
-        # If `start_watching` returns False, the exchange stays in the set, and the next timer tries again.
+        # `start_watching` returns False while the exchange is waiting for its body, where it notices a disconnect by
+        # itself. The exchange then stays in the set, and the next timer tries again.
         self.unwatched -= {
             exchange
             for exchange in self.unwatched
@@ -106,6 +107,7 @@ class Exchange:
     _task: asyncio.Task[Any] | None = None
     """The task that makes the call, for as long as it can be interrupted."""
     _is_interrupted = False
+    """Whether :meth:`interrupt` has cancelled that task. :meth:`call` must then undo the cancellation."""
     _reason: HttpError | None = None
     """The error with which an interrupted request is answered."""
     _allowed = math.inf
@@ -113,7 +115,7 @@ class Exchange:
     _has_streams = False
     """Whether the method that is being tried takes or returns a stream."""
     _awaited: str | None = None
-    """The service for whose worker the request has begun to wait."""
+    """The service for whose worker the request has begun to wait; None again once a new worker has appeared."""
 
     def __init__(self, backend: Backend, request: IncomingRequest, response: OutgoingResponse) -> None:
         self._backend = backend
@@ -150,10 +152,11 @@ class Exchange:
             # `interrupt` cancels the task exactly once. Any other cancellation comes from outside, and must propagate.
             if not self._is_interrupted or task.cancelling() > cancelling + 1:
                 raise
-            if self._reason is not None:
+            if self._reason is not None:  # Without a reason, the client has gone, and there is nobody to answer.
                 raise self._reason from None
         except (TimeoutError, rpcnet.DeadlineExceeded) as error:
-            # If time is left, some other deadline has passed, such as the deadline of a call that the handler has made.
+            # `TimeoutError` comes from the time limits in this file. `DeadlineExceeded` comes from the call. If time
+            # is left, some other deadline has passed, such as the deadline of a call that the handler has made.
             if isinstance(error, TimeoutError) or self._remaining() < _CLOCK_TOLERANCE:
                 raise self._deadline_error() from None
             raise
@@ -185,6 +188,7 @@ class Exchange:
         return self.started_at + min(self._allowed, limit) - time.monotonic()
 
     def _deadline_error(self) -> HttpError:
+        """Return the error for a request that has run out of time. It names the gateway's limit if that was shorter."""
         name = "stream_timeout" if self._has_streams else "timeout"
         limit = getattr(self._backend.limits, name)
         cause = f": the gateway's {name} is {limit:g} s" if limit < self._allowed else ""
@@ -230,6 +234,7 @@ class Exchange:
                     if method not in errors:
                         self.method_name = f"{service}.{name}"
                         self._has_streams = method.shape is not _UNARY
+                        # Unlike asyncio's own timeout, rpcnet's also sends the deadline to the node with the call.
                         async with rpcnet.ext.asyncio.timeout(self._remaining()):
                             await self._try(method, metadata, errors)
                         if method not in errors:  # The request has been answered.
@@ -237,7 +242,7 @@ class Exchange:
             # Prefer to raise `NoWorkers`, because a version without workers might have accepted the arguments.
             raise max(errors.values(), key=lambda error: isinstance(error, rpcnet.NoWorkers), default=not_found())
         finally:
-            errors.clear()
+            errors.clear()  # Their tracebacks refer to this dict, and the cycle would keep the body alive.
 
     async def _try(self, method: Method, metadata: Mapping[str, str], errors: dict[Method, Exception]) -> None:
         """Call one version. If it has not run, so that another version may be tried, add the reason to ``errors``."""
@@ -246,7 +251,7 @@ class Exchange:
         except InvalidInput as invalid:
             errors[method] = invalid
             return
-        function = method.function(metadata)
+        function = method.function(metadata)  # It makes the RPC call.
         try:
             if not self._has_streams:
                 await self.response.send_result(method, await self._call_unless_overloaded(function, args))
@@ -256,12 +261,13 @@ class Exchange:
                 await self.response.send_result(method, await function(*args))
         except rpcnet.NoWorkers as error:
             errors[method] = error
-        except rpcnet.ApplicationError as error:
+        except rpcnet.ApplicationError as error:  # An error that the method declares; the client gets its fields.
             raise method.explained(error) from None
         except rpcnet.InvalidArgument as error:
             if not self._may_repeat(error):
+                # If the error is about an item of an uploaded stream, `with_line` names the line of that item.
                 raise self.request.with_line(error) from None
-            errors[method] = error
+            errors[method] = error  # The node has rejected the arguments, but another version may accept them.
 
     async def _call_unless_overloaded(self, function: Callable[..., Awaitable[object]], args: list[Any]) -> object:
         """Make a call without streams, unless its client would give up before the answer.
@@ -282,7 +288,7 @@ class Exchange:
         finally:
             shedder.end()
             now = time.monotonic()
-            if self.has_disconnected:
+            if self.has_disconnected:  # The disconnect has cancelled the call, which shows how long the client waited.
                 shedder.on_disconnect(ahead, now - begun, now)
         shedder.on_answer(ahead, now - begun, now)
         return result
@@ -290,8 +296,10 @@ class Exchange:
     async def _passes_as_probe(self, shedder: Shedder, begun: float) -> bool:
         """Let a refused request wait here if the shedder picks it as a *probe*, to learn how patient its client is.
 
-        Return True if the request was a probe, its client has stayed, and there is still enough time for its call.
+        Return True if the request was a probe, and more than half as much time as it has waited is left for its call.
+        If the client leaves meanwhile, the disconnect cancels this method.
         """
+        # `start_probe` returns how long the probe should wait, or 0 if no probe is due.
         seconds = min(shedder.start_probe(begun), self._remaining() - _CLOCK_TOLERANCE)
         if seconds <= 0:
             return False

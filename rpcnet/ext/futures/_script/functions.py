@@ -153,6 +153,7 @@ class FunctionPickler(TaskPickler):
         """The globals that were pickled, with their values at that time, by the address of their module's
         dictionary."""
         self.lock = threading.RLock()
+        """Held while an ``ItemPickler`` looks up a definition here, or adds one."""
         self._variables: list[tuple[Callable[[], object], object]] = []
         """With ``keep_globals``: a reader for each global, class attribute and closure variable, and its old value."""
         self._addresses: set[int] = set()
@@ -241,6 +242,7 @@ class FunctionPickler(TaskPickler):
         if not is_exact:
             wanted = wanted.union(*self._supplements)  # With all classes so far, it serves many later items too.
         pickled, supplement = self._shortest_supplement(wanted)
+        # The first supplement may have any size. If a later one exceeds the limit, no further pickles are tried.
         if self._supplements and self.result.size + pickled.size > _MAX_SUPPLEMENT_BYTES:
             self._room = 0
             return None
@@ -265,7 +267,7 @@ class FunctionPickler(TaskPickler):
         if similar:
             closest = min(similar, key=lambda earlier: abs(earlier.size - alone.size))
             rest, continued = self._pickle_supplement(wanted, after=closest)
-            if continued.size < alone.size / 2:
+            if continued.size < alone.size / 2:  # The guess was right: most of the data is in the earlier supplement.
                 return rest, continued
         return pickled, alone
 
@@ -285,6 +287,7 @@ class FunctionPickler(TaskPickler):
             pickled = self.pickled(sorted(wanted, key=self.number_of))
             can_be_continued = after is None and pickled.size > _LARGE_SUPPLEMENT_BYTES
             resume = self._checkpoint() if can_be_continued else None
+            # `restore` replaces `self.included` with a new set, so the supplement can keep the present one.
             return pickled, _Supplement(positions, pickled.size, self.included, resume)
         finally:
             restore()
@@ -292,7 +295,7 @@ class FunctionPickler(TaskPickler):
     def _checkpoint(self) -> Callable[[], None]:
         """Return a function that restores the pickler's present state, so that later pickles continue from here."""
         included = set(self.included)
-        backup: Any = pickle.Pickler(io.BytesIO())
+        backup: Any = pickle.Pickler(io.BytesIO())  # This pickler only serves as the holder of a memo.
         backup.memo = self.memo  # This copies the memo's table, without creating an object for each entry.
         pickler: Any = weakref.proxy(self)  # A reference cycle would keep large pickles alive after their map.
 
@@ -321,7 +324,7 @@ class FunctionPickler(TaskPickler):
     def _append(self, pickled: Pickle) -> int:
         """Add a pickle to the result, and return its position."""
         earlier, size, digest, independent = self.result
-        if digest is not None:
+        if digest is not None:  # With `keep_globals`, the digest covers the identity and all pickles so far.
             digest = digest_of(pickled, digest)
         pickled = pickled.captured(in_files=self.in_files).for_sending(in_files=self.in_files)
         self.result = FunctionPickles((*earlier, pickled), size + pickled.size, digest, independent)
@@ -408,7 +411,8 @@ class ItemPickler(TaskPickler):
         if (self._own or supplement) and (repeated := self._repeated_definitions(supplement)):
             for definition in repeated:
                 self.function.move_to_supplements(definition)
-            return self.item(args)  # This time, those definitions come from the supplement.
+            # This time, those definitions come from the supplement, so they cannot be repeated again.
+            return self.item(args)
         if self._shares_objects:
             return self._whole(args)
         return Item(pickled.captured(in_files=self.in_files), supplement.positions if supplement else None)
@@ -433,7 +437,10 @@ class ItemPickler(TaskPickler):
         return Item(pickler.captured([self.function.original, args, {}]))
 
     def _reduce_definition(self, value: Any) -> Reduced:
-        """Refer to a definition by its number if the function's pickles can provide it. Otherwise pickle it here."""
+        """Refer to a definition by its number if the function's pickles can provide it. Otherwise pickle it here.
+
+        ``scopes.definition`` is the function that looks such a number up, when a worker loads the pickle.
+        """
         if id(value) in self.contents.imported:
             return NotImplemented  # Workers can import it, so pickle only writes its name.
         with self.function.lock:
@@ -479,6 +486,7 @@ class ItemPickler(TaskPickler):
         return variables
 
     def dump(self, value: object) -> None:
+        """Pickle an item, and set ``_shares_objects``. ``pickled`` calls this, and then clears the memo."""
         super().dump(value)
         # This must be checked now, while the memo still has the objects of the item.
         self._shares_objects = bool(self._globals) and self._may_share_objects()
@@ -519,9 +527,11 @@ class _IndependentPickler(TaskPickler):
         """The addresses of the definitions in the pickle."""
 
     def _number(self, definition: Any, closure: Iterable[CellType]) -> None:
+        """Record that a definition goes into this pickle."""
         self.definitions.add(id(definition))
 
     def _reduce_definition(self, value: Any) -> Reduced:
+        """Refer to a definition by its number if the function's pickle has it. Otherwise pickle it here."""
         if id(value) in self._function.included:
             return scopes.definition, (self._function.number_of(value),)
         return super()._reduce_definition(value)
@@ -530,6 +540,7 @@ class _IndependentPickler(TaskPickler):
         return id(namespace) in self._function.globals
 
     def _choose_globals(self, namespace: Namespace, variables: Namespace) -> Namespace:
+        """Give up at a mutable global. For the others, prefer the values that the function's pickle has."""
         if any(map(_is_mutable, variables.values())):
             raise _NotIndependent
         known = self._function.globals.get(id(namespace), {})
@@ -579,7 +590,7 @@ class RememberedFunctions:
     def pickler(self, function: object, contents: Contents, *, in_files: bool) -> FunctionPickler:
         """Pickle a function as it is now."""
         owners = list(_owners(function))
-        if not owners:
+        if not owners:  # The function has no state of its own, so equal functions need not be told apart.
             return FunctionPickler(function, contents, in_files=in_files, identity=b"")
         key = _addresses(owners)
         with self._lock:
@@ -605,7 +616,7 @@ class RememberedFunctions:
             pickler = self.pickler(function, contents, in_files=in_files)
         pickled = ItemPickler(pickler).item(args).pickled
         with self._lock:
-            if pickler.result.size >= SHARED_BYTES:
+            if pickler.result.size >= SHARED_BYTES:  # A small function is simply pickled again for each task.
                 self._picklers.put(key, pickler, pickler.result.size)
         return pickler, pickled
 

@@ -62,7 +62,7 @@ class Modules:
 
         ``contents`` has the code of some tasks, and the modules, functions and classes that their pickles import.
         """
-        imported = [value for value in list(contents.imported.values()) if _own_module(value)]
+        imported = [value for value in list(contents.imported.values()) if _own_module(value)]  # no libraries
         if not imported:
             return [], []
         codes = frozenset(contents.code)
@@ -71,6 +71,7 @@ class Modules:
             if len(self._uses) >= _MAX_USES:
                 self._uses.clear()
             uses = self._uses[key] = _Uses(imported, {name for code in codes for name in names_in(code)})
+        # The search is cached, but the present state of each module and variable is examined every time.
         reloaded = [name for name in uses.modules if self._is_reloaded(name)]
         changed = [setting for setting in uses.settings if not has_default(setting)]
         return reloaded, changed
@@ -79,7 +80,8 @@ class Modules:
         """Return whether a module was reloaded, and its file was modified after the module became known here."""
         variables = _variables(name)
         spec, since = self._loaded.setdefault(name, (variables.get("__spec__"), time.time()))
-        # IPython may replace the code of functions without a reload.
+        # A reload replaces the spec. IPython's autoreload may replace the code of functions without that, so if it is
+        # in use, every edited file counts.
         if spec is not variables.get("__spec__") or "IPython.extensions.autoreload" in sys.modules:
             with suppress(OSError, KeyError):
                 return Path(variables["__file__"]).stat().st_mtime > since
@@ -101,7 +103,8 @@ class _Uses:
         self._variables: set[tuple[str, str]] = set()
         """The variables that the task may use, as pairs of module and name."""
         self._start = list(start)  # Keeps them alive, because `Modules._uses` has their addresses in a key.
-        seen: dict[object, object] = {}
+        seen: dict[object, object] = {}  # The values keep the objects alive, so that their ids are not reused.
+        # The objects that have yet to be searched, each with the names that are followed in it.
         unread = [(imported, frozenset(names)) for imported in self._start]
         while unread and len(seen) < _MAX_SEARCHED:
             value, used = unread.pop()
@@ -119,7 +122,10 @@ class _Uses:
         ]
 
     def _inside(self, value: Any, module: str, names: frozenset[str]) -> list[tuple[object, frozenset[str]]]:
-        """Return what to search next from an object, each with the names that are used there."""
+        """Return what to search next from an object, each with the names that are used there.
+
+        For a module, this also adds the variables with these names to ``_variables``.
+        """
         inner_values: list[object]
         if type(value) is ModuleType:
             variables = vars(value)
@@ -129,9 +135,9 @@ class _Uses:
             # A function leads to its own module, in which only the names that the function uses are followed.
             names = frozenset(names_in(value.__code__) if type(value) is FunctionType else ())
             inner_values = [sys.modules[module], vars(value).get("__wrapped__")]
-        elif issubclass(type(value), type):
+        elif issubclass(type(value), type):  # A class leads to its bases and its methods.
             inner_values = [*value.__bases__, *vars(value).values()]
-        else:
+        else:  # Any other object leads to its class.
             inner_values = [type(value)]
         return [(inner, names) for inner in inner_values]
 
@@ -151,6 +157,7 @@ def _own_module(value: Any) -> str | None:
     else:
         name = getattr(value if has_module else kind, "__module__", "")
     file = _variables(name).get("__file__") if isinstance(name, str) and name != MAIN else None
+    # Installed libraries are in site-packages or dist-packages.
     return name if isinstance(file, str) and not file.startswith(_LIBRARIES) and "-packages" not in file else None
 
 
@@ -163,7 +170,7 @@ def _literals(file: str) -> dict[str, object]:
         for statement in ast.parse(source, file).body:
             if isinstance(statement, (ast.Assign, ast.AnnAssign)) and statement.value is not None:
                 targets = statement.targets if isinstance(statement, ast.Assign) else [statement.target]
-                with suppress(ValueError, TypeError):
+                with suppress(ValueError, TypeError):  # The value is not a literal.
                     if (statement.end_lineno or 0) - statement.lineno < _MAX_LITERAL_LINES:
                         value = ast.literal_eval(statement.value)
                         defaults |= {target.id: value for target in targets if isinstance(target, ast.Name)}
