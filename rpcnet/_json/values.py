@@ -96,7 +96,6 @@ def is_deeper(text: str, value: Any, max_depth: int) -> bool:
     if text.count("[") + text.count("{") <= max_depth:  # Most texts have too few brackets to need the search.
         return False
     level = [value]  # all values at the current depth
-    level = [value]
     for _ in range(max_depth):
         containers = (item.values() if type(item) is dict else item for item in level if type(item) in (list, dict))
         level = list(itertools.chain.from_iterable(containers))

@@ -64,8 +64,6 @@ class ClientPorts:
     """If the client uses a relay, the task that keeps the tunnel to it open."""
     _scopes: dict[Endpoint, trio.CancelScope] = attrs.field(factory=dict)
     """The scope in which each port is served. Cancelling it closes that port."""
-    _nursery: trio.Nursery | None = None
-    """The nursery of :meth:`run`; None until it runs."""
 
     @property
     def endpoint(self) -> Endpoint:
@@ -88,7 +86,6 @@ class ClientPorts:
                     await nursery.start(self._serve, endpoint)
                 if self.keep_tunnel is not None:
                     nursery.start_soon(self.keep_tunnel, name="rpcnet tunnel")
-                self._nursery = nursery
                 self.start_more(nursery)
                 task_status.started()
         finally:
