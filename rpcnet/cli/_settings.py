@@ -348,7 +348,8 @@ class _File:
             settings = {}
         if name == "none":
             return None
-        if name not in _STRATEGIES or not isinstance(settings, dict):
+        is_known = isinstance(name, str) and name in _STRATEGIES
+        if not is_known or not isinstance(settings, dict):
             self._refuse(f"strategy = {value!r}: must be none, {', '.join(_STRATEGIES)}", "partition", "strategy")
         try:
             strategy: rpcnet.QuorumStrategy = _STRATEGIES[name](**settings)

@@ -93,6 +93,8 @@ def test_options_and_environment_override_a_file(tmp_path: Path, monkeypatch: py
         ("[detector]\nspeed = 1", "line 2: [detector] has no setting 'speed'; the settings are: probe_interval, "),
         ("[gossip]\n[detector]\nprobe-interval = 99", "line 3: DetectorConfig.probe_interval = 99: must be"),
         ('[partition]\nstrategy = "hope"', "line 2: strategy = 'hope': must be none, KeepMajority"),
+        ('[partition]\nstrategy = ["KeepMajority"]', "line 2: strategy = "),
+        ("[partition]\nstrategy = {KeepMajority = {}, KeepOldest = {}}", "line 2: strategy = "),
         ("[partition.strategy.StaticQuorum]\nm = 3", "strategy StaticQuorum: "),
         ("join_timeout = -1", "NodeConfig.join_timeout = -1: must be"),
     ],
