@@ -404,6 +404,10 @@ class _Supervisor:
                 self._remove_bytecode()
                 self._is_stale = trio.Event()
                 self._process = await self._start()
+                if sys.platform != "win32" and self._is_stale.is_set():
+                    # A change or a signal arrived while the child was being started, so the previous child got the
+                    # signal. On Windows, the new child already had its pipe.
+                    self._send(signal.SIGTERM)
                 code = await self._process.wait()
                 if not self._is_stale.is_set():
                     # The child has ended on its own. Starting it again would fail in the same way, so wait for an edit.

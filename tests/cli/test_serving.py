@@ -7,6 +7,7 @@ import os
 import signal
 import sys
 from collections.abc import Iterator
+from contextlib import aclosing
 from functools import partial
 from pathlib import Path
 from types import TracebackType
@@ -27,6 +28,7 @@ from rpcnet.cli._options import split_seeds
 from rpcnet.cli._running import ending_signals
 from rpcnet.cli._serving import _Serving, run_until_signal, serve
 from rpcnet.cli.app import app
+from rpcnet.cli.run import _Supervisor
 
 HERE = Path(__file__).parent
 
@@ -443,3 +445,26 @@ async def test_signal_handlers_are_restored() -> None:
     before = [signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)]
     await served(Shop())
     assert [signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)] == before
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="the child must understand its pipe there")
+async def test_reload_ends_a_child_if_a_file_changes_or_a_signal_arrives_during_its_start(monkeypatch):
+    async def once(value):
+        yield value
+
+    async def open_process(*args, real=trio.lowlevel.open_process, **kwargs):
+        children.append(await real(*args, **kwargs))
+        if len(children) == 1:
+            await supervisor.watch_files(once([("modified", "absent.py")]))
+        else:
+            async with aclosing(once(signal.SIGINT)) as signals:
+                await supervisor.forward_signals(signals)
+        return children[-1]
+
+    children = []
+    supervisor = _Supervisor([sys.executable, "-c", "import time; time.sleep(600)"])
+    monkeypatch.setattr(trio.lowlevel, "open_process", open_process)
+    with trio.fail_after(60):
+        await supervisor.run()
+    os.close(supervisor._pipe)
+    assert [child.returncode for child in children] == [-signal.SIGTERM] * 2
