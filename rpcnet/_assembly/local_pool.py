@@ -53,6 +53,7 @@ class LocalPool(ProcessPool):
         options: further arguments of ``ProcessPool``.
     """
 
+    # `ProcessPool` defines and explains the private attributes that this class sets.
     _waits_for_all = True
     _kill_cancelled_after = 1.0  # Seconds.
 
@@ -97,7 +98,7 @@ class LocalPool(ProcessPool):
         self._inheritance = attrs.evolve(self._inheritance, layout=json.dumps(layout), authkey=authkey)
         script = self._inheritance.script
         if script is not None:
-            # The copy contains each file under its original absolute path.
+            # The copy contains each file under its original absolute path. The script's path is `bytes`.
             path = os.fsencode(layout.copy) + os.path.normpath(script.path)
             self._inheritance = attrs.evolve(self._inheritance, script=script._replace(path=path))
 
@@ -112,7 +113,7 @@ class LocalPool(ProcessPool):
             variables: takes the number of a worker process, and returns further environment variables for it.
             processors: how many processors the worker processes share; by default all that this process may use.
         """
-        from rpcnet._processes.launching import EagerLauncher  # noqa: PLC0415 - other clients do not need it
+        from rpcnet._processes.launching import EagerLauncher  # noqa: PLC0415 - only needed once a pool starts
 
         self._launcher = EagerLauncher(
             self.app,
@@ -134,7 +135,7 @@ class LocalPool(ProcessPool):
         self, security: Security, config: NodeConfig, name: str = "local", tags: Mapping[str, str] | None = None
     ) -> AsyncGenerator[Node, None]:
         """Start the worker processes and their node for the duration of a block. Call :meth:`launching` first."""
-        from rpcnet.node import Node  # noqa: PLC0415 - other clients do not need it
+        from rpcnet.node import Node  # noqa: PLC0415 - must not be imported before the fork server starts
 
         async with (
             self._launcher.started(),

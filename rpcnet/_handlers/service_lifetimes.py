@@ -49,9 +49,18 @@ class ServiceLifetimes:
         entered      runs the block, and sets `_leaving`; it also does so if the start is cancelled or fails
         _hold_open   leaves the managers, and sets `_left`, for which `entered` waits
 
+    The *managers* are these async context managers, in the order of entering. Each group may be absent:
+
+    1. The asyncio loop, which must run before any service is entered.
+    2. The managers in ``around``.
+    3. ``loaded.running()``, which keeps the cached values of ``@loaded`` methods, and then :meth:`_reporting`. So the
+       services can use these values while they are entered and left.
+    4. The services.
+    5. ``loaded.closing_unused()``. It is left first, and closes the values that are not in use.
+
     Args:
         services: the service objects; those that are not context managers are ignored.
-        table: has the asyncio loop, and the cached values of ``@loaded`` methods, which the services may need.
+        table: has the asyncio loop and the loaded values.
         around: further context managers, which are entered before the services and left after them.
     """
 
@@ -59,14 +68,12 @@ class ServiceLifetimes:
         self, services: Sequence[object], table: HandlerTable, around: Sequence[AbstractAsyncContextManager[Any]] = ()
     ) -> None:
         self._managers = [lifetime for service in services if (lifetime := _lifetime(service, table)) is not None]
-        """The context managers, in the order in which they are entered."""
+        """The managers, in the order in which they are entered; see the list above."""
         if table.loaded:
-            # Services may use loaded values while they are entered and left, but unused values are closed first.
             loaded = table.loaded
             self._managers = [loaded.running(), self._reporting(), *self._managers, loaded.closing_unused()]
         self._managers = [*around, *self._managers]
         if table.asyncio is not None:
-            # The asyncio loop must be running before any service is entered.
             self._managers.insert(0, table.asyncio.open())
         self._loop = table.asyncio
         self._on_crash: Callable[[Exception], None] | None = None
@@ -97,7 +104,8 @@ class ServiceLifetimes:
         Args:
             on_crash: called with an error that a service raises after the start.
             exit_timeout: called at the end of the block; returns the seconds that the services have for leaving.
-            meanwhile: runs while the services are being entered, and is then cancelled.
+            meanwhile: runs while the services are being entered, and is then cancelled. A server uses it to answer
+                health checks.
 
         Raises:
             Exception: a service failed while it was being entered. The services before it have been left.
@@ -126,9 +134,8 @@ class ServiceLifetimes:
             with trio.CancelScope(shield=True):
                 await self._settled.wait()
                 await self._wait_exited(exit_timeout())
-            nursery.cancel_scope.shield = (
-                True  # so that leaving the nursery raises no `Cancelled` in place of the outcome
-            )
+            # Without this shield, leaving the nursery could raise `Cancelled` in place of the outcome.
+            nursery.cancel_scope.shield = True
         # If entering has failed, the block has not run, and that error comes before a cancellation of the start.
         if (outcome := self._start_failure or outcome) is not None:
             raise outcome
@@ -138,7 +145,8 @@ class ServiceLifetimes:
         with trio.move_on_after(exit_timeout):
             await self._left.wait()
         if not self._left.is_set() and self._task is not None:
-            # `end_tasks` takes a function that returns the remaining tasks, each with its name for the log.
+            # `end_tasks` takes a function that returns the remaining tasks, each with its name for the log. There is
+            # only one task here, so the `copy` method of a constant dict serves as that function.
             await end_tasks({self._task: "leaving the service objects"}.copy, self._left)
 
     @enable_ki_protection
@@ -146,7 +154,7 @@ class ServiceLifetimes:
         """Be the task that enters all managers, keeps them open until ``_leaving`` is set, and leaves them."""
         self._task = current_task()
         note_app_context()  # records the context variables that the application has set, for its handlers
-        serving_run.set(current_serving_run())  # for the blocking client of the node
+        serving_run.set(current_serving_run())  # The node's blocking client finds this Trio run through the variable.
         scope = trio.CancelScope(shield=True)  # only its own deadline, which is set for leaving, cancels it
         try:
             with scope:
@@ -157,7 +165,7 @@ class ServiceLifetimes:
                             self._on_crash = on_crash
                             self._settled.set()
                             await self._leaving.wait()
-                    except Exception as error:
+                    except Exception as error:  # This comes from entering, because `wait` only raises `Cancelled`.
                         add_hint(error, "in __aenter__")  # if the service seems to lack `asyncio=True`
                         self._start_failure = error
                         raise
@@ -165,7 +173,9 @@ class ServiceLifetimes:
                         self._entering = None
                         self._settled.set()
                         if self._loop is not None:
-                            self._loop.is_ending = True  # The exits may now cancel handlers in the asyncio loop.
+                            # An exit may cancel handlers in the asyncio loop. From now on, their callers get
+                            # `Unavailable` for that, and can retry on another node.
+                            self._loop.is_ending = True
                         scope.deadline = trio.current_time() + exit_timeout()
         except Exception as error:  # noqa: BLE001 - reported through the callback
             if self._are_entered:
@@ -182,8 +192,9 @@ class ServiceLifetimes:
         for manager in self._managers:
             if self._leaving.is_set():
                 return False
-            # Each manager gets two nested scopes. A cancelled start cancels the outer scope, `_entering`, and so only
-            # this manager. If the manager is entered nevertheless, the inner scope shields its exit from that.
+            # A cancelled start cancels `_entering`, and so only the manager that is being entered. But `__aenter__` may
+            # return nevertheless, for example if it has passed its last checkpoint. Its `__aexit__` would then run in a
+            # cancelled scope. For that case there is the inner scope, `exiting`, which becomes a shield.
             self._entering = stack.enter_context(trio.CancelScope())
             exiting = stack.enter_context(trio.CancelScope())
             await stack.enter_async_context(manager)
@@ -217,7 +228,7 @@ class ServiceLifetimes:
 
 def _lifetime(service: object, table: HandlerTable) -> AbstractAsyncContextManager[Any] | None:
     """Return what a Trio task enters for a service object; None if the object is not a context manager."""
-    lifetime = lifetime_of(service, table.home_of(service))
+    lifetime = lifetime_of(service, table.home_of(service))  # The *home* is the service's own thread, if it needs one.
     # An async context manager is its own lifetime. If it is written for asyncio, it must be entered in that loop.
     if lifetime is service and definition_of(service).asyncio:
         from rpcnet._asyncio.serving import entered_in_asyncio  # noqa: PLC0415 - Trio programs do not import asyncio

@@ -53,10 +53,10 @@ class RequestReader:
         self._values = values
         self._aliases = described.aliases
         self._gap = Omitted.OMITTED if fills_gaps else ABSENT
-        """What is sent for an omitted argument whose default the gateway does not know."""
+        """The marker to send for an omitted argument with an unknown default. With ``ABSENT``, that is an error."""
         self._as_json = {parameter.name for parameter in method.parameters if parameter.name in described.as_json}
         """The names of the parameters that the node reads itself."""
-        # A described default is already converted for sending, so it cannot stand in for an argument that stays JSON.
+        # A default in the description is not JSON data, so it cannot replace an argument that stays JSON.
         self._parameters = [
             attrs.evolve(parameter, default=ABSENT) if parameter.name in self._as_json else parameter
             for parameter in method.parameters
@@ -137,6 +137,8 @@ def is_json_in_query(kind: TypeSchema) -> bool:
     """Return whether the values of a type are JSON in a query, rather than plain text."""
     if kind.type == "union":
         return any(map(is_json_in_query, kind.items))
+    # Containers have `items`, and protobuf messages have a `message`. Some newer types are described as `str`, and only
+    # `exact_type` tells them apart.
     return bool(kind.items or kind.message) or kind.exact_type in ("any", "class", "tuple", "array")
 
 

@@ -76,7 +76,7 @@ async def _save(results: AsyncIterator[bytes], files: Transfer, target: Path, pr
 def _without_optional_frames(method: MethodSchema) -> MethodSchema:
     """Return a copy of the method without the fields that also work if the library for frames is missing.
 
-    Such a field has an ``older_type``: the type that the same field had in release 0.4.0.
+    Such a field has an ``older_type``, as which it was already sent in release 0.4.0, before frames were supported.
     """
     definitions = {
         name: attrs.evolve(named, fields=tuple(field for field in named.fields if field.older_type is None))
@@ -132,7 +132,8 @@ def _contract_and_values(description: Mapping[str, Any], method: MethodSchema) -
         return described_service(description), Values(method, frames=_frame_readers(method))
     from rpcnet._json.gateway_codec import inputs_with_messages, json_contract  # noqa: PLC0415 - rarely needed
 
-    # The method has protobuf messages, so use the gateway's kind of contract, which sends them as JSON.
+    # The method has protobuf messages, so use the gateway's kind of contract, which sends them as JSON. With `parses`,
+    # its results are data instead of JSON text.
     values = _ValuesWithMessages(method)
     return json_contract(description, Style.RPCNET, inputs_with_messages(method), values=values, parses=True), values
 
@@ -190,7 +191,7 @@ class DescribedMethod:
             InvalidInput: the arguments do not match the method, or are too large to be sent.
         """
         args = arguments(self.method, self.values, words, data)
-        # Serialize the arguments once, only to find mistakes before the call.
+        # Serialize the arguments once with the stub's own codec, only to find mistakes before the call.
         try:
             remote_method(self.function).target.codec.encode_arguments(tuple(args), {})
         except (rpcnet.InvalidArgument, rpcnet.ResourceExhausted) as error:

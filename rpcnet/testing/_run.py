@@ -147,7 +147,7 @@ def run(
         max_trace_entries: how many events and faults the trace keeps, and how many messages. The latest are kept.
         max_turns: the maximum number of iterations of Trio's scheduler at one virtual instant.
         stuck_after: real seconds that the scenario may run without returning to Trio; None for no limit.
-        strict: whether the scenario and the nodes from ``start`` are treated like programs from ``spawn``.
+        strict: whether the scenario and the nodes from ``start`` are treated like programs; see ``cluster.spawn``.
         allow_errors: the exceptions that programs, handlers and periodic methods may raise without failing the run.
 
     Raises:
@@ -253,7 +253,9 @@ def _run_once(scenario: ScenarioFunction, seed: int, options: _Options, recorder
         with (
             watchdog,
             seeded_scheduler(seed),
-            no_threads(thread_seconds, lambda: strict_process() is not None),  # This simulates `trio.to_thread`.
+            # `trio.to_thread` runs its function after a virtual delay: in a simulated thread if the calling process is
+            # strict, and otherwise on the event loop.
+            no_threads(thread_seconds, lambda: strict_process() is not None),
             watchdog.threads.installed(),  # In simulated threads, `time.sleep` and locks wait in virtual time.
             supervision.patches,  # This undoes what the cluster replaces during the run.
         ):

@@ -6,10 +6,11 @@ meantime. So it gets a private copy. ``quick_copies.py`` makes the same copies f
 
 The rules of this file:
 
-* A copy has the same classes as its original, and shares no mutable part that is sent. Objects are copied slot by slot,
-  through the *layout* of their class (see ``copies.py``), so that no code of the class runs.
+* A copy has the same classes as its original, and shares no mutable part that is sent. The exception is a ``Mapping``
+  that is not a dict, whose copy is a dict. Objects are copied slot by slot, through the *layout* of their class (see
+  ``copies.py``), so that no code of the class runs.
 * Long arrays in arguments are copied with ``shared_copy``. That copy is read-only, so all calls that pass an equal
-  array can use the same copy. It shares no memory that could change with the original. ``own_copy`` makes an ordinary,
+  array can use the same copy. A later change of the original does not affect it. ``own_copy`` makes an ordinary,
   writable copy instead.
 * A value that is not known to be data stays as it is: middleware may convert it, or else the codec reports it. An
   object with a ``__del__`` stays too, because its finalizer would run twice.
@@ -37,12 +38,13 @@ from .copies import IMMUTABLE, are_immutable, difference, layout_of
 from .ownership import ownership
 
 _CONTAINERS = frozenset({list, dict, set, *COLLECTIONS})
+"""The standard mutable containers, including ``deque`` and the dicts of ``collections``, but not further subclasses."""
 _FEW_ELEMENTS = 1000
 """``OuterCopy`` does not copy the elements of a longer container."""
 _OUTER_DEPTH = 12
 """How many levels of a value ``OuterCopy`` copies."""
 _MOST_TEXT_BYTES = 128 << 20
-"""A data frame with more text is not copied by encoding it, because it probably exceeds the limit of a message."""
+"""Above this much text, a data frame gets a ``deepcopy``. It is probably too large to send, so encoding is wasted."""
 _OUTER_BUDGET = 10_000_000
 """How much work an ``OuterCopy`` may do. The unit is the time to copy one reference in a list."""
 _COPY_COST = 500
@@ -82,7 +84,7 @@ class OuterCopy:
         self._left -= _COPY_COST
         if (layout := layout_of(kind)) is not None:  # type: ignore[arg-type]
             return layout.copy(value, lambda inner: self.of(inner, depth - 1))
-        is_tuple = kind is tuple or (isinstance(value, tuple) and is_model(kind))
+        is_tuple = kind is tuple or (isinstance(value, tuple) and is_model(kind))  # The latter is a named tuple.
         if is_tuple and len(value) <= _FEW_ELEMENTS:
             return tuple.__new__(kind, [self.of(inner, depth - 1) for inner in value])
         if kind not in _CONTAINERS:
@@ -113,9 +115,9 @@ class _DeepCopy:
     def __init__(self, copy_buffer: Callable[[Any], Any], *, may_block: bool) -> None:
         self._copy_buffer = copy_buffer
         self._elements_left = math.inf if may_block else BULKY_ELEMENTS
-        """How many more elements of containers may be copied."""
+        """How many more elements of containers may be copied. It stays infinite if ``may_block`` is true."""
         self._objects_left = self._elements_left
-        """How many more objects may be copied, apart from mutable containers."""
+        """The same for objects. A large tree of objects may have no container, so counting elements would miss it."""
         self._copies: dict[int, Any] = {}
         """The copies by the ids of their originals, so that an object that occurs twice is copied once."""
         self._originals: list[object] = []
@@ -143,7 +145,8 @@ class _DeepCopy:
         return clone
 
     def _without_fields(self, value: Any) -> Any:
-        """Copy a value that is not sent as its fields."""
+        """Copy a value whose class has no layout: a registered type, a container or a buffer. Keep any other value."""
+        # A subclass of a container may be registered. Only if it is not, it is copied like its base class.
         if type(value) not in _CONTAINERS and (custom := custom_type_of(value)) is not None:
             return self._registered(value, custom)
         if isinstance(value, (list, dict, tuple, set, deque, Mapping)):
@@ -193,6 +196,7 @@ class _DeepCopy:
         clone = copy.copy(value) if isinstance(value, (list, dict, set, deque)) else dict(value)
         if isinstance(clone, dict):
             if not are_immutable(clone.values()):
+                # The clone's own `update` may do something else: that of a `Counter` adds to the old values.
                 dict.update(clone, zip(list(clone), self._each(clone.values()), strict=True))
         elif not isinstance(clone, set) and not are_immutable(clone):
             elements = self._each(clone)
@@ -201,7 +205,7 @@ class _DeepCopy:
         return clone
 
     def _each(self, values: Any) -> list[Any]:
-        """Copy the elements of a container. Without a limit, this may take long, so it lets other threads run."""
+        """Copy the elements of a container. With ``may_block``, ``paced`` lets other threads run in between."""
         return [self.of(inner) for inner in (values if self._elements_left < math.inf else paced(values))]
 
 
@@ -228,7 +232,8 @@ def copy_of_result(held: list[Any], *, may_block: bool) -> Any:
     """Return a copy of what a handler has returned. Long arrays to which nothing else refers are not copied.
 
     Args:
-        held: a list with the result. If nothing else refers to the result, the list must have the only reference.
+        held: a list whose only element is the result. The caller must keep no other reference to the result, because
+            that would look like a reference from the application, and the arrays would be copied.
         may_block: whether to copy a bulky value, which takes long.
 
     Raises:

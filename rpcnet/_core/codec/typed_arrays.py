@@ -20,8 +20,9 @@ The rules of this file:
   dimensions and such a string, with the tag for the order of rows and columns.
 * RFC 8746 has no tags for bool, complex numbers, dates, durations and text. They are sent as numbers, and the generic
   tag 27 adds the name of their type.
-* Decoding a received long message uses it up, because the handler may modify its arrays. Code that only wants to look
-  at the message decodes :func:`for_reading` instead.
+* The first decoding of a received long message gives the handler arrays that use the message's memory. If the handler
+  modifies them, a later decoding sees these changes. So code that only wants to look at the message before the handler
+  decodes a copy, from :func:`for_reading`.
 * Everything is checked before memory is allocated for it.
 """
 
@@ -128,6 +129,7 @@ class Parts:
         return Parts((*self._parts, after), self._owner)
 
     def __radd__(self, before: bytes) -> bytes:
+        """Join a prefix and all pieces, which copies the whole message. :meth:`after` adds a prefix without a copy."""
         return b"".join((before, *self._parts))
 
     def __bytes__(self) -> bytes:
@@ -182,7 +184,7 @@ def strings_of(message: bytes | Parts) -> list[bytes]:
 
 @attrs.frozen
 class LongBuffer:
-    """A long string of bytes in memory that may change."""
+    """Wraps a long buffer, such as a ``bytearray``, so that :func:`write_head` encodes it without copying it."""
 
     data: memoryview = attrs.field(eq=False, repr=False)
     """The memory, as single bytes."""
@@ -215,7 +217,7 @@ def write_head(encoder: cbor2.CBOREncoder, value: object) -> bytes | bytearray |
 
 
 def head_of(value: TypedArray) -> bytes:
-    """Return what precedes the string of bytes with the elements of an array."""
+    """Return the tags and the shape that precede an array's string of bytes. By itself, that is incomplete CBOR."""
     return cbor2.dumps(value, default=_write_tags)
 
 
@@ -286,7 +288,7 @@ ARRAY_DECODERS: Mapping[int, Callable[[Any, bool], object]] = {
 _CUT = 0x5250_434E
 """The tag of the placeholder for a string that was cut out. It is never sent."""
 _LONG_BYTES = 64 << 10
-"""Strings of at least this size are cut out."""
+"""Received strings of at least this size are cut out. ``LONG_MESSAGE`` and ``LONG_STRING`` are for sending."""
 _MAX_HEADS = 4096
 """How many values are searched for long strings. Later strings are decoded as usual, which copies them."""
 ALIGNMENT = 8
@@ -305,7 +307,7 @@ class LongBody(bytearray):
     """A long message that has arrived, in one piece of memory.
 
     The first time that it is decoded, its arrays and buffers take over their part of the memory. If it is decoded
-    again, they are copies.
+    again, the new arrays and buffers are copies of that memory as it is then.
     """
 
     __slots__ = ("_cut",)
@@ -328,7 +330,7 @@ class LongBody(bytearray):
     def for_reading(self) -> LongBody:
         """Return a message that can be decoded without changing this one; see :func:`for_reading`.
 
-        A message that has been cut needs no copy, because each further decoding copies its strings anyway.
+        A message that has been cut is not copied, because each further decoding copies its strings anyway.
         """
         return self if self.is_cut else LongBody(self)
 
@@ -426,7 +428,10 @@ def for_reading(body: bytes) -> bytes:
 
 
 def for_sending(body: bytes) -> bytes:
-    """Wrap a received message so that it can be passed on without a copy. Nobody may decode it in place."""
+    """Wrap a received message so that it can be passed on without a copy.
+
+    The result shares the memory of ``body``. So ``body`` must not be decoded, which may move the bytes of its arrays.
+    """
     message: object = body
     if isinstance(message, ReceivedParts):
         return cast(bytes, message.for_sending())
@@ -513,9 +518,8 @@ def long_strings(message: bytearray | Parts) -> Iterator[tuple[int, int, int, bo
     for at, major, length, start in islice(heads(message), _MAX_HEADS):
         if major == _BYTES and length >= _LONG_BYTES and start + length <= len(message):
             yield at, start, start + length, is_array_next
-        is_array_next = (
-            major == _TAG and length in ARRAY_DECODERS
-        )  # In the head of a tag, `length` is the tag's number.
+        # In the head of a tag, `length` is the tag's number.
+        is_array_next = major == _TAG and length in ARRAY_DECODERS
 
 
 def _cut_out(body: bytearray, *, buffers: bool) -> tuple[bytes, list[bytes | slice]]:
@@ -531,8 +535,9 @@ def _cut_out(body: bytearray, *, buffers: bool) -> tuple[bytes, list[bytes | sli
     for head, start, end, is_array_data in long_strings(body):
         parts += body[at:head], placeholder(len(strings))
         if is_array_data:
-            # Move the elements down to an aligned address. That only overwrites their own tag and head.
-            aligned = start & -ALIGNMENT
+            # Move the elements down to an aligned address, by at most 7 bytes. That only overwrites their own tag and
+            # head, which take at least 2 and 5 bytes, and are no longer needed in the body.
+            aligned = start & -ALIGNMENT  # This rounds down to a multiple of the alignment.
             place = slice(aligned, aligned + end - start)
             view[place] = view[start:end]
             strings.append(place)
@@ -549,7 +554,10 @@ def putting_back(strings: list[Any]) -> Mapping[int, Callable[[Any, bool], objec
 
 
 def _put_back(strings: list[Any], index: object, is_key: bool) -> object:  # noqa: FBT001 - cbor2's signature
-    """Decode a placeholder. A peer could send that tag too, so each string is handed out only once."""
+    """Decode a placeholder. A peer could send that tag too, so each string is handed out only once.
+
+    ``is_key`` is cbor2's ``immutable``: it is true if the string must be hashable, as for the key of a dict.
+    """
     if not isinstance(index, int) or not 0 <= index < len(strings) or strings[index] is None:
         raise ValueError("CBOR tags are not allowed")
     string = strings[index]

@@ -1,9 +1,10 @@
 """Keeps the files of tasks that run *in place*, in the script's own directory, from going to other hosts too early.
 
-The *script* is the user's program, and *hosts* run its tasks. Most hosts get copies of the script's files, but a host
-that shares the script's disk works in place. No event says which process has written a file. So each change by such a
-host looks like a change by the script, and is sent to the hosts that have copies. That is the safe mistake, because a
-task there may need the file. This file finds three exceptions, which are held back:
+The *script* is the user's program, in whose process this code runs, and *hosts* run its tasks. Most hosts get copies of
+the script's files, but a host that shares the script's disk works in place. No event says which process has written a
+file. So each change by such a host looks like a change by the script, and a *transfer* sends it to the hosts that have
+copies. That is the safe mistake, because a task there may need the file. This file finds three exceptions, which are
+held back:
 
 * A file that another process is still writing (:func:`unfinished_files`).
 * A *scratch file*, such as ``tmp.dat``, which a task creates and deletes again. It would collide with the scratch file
@@ -39,8 +40,8 @@ def unfinished_files(project: Project, receiver: Remote) -> set[str]:
     unfinished = set()
     for path, is_read_too in system.files_open_for_writing().items():
         name = project.without_alias(path)
-        # A worker may keep a database or a memory map open for writing only to read it. If such a file were held back,
-        # the receiving host would use its old version.
+        # A worker may open a database or a memory map for reading and writing, and then only read it. If such a file
+        # were held back, the receiving host would use its old version.
         may_be_input = is_read_too and name in receiver.bases
         if path not in open_in_script and not may_be_input:
             unfinished.add(name)
@@ -52,23 +53,33 @@ class HostsInPlace(NamedTuple):
 
     hosts: Sequence[Remote]
     is_for_new_batch: bool
-    """Whether the transfer is for a batch of tasks that has begun since the previous transfer."""
+    """Whether a batch of tasks has begun since the previous transfer. The hosts then name fewer :meth:`births`."""
 
     def scratch_files(self, names: Collection[str], receiver: Remote) -> set[str]:
         """Return which of the changed names must not go to the receiving host. The caller holds that host's lock."""
 
         def born(candidates: Collection[str]) -> set[str]:
+            """Return those candidates that the hosts in place want to be held back."""
             return self.births(receiver.names_in_use(candidates)).intersection(candidates)
 
         if not self.hosts:
             return set()
         new = {name for name in names if name not in receiver.bases}
+        # `find_scratch` calls `born` again for files that change meanwhile, and adds the files that no longer exist.
+        # Its path prefix is empty, because on this machine a name is already a path.
         scratch = find_scratch(new, "", born)
         # The script may have put an input into a directory that a task has created. That directory must be sent.
         return scratch - {parent for name in new - scratch for parent in parents_of(name)}
 
     def births(self, contested: Used) -> set[str]:
-        """Ask all hosts for their births, given the names that the tasks of the receiving host use too."""
+        """Ask all hosts for the births that must be held back; each host decides in ``Agent._scratch_names``.
+
+        A host usually names all of its births. But a new batch may need a birth, such as a checkpoint. For a new batch,
+        a host with several workers therefore names only the births that would certainly collide.
+
+        Args:
+            contested: the names that would collide, because the tasks of the receiving host have created them too.
+        """
         request = ListBirths(contested, self.is_for_new_batch)
         births: set[str] = set()
         for_each(self.hosts, lambda host: births.update(host.births(request)))
@@ -81,9 +92,13 @@ class _Output(NamedTuple):
 
 
 class OutputsInPlace:
-    """The outputs that tasks have written in place in this round, and that no later batch has needed yet.
+    """The outputs that tasks have written in place, and that are held back until a later batch begins.
 
-    Each output has the *moment* of its report, a number that grows with time. Any thread may use this object.
+    The executor reports each output with :meth:`add`. A transfer calls :meth:`hold` to learn whether it must skip a
+    file, and :meth:`release` to get the skipped files that a later batch may need. All outputs are forgotten when the
+    executor becomes idle. A *moment* is a number from ``Ledger.now``, which grows with time.
+
+    Any thread may use this object.
     """
 
     def __init__(self) -> None:
@@ -91,14 +106,15 @@ class OutputsInPlace:
         self._outputs: dict[str, _Output] = {}
         """In the order of their moments."""
         self._held: set[str] = set()
-        """The outputs that :meth:`hold` has held back. Only these are released, because a host may report any name."""
+        """The outputs that a transfer has skipped. ``release`` returns only these, not any name that a host reports."""
 
     def add(self, stamps: Mapping[str, str], moment: int) -> None:
         """Record reported outputs. A file that was reported before keeps its earlier moment."""
         with self._lock:
             for name, stamp in stamps.items():
                 if (earlier := self._outputs.get(name)) is not None:
-                    self._outputs[name] = earlier._replace(stamp=stamp)  # A task may need the earlier version.
+                    # A batch that began between the two reports may need the file, so its release is not postponed.
+                    self._outputs[name] = earlier._replace(stamp=stamp)
                 elif len(self._outputs) < MAX_FILES:
                     self._outputs[name] = _Output(stamp, moment)
 

@@ -22,7 +22,8 @@ The rules of this file:
   stream.
 * Long arguments that repeat in unary calls (*parts*) cross the connection only once; see ``shared_arguments.py``.
 * An answer goes directly to its waiter, without a Trio event or channel for each call.
-* A caller that stops waiting tells the server, with CANCEL on a lane or with a reset of the call's own stream.
+* A caller that stops waiting tells the server, with CANCEL on a lane or with a reset of the call's own stream. Some
+  tasks then wait until the server reports that the handler has ended; see ``cancelled_calls.py``.
 * When the connection ends, every caller gets ``Unavailable``. Its ``never_ran``, which makes a retry safe, is True only
   for calls that were not sent, and for tentative calls that were not confirmed.
 * While calls wait, :class:`LivenessCheck` detects a server that no longer answers.
@@ -168,7 +169,7 @@ class ClientSession(Session):
         self._on_end = on_end
         self._opened = trio.Event()
         self._calls: OutgoingCalls[PendingCall | CallStream] = OutgoingCalls()
-        self._cancelled = CancelledCalls()  # Cancelled calls whose handlers a task waits for, by call id.
+        self._cancelled = CancelledCalls()  # Cancelled calls whose handlers have yet to report their end, by call id.
         self._cancelled_streams = CancelledCalls()  # The same for streaming calls, by stream id.
         self.methods: Mapping[tuple[str, str], MethodEntry] = {}
         """The server's description of each method, by ``(service name, method name)``."""
@@ -216,7 +217,7 @@ class ClientSession(Session):
 
     @property
     def is_early(self) -> bool:
-        """Whether calls that may run twice can be sent before the server has answered. A subclass overrides this."""
+        """Whether calls that may run twice can be sent before the server's HELLO. Only a subclass allows that."""
         return False
 
     @property
@@ -251,7 +252,8 @@ class ClientSession(Session):
         """Return the slots of a method at the server; None if it has announced none."""
         if method.slots is not None and method.number not in self.slots:
             send = partial(self._send_demand, method.number)
-            # Whether large arguments may be uploaded while their slot is still busy.
+            # Whether a call may be uploaded while its slot is still busy. Unless its method is idempotent, such a call
+            # must be tentative, and only unary calls can be tentative.
             goes_early = method.idempotent or method.shape is Shape.UNARY
             self.slots[method.number] = RemoteSlots(method.slots, send, self, goes_early=goes_early)
         return self.slots.get(method.number)
@@ -270,7 +272,7 @@ class ClientSession(Session):
         """Return how many requests of this size for a method fit into the server's ``max_request_bytes``, at most."""
         room = self._request_bytes.size
         counted_size = min(max(size, 1), room)
-        # The method's worker processes share the memory of repeated arguments, so a request may count only in part.
+        # At best, a request to N worker processes counts with 1/N of its size, because they share repeated arguments.
         return room * self.methods[name].processes // counted_size
 
     def _send_demand(self, number: int, demand: Demand) -> None:
@@ -414,8 +416,8 @@ class ClientSession(Session):
         if server is None or not server.keeps_parts:
             return await self._call_counted(call, size)
         if size >= MAPPED_BYTES and not layout.borrowed_bytes:
-            # Tasks that were started together with this one may be about to send the same long argument. Let them
-            # encode their requests first, which reveals that the argument repeats.
+            # The request is very large, and shares no bytes with earlier requests. But tasks that were started together
+            # with this one may be about to send the same argument. Let them encode it first, to reveal that it repeats.
             await trio.lowlevel.checkpoint()
         if self._sent_parts is None:
             self._sent_parts = SentParts(self._pump, server, self._send_keep)
@@ -429,6 +431,7 @@ class ClientSession(Session):
                 holes = [(at, part.size, chosen[part].number) for at, _, part in layout.places if part in chosen]
                 # The third argument is the size of what precedes the arguments in the body, such as metadata.
                 body = join_references(call.kind, as_parts(call.body), size - layout.size, holes)
+                # The server counts the holes against its `max_request_bytes` too, except those that its workers share.
                 counted = counted_bytes(size, (hole_size for _, hole_size, _ in holes), server, call.number)
                 try:
                     return await self._call_counted(call._replace(kind=FrameKind.SPLICED_CALL, body=body), counted)
@@ -524,10 +527,10 @@ class ClientSession(Session):
     def close_call(self, stream: CallStream) -> None:
         """Release a streaming call; if it has not ended, cancel it at the server."""
         stream.finish()
-        if stream.has_ended or self._closed is not None:
+        if stream.has_ended or self._closed is not None:  # `has_ended` says that the server has finished sending.
             return
-        if stream.requests_failed:
-            self.write_last(stream.stream_id, b"")  # the server gets the error; its answer ends the call
+        if stream.requests_failed:  # The stream of requests has ended with an error, which the server gets.
+            self.write_last(stream.stream_id, b"")  # The server's answer to that error ends the call.
         else:
             self._cancel_call(stream)
 
@@ -536,6 +539,7 @@ class ClientSession(Session):
         self._calls.end(stream.call_id)
         self._make_room()
         if stream.stream_id >= 0:  # Otherwise the call has no stream yet. `begin` in `open_call` will reset it.
+            # `add` returns whether the current task is one that will wait for the end of the handler.
             self._cancel_stream(stream.stream_id, is_awaited=self._cancelled_streams.add(stream.stream_id))
 
     def _cancel_stream(self, stream_id: int, *, is_awaited: bool = False) -> None:
@@ -585,11 +589,11 @@ class ClientSession(Session):
         return waiter
 
     def stop_waiting(self, waiter: PendingCall) -> None:
-        """Stop waiting for the answer to a call."""
+        """Make sure that no answer wakes a cancelled waiter. The waiter later calls :meth:`send_cancel` as well."""
         if waiter is self._measured:
             self._end_measuring(has_result=False)
         if waiter.lane >= 0:  # The lane is -1 for a call with a stream of its own.
-            # A call on a lane counts as in flight until the server has answered it.
+            # A call on a lane counts as in flight until the server has answered it, so its id stays, without a waiter.
             self._calls.cancel(waiter.call_id)
         elif self._calls.end(waiter.call_id) is not None:
             self._make_room()
@@ -700,7 +704,7 @@ class ClientSession(Session):
         """Wake the callers that these frames answer, and record the server's load from the last result."""
         calls = self._calls
         calls_before = len(calls)
-        load = 0
+        load = 0  # This stays 0 if the frames have no result for a waiting call.
         noted_code = 0
         # `a` and `b` are the two numbers in a frame's header. In a RESULT, `a` is the server's number of calls in
         # progress, and `b` is the digest of its application code.
@@ -799,7 +803,7 @@ class ClientSession(Session):
             self.path.on_offer(frame.a, self.round_trip, self.unsent_bytes, self._pump.clock.current_time())
             self.slots[frame.a].on_offer(decode_offer(frame))
         elif isinstance(waiter := self._calls.get(frame.call_id), PendingCall) and waiter.is_tentative:
-            # The caller still waits, so let the server start the call.
+            # The frame is a CONFIRM. The caller still waits, so let the server start the call.
             waiter.is_tentative = False
             self._write_in_order(encode_frame(FrameKind.CONFIRM, frame.call_id, frame.a))
 
@@ -833,7 +837,7 @@ class ClientSession(Session):
             else:
                 waiter.fail(error)
             self._make_room()
-        if call_stream is not None and not call_stream.is_over:
+        if call_stream is not None and not call_stream.is_over:  # `is_over` says that this side has stopped sending.
             # The call has its answer, so close this side's half of the stream.
             self.write_last(stream_id, b"")
 

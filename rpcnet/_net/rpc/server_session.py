@@ -16,7 +16,8 @@ The rules for calls:
   stream.
 * A CANCEL frame, or a reset or stop of a call's own stream, cancels the handler. The call stays in flight until the
   handler has ended. Some callers wait for that, so it is reported: with an ERROR on the lane, or by ending the stream.
-* A client that is a node may also accept calls on the same connection; see ``two_way.py``.
+* A client that is a node may also accept calls on the same connection (``two_way.py``). Each node then has a
+  ``ServerSession`` and a ``ClientSession``. In this file, "the client" is always the peer, whichever side has dialled.
 
 The rules that bound the memory which one client can make this side use:
 
@@ -25,8 +26,8 @@ The rules that bound the memory which one client can make this side use:
   at most the watermark and one answer per call in flight.
 * A *long* answer is one that exceeds the watermark by itself. Long answers wait here, and are sent one after another
   (``long_bodies.py``). While they take more than ``max_request_bytes``, new requests are held back as well.
-* The bytes of large requests count from the first byte until the call has ended, and are limited too. A client that
-  respects the limits in this side's HELLO (the first frame of each side) never exceeds that.
+* A large request counts towards ``max_request_bytes`` from its first byte until the call has ended. A call that exceeds
+  this limit is refused. A client learns the limit from this side's HELLO (the first frame of each side).
 
 This file also carries the frames about *slots*, with which a method limits its concurrent calls. They are explained
 beside their methods, under "slots".
@@ -198,7 +199,7 @@ class IncomingCall:
     """How many bytes the call counts towards the connection's ``max_request_bytes``; 0 for a call on a lane."""
     metadata: bytes = b""
     note: Note = Note(stays=True)
-    """What only the caller knows about the call, such as how deeply it is nested in other calls."""
+    """What only the caller knows: how deeply the call is nested, and whether it ``stays`` (tries no other node)."""
     affinity: Affinity | None = None
     """The caller's hint about the call's routing key. It only selects a worker process, so it is not verified."""
     deadline: float = math.inf
@@ -362,7 +363,7 @@ class ServerSession(Session):
         self._request_bytes = 0  # The bytes of incomplete frames, and of the large requests in flight.
         self._kept_parts = KeptParts(pump, hello)
         self._short = 0
-        """The largest result that fits on a lane; 0 until the client's limits are known."""
+        """The largest result that both fits on a lane and is within the client's limit; 0 until that limit is known."""
         self._long_results: dict[int, tuple[int, IncomingCall]] = {}
         """The stream id and the call of each long result that is being sent, by call id, so that CANCEL can stop it."""
         self.began_early: bool = False
@@ -462,11 +463,11 @@ class ServerSession(Session):
         demand = decode_demand(frame)
         number = frame.a  # The first number in the frame's header is the number of the method.
         if self._sink.on_demand is not None:
-            self._demands[number] = lane
+            self._demands[number] = lane  # This comes first, because the sink may answer with `send_offer` immediately.
             try:
                 self._sink.on_demand(self, number, demand)
             except ProtocolError:
-                del self._demands[number]
+                del self._demands[number]  # The method has no slots, so `on_closed` must not withdraw this demand.
                 raise
 
     # --- answers
@@ -489,7 +490,7 @@ class ServerSession(Session):
                 return
             pump = self._pump
             # Waiting for the next flush only pays if other answers may share it.
-            is_only_call = load == 1
+            is_only_call = load == 1  # The load includes this call.
             ends_burst = pump.busy and not self._sink.waiting  # The last of the calls that were read together.
             is_last = is_only_call or ends_burst
             if not (is_last and pump.send_at_once(self.link, call.stream_id, frame)):
@@ -541,7 +542,7 @@ class ServerSession(Session):
         elif call.is_cancelled:  # The stream is gone because the client has reset it, or the connection has ended.
             call.stream.fail(CallCancelled("cancelled by the caller"))
         else:  # The client has already closed its half of the stream, so no values will come.
-            call.stream.accept(0)
+            call.stream.accept(0)  # This accepts the call, and grants no credit.
             call.stream.end()
         return call.stream
 
@@ -581,7 +582,7 @@ class ServerSession(Session):
             self.forget(call)  # This tells the client on the lane that the call is over. Ending it twice is harmless.
         else:
             self.write_last(stream_id, bytes([StreamKind.RESULT]) + head, body)
-            if self._long:  # The long answers that are still being sent, by stream id.
+            if self._long:  # The base class's collection of the long answers that are still being sent, by stream id.
                 # Update `_long_results`: drop the results that have been sent meanwhile, and add this one if necessary.
                 self._long_results = {
                     call_id: (result_stream, answered)
@@ -595,6 +596,7 @@ class ServerSession(Session):
         """Stop sending a long result whose caller has given up."""
         if self._long.drop(stream_id):
             self.link.reset(stream_id, STREAM_CANCELLED)
+            # The call has ended already. With this flag, `forget` sends the ERROR that replaces the lost answer.
             call.is_cancelled = True
             self.forget(call)
 
@@ -631,7 +633,12 @@ class ServerSession(Session):
         self.send_hello(self._control)
 
     def serve_back(self, client: Session, hello: Hello) -> None:
-        """Accept calls on a connection that this side has dialled; ``client`` is the session that makes its calls."""
+        """Accept calls on a connection that this side has dialled.
+
+        Args:
+            client: this side's own ``ClientSession``, whose link and limits this session takes over.
+            hello: the peer's HELLO, which that session has received.
+        """
         self.share(client, hello)
         self._learn(hello)
 
@@ -679,6 +686,7 @@ class ServerSession(Session):
         elif stream.kind is not _CONTROL:
             self._request_bytes += size - stream.counted
             # This bound closes the connection, so it is well above the limit at which `_accept` refuses single calls.
+            # Its last term is the size of the largest single frame.
             limit = 2 * self._config.max_request_bytes + max(self._config.max_message_bytes, MAX_STATE_BYTES)
             if self._request_bytes > limit:
                 raise ProtocolError(f"CALL frame: more than {limit} bytes of requests in flight")

@@ -60,7 +60,7 @@ class Cache:
     """For ``cache_checks.py``: the digest of the function and its globals before the first task. If it differs after a
     task, the cached function may have side effects, which later tasks would miss."""
     check_seconds: float = 1
-    """For ``cache_checks.py``: the time that checks may still take. Each task that adds entries adds its duration."""
+    """For ``cache_checks.py``: the seconds left for checks. A task that adds entries raises it by its own duration."""
 
     def redirect(self, function: object) -> None:
         """Set the function that the cache calls after a miss."""
@@ -82,6 +82,7 @@ def reduce_cache(cached: Any, version: Version | None) -> Any:
     Loading calls :func:`_find` for the wrapper. It then loads the wrapper's attributes, among which ``__wrapped__`` is
     the function itself, and passes them to :func:`_set_state`.
     """
+    # `cache_parameters` is left out, because the new wrapper gets its own from `lru_cache`.
     attributes = {name: value for name, value in vars(cached).items() if name != "cache_parameters"}
     # The tuple has the form of `__reduce__`: (make, args, state, None, None, set_state).
     return _find, (version, cached.cache_parameters()), (version, attributes), None, None, _set_state
@@ -94,8 +95,8 @@ def _find(version: Version | None, parameters: dict[str, Any]) -> Any:
     cache = _caches.pop(version.address, None)
     is_new = cache is None or cache.version != version
     if cache is None or is_new or not cache.is_lasting:
-        # Start with no entries. The cache of a new version may last. If the same version has already failed a check in
-        # `cache_checks.py`, its cache is replaced for every task.
+        # Start with no entries. A new version gets its chance to last. Otherwise this version has failed a check in
+        # `cache_checks.py`, so `is_lasting` stays False, and each further task gets an empty cache too.
         cached = _find(None, parameters)
         cache = Cache(version, cached, cached.__wrapped__, is_lasting=is_new)
     _caches[version.address] = cache
