@@ -12,6 +12,10 @@ parts that serve calls. It also drives the life of the node, and calls the metho
                       ... the body of the user's `async with` block runs ...
     leave             drain (reject new calls, and finish the running ones), and say goodbye to the cluster
 
+The base class also calls other methods that this file overrides: ``_on_table_complete``, ``_for_processes`` and
+``_is_ready_elsewhere`` for the process pools, ``_has_turn``, ``_is_writable`` and ``_announce`` for periodic methods,
+``_hello`` for each connection, and ``_begin_draining`` in ``leave``.
+
 The tasks communicate through the *bus*. ``bus.post`` stores a value, ``bus.latest`` returns the last value of a class,
 and ``bus.changes.request`` sends a command to the membership task. The *registry* is this node's view of all members.
 
@@ -119,7 +123,10 @@ class NodeAssembly(ServerAssembly):
     _has_tasks = False
     """Whether the supervised tasks are being started or have started, so that membership can take commands."""
     _joins_until = -math.inf
-    """Until this time, a node that knows no other node assumes that it is still joining, and is not really alone."""
+    """Until this time, a node with seeds that knows no other node runs no periodic method, as it may yet meet others.
+
+    This is separate from ``is_joining(bus)``, which is only true with ``LeaseQuorum``, until the required join is done.
+    """
 
     def __init__(
         self,
@@ -209,12 +216,13 @@ class NodeAssembly(ServerAssembly):
 
     async def _assemble(self, environment: Environment, security: Security) -> None:
         """Choose the name, open the port, create the node's first record, and prepare the join."""
-        self.hub.thread = self.health.thread  # The id of the thread in which the node runs.
+        self.hub.thread = self.health.thread  # Subscriptions check that they are used in the node's own thread.
         # During a partition, a node is *writable* if it is on the side that may continue. With StaticQuorum and
         # LeaseQuorum, it also needs a *proof* of that: recent answers from a quorum of nodes. A proof expires, so
         # code that reads `writable` needs the node's clock.
         self.bus.post(NodeTime(self.read_clock))
-        # A program that has waited for enough nodes expects to be writable, so that wait includes the proof.
+        # After `registry.wait_for` has returned with enough nodes, a program expects the node to be writable. So
+        # that wait includes the proof.
         self.registry._await_proof = functools.partial(await_proof, self.bus)  # noqa: SLF001 - private only for users
 
         # Choose the name, and check the settings that depend on it or on the credentials.
@@ -252,8 +260,8 @@ class NodeAssembly(ServerAssembly):
             is_ipv6=self.endpoint.address.startswith("["),
         )
         self._joiner = Joiner(self.bus, self.endpoint, self.local, self.config, joining_rng)
-        # Alone, a node with LeaseQuorum would be its own quorum. So it is not writable until it has joined, when
-        # `_after_start` posts `is_pending=False`.
+        # Alone, a node with LeaseQuorum would be its own quorum. So it is not writable while `is_joining(bus)` is true,
+        # which is from here until `_after_start` posts `is_pending=False`.
         if self._must_join and isinstance(self.config.partition.strategy, LeaseQuorum):
             self.bus.post(RequiredJoin(is_pending=True))
 
@@ -392,7 +400,10 @@ class NodeAssembly(ServerAssembly):
         return member if member.id == node_id_of(self._security.cluster, member.name) else None
 
     def _find_node(self, name: str) -> NodeInfo | None:
-        """Return a known node, or None. Other nodes may already connect while this node has no registry yet."""
+        """Return the node with a name, or None. The endpoint uses this to match connections with members.
+
+        Other nodes may already connect while this node has no registry yet.
+        """
         snapshot = self.bus.latest(RegistrySnapshot)
         return None if snapshot is None else snapshot.get(name)
 
@@ -643,7 +654,7 @@ class NodeAssembly(ServerAssembly):
             restarts=dict(self.supervisor.restarts),
             avoided=self._failures.avoided(),
             # (running calls, limit) for each method that has a `concurrency` of its own, as opposed to a limit that it
-            # shares with its whole service.
+            # shares with its whole service. The argument of `capacity` has no effect on the number of slots.
             method_slots={
                 method: (slots.running, slots.capacity(0).slots)
                 for method, slots in self.table.slots.items()

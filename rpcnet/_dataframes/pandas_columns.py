@@ -312,7 +312,8 @@ def _pack_zone(zone: Any) -> list[Any] | None:
         return ["pytz", zone.zone]
     offset = zone.utcoffset(None)  # None unless the zone has a fixed offset.
     sent = ["offset", int(offset.total_seconds()) if offset else 0]
-    # The offset will do if pandas takes it for the same zone. UTC always does, although pandas tells its classes apart.
+    # Send the offset if pandas considers it equal to the zone. An offset of zero is always sent, because it is UTC,
+    # even where pandas distinguishes the classes that different libraries have for UTC.
     if offset == dt.timedelta(0) or pd.DatetimeTZDtype(tz=_unpack_zone(sent)) == pd.DatetimeTZDtype(tz=zone):
         return sent
     raise TypeError(f"the time zone {type(zone).__name__} is not supported; use tz_convert() with the name of a zone")
@@ -508,7 +509,8 @@ def _are_distinct(labels: Any) -> bool:
     if isinstance(labels, pd.CategoricalIndex):
         labels = pd.Index(labels.codes)  # The categories are distinct, so equal labels have equal codes.
     if labels.dtype == object:
-        hash(tuple(labels.to_numpy()))  # This rejects labels that are arrays, whose comparison would broadcast.
+        # Reject unhashable labels such as arrays. Comparing two arrays can create a far larger one, by broadcasting.
+        hash(tuple(labels.to_numpy()))
         if labels.inferred_type != "string":
             labels = pd.Index(_comparable(labels), dtype=object, tupleize_cols=False)
     if len(labels) <= MAX_HASHED or labels.inferred_type == "string":

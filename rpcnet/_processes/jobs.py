@@ -5,8 +5,8 @@ A broken process, for example one whose GPU has failed, ends each job within mil
 and would attract and fail most jobs.
 
 A *judge* (``Places`` in ``_core/balancing/places.py``) decides from the outcomes of jobs which processes must pause.
-This file tells the judge the outcomes, and applies its decisions to the *takers*: the processes that get the calls of a
-method (``takers.py``). For example:
+The judge also serves clients, so its word for a process is *place*. This file tells the judge the outcomes, and applies
+its decisions to the *takers*: the processes that get the calls of a method (``takers.py``). For example:
 
 1. A job fails in process 0. The judge notes that, and the node remembers a checksum of the job's arguments.
 2. The caller repeats the job; the node itself never does. The node recognizes this *retry* by its checksum, and lets it
@@ -94,7 +94,7 @@ class _History:
     def __init__(self) -> None:
         self.judge: Places[int] = Places(share_one_machine=True)
         self.jobs: BoundedDict[int | None, Sequence[Failure[int]]] = BoundedDict(_MAX_FAILED_JOBS)
-        """The failures of each job, by its checksum."""
+        """The failures of each job, by its checksum. A job without a checksum is looked up as None, but not stored."""
         self.callers: BoundedDict[str, set[int]] = BoundedDict(_MAX_CALLERS)
         """By the address of a caller: the indexes of the processes that have failed its jobs since its last success."""
 
@@ -137,13 +137,15 @@ class PoolJobs:
     def places(self, takers: Takers) -> tuple[int, int]:
         """Return how many jobs the pool can hold now: first for the method of the takers, then for its whole service.
 
-        Each number is the sum of the running jobs, the usable free slots and the retries that wait without a slot.
+        Each number is the sum of the running jobs, the usable free slots and the retries that wait without a slot. The
+        node takes this as the pool's capacity. Here, a *place* is room for one job, and not a place of the judge.
         """
         route = takers.route
         of_method = takers.places
         of_service = takers.places_of_service
         if self._histories[route.number].judge.failing:
-            # `takers.places` includes all free slots. Subtract the slots of paused processes, which cannot be used.
+            # `takers.places` includes all free slots. Subtract the slots of paused processes. A pause only applies to
+            # one method, so the number for the service stays as it is.
             usable = sum(self._free(takers, None).values())
             of_method += usable - sum(takers.free.values())
         # Add the retries that wait for a method of this service.
@@ -177,18 +179,20 @@ class PoolJobs:
             return free  # No process is worth waiting for, so any free slot will do.
         now = trio.current_time()
         running_jobs = [(index, start) for index in starts for start in starts[index]]
-        judge.review(starts, running_jobs, now)  # This brings `judge.paused` up to date.
+        # Update `judge.paused`. The judge needs the running jobs, since a job that lasts can show that a process works.
+        judge.review(starts, running_jobs, now)
         if retry is None:
             # `judge.paused` limits a failing process to no job, or to one job that tests whether it has recovered.
             allowed = {process: judge.paused.get(process.index, slots) for process, slots in free.items()}
             return {process: slots for process, slots in allowed.items() if slots}
-        # This attempt may be the last, because callers give up after a few, or because no other process is left.
+        # This attempt may be the last, because callers give up after a few, or because no other process is left. The
+        # judge does not risk a last attempt on finding out whether a failing process has recovered.
         is_last = len(retry.failures) + 1 >= min(_USUAL_ATTEMPTS, len(starts))
         # `chosen` has the indexes of the processes in which the retry may run now.
         chosen = judge.for_retry(
             list(starts), retry.tried, retry.arrived_at, now, is_last=is_last, is_busy=lambda index: bool(starts[index])
         )
-        # The judge has only considered the processes in `starts`, so it has not ruled out the others.
+        # The judge has only considered the processes in `starts`. If another process has a free slot, it is allowed.
         return {
             process: slots for process, slots in free.items() if process.index in chosen or process.index not in starts
         }
@@ -201,7 +205,8 @@ class PoolJobs:
         starts = {}
         for process in self._processes:
             live = [job for call_id, job in process.jobs.items() if call_id not in process.cancelled]
-            # Without a live job, a process may still be busy with cancelled jobs that do not end, or be frozen.
+            # Without a live job, a process may still be busy with cancelled jobs that do not end. Or it is frozen: it
+            # has started none of its waiting calls for a long time.
             is_stuck = not live and (process.jobs or process.is_frozen)
             if process.state is State.READY and route.service not in process.not_ready and not is_stuck:
                 starts[process.index] = [job.sent_at for job in live if job.route is route]
@@ -258,7 +263,9 @@ class PoolJobs:
             history.judge.succeeded(process.index, job.sent_at, now, earlier)
             if history.callers:
                 history.callers.pop(call.session.peer_address, None)
-        elif is_late:  # This counts even if the caller has cancelled the job. Without a checksum, it is not remembered.
+        elif is_late:
+            # A timeout counts even if the caller has cancelled the job. No checksum is passed, so a repetition of the
+            # job is treated as a new job.
             self._on_failure(process, job, None, now)
         elif error is not None and not call.is_cancelled and _is_failure(error):
             self._on_failure(process, job, _checksum(route, call), now)
@@ -268,11 +275,14 @@ class PoolJobs:
         history = self._histories[job.route.number]
         index = process.index
         earlier = history.jobs.get(checksum, ())
-        # After a single crash, the retry may still run in the restarted process, so the job is not remembered.
+        # A crash is *single* if the process has no recent failure. The retry may then run in the restarted process, so
+        # the job is not remembered.
         is_single_crash = process.state is State.ENDED and index not in history.judge.failing
         if checksum is not None and not is_single_crash:
             failures = [*earlier, Failure(index, job.sent_at)]
             history.jobs.renew(checksum, failures[-_MAX_FAILURES_OF_A_JOB:])
+        # Only a first attempt is recorded for the caller. The failure of a retry always goes to the judge, together
+        # with the `earlier` failures of the same input.
         if not earlier and self._has_only_bad_requests(job, index, now):
             return  # The caller is to blame, so the failure does not count against the process.
         failures_in_a_row = history.judge.failed(index, job.sent_at, now, earlier)

@@ -24,6 +24,13 @@ Three more words are used here. A function is *foreign* if it is not pydantic's 
 A part is *customised* if a serializer or a setting of the application changes its JSON. A part *hides* something if its
 JSON leaves out or masks data, as with a ``SecretStr``. rpcnet's *gateway*, which answers HTTP requests with JSON, must
 not show such data in its responses.
+
+The functions fall into three groups:
+
+* Walking a schema: from ``schema_parts`` to ``field_schemas``. ``parsed_text`` and ``containers_in`` walk the input
+  instead, so that callers can check its containers before pydantic gets them.
+* Finding out which input the application's code sees: ``gets_input``, ``seen_as_input`` and ``shows_input_of``.
+* Judging the JSON that pydantic writes: ``is_customised``, ``may_hide`` and ``hidden_aliases``.
 """
 
 from __future__ import annotations
@@ -137,7 +144,11 @@ def containers_in(data: Any, *, also_in_text: bool = False) -> Iterator[Any]:
 
 
 def is_foreign_hook(function: Any) -> bool:
-    """Return whether a serializer function comes from the application, or reveals a secret."""
+    """Return whether a function that defines serializing, such as a serializer, comes from the application.
+
+    ``PlainSerializer(SecretStr.get_secret_value)`` counts too. The function is pydantic's, but the application has
+    chosen it in order to reveal the secret.
+    """
     function = getattr(function, "func", function)  # It may be a `functools.partial`.
     module = getattr(function, "__module__", None) or ""
     return not module.startswith("pydantic.") or function.__name__ == "get_secret_value"
@@ -162,7 +173,10 @@ def gets_input(part: Schema) -> bool:
 
 
 def replaced_schema(part: Schema) -> Schema | None:
-    """Return the schema that a plain validator replaces, and to which it probably passes its input."""
+    """Return the schema that a plain validator replaces, and to which it probably passes its input.
+
+    pydantic no longer validates with that schema, so it only remains in the part's ``serialization``.
+    """
     return part.get("serialization", {}).get("schema") if part.get("type") == "function-plain" else None
 
 
@@ -190,7 +204,7 @@ class CoreSchema:
             if part["type"] == "dataclass-args":
                 return {field["name"]: field for field in part["fields"]}, part.get("computed_fields", []), config
             if part.get("root_model"):
-                return {"root": part}, [], config
+                return {"root": part}, [], config  # A root model has no part for its only field, so it stands in.
             if part["type"] == "definition-ref":
                 part = self.named[part["schema_ref"]]
             elif "schema" in part:
@@ -242,14 +256,15 @@ class CoreSchema:
         kind = schema.get("type")
         if not isinstance(kind, str):  # It is a dict of fields or of choices, by name.
             return self.is_customised(list(schema.values()), config, seen)
-        # A model's own serializer belongs to that model, about which the caller asks separately.
+        # A serializer counts, with one exception: the `@model_serializer` of an inner model belongs to that model,
+        # about which the caller asks separately.
         if self._has_serializer(schema) and (kind != "model" or not _is_own_serializer(schema)):
             return True
         # A setting of the class may write dates and durations in another form than the default, ISO 8601.
         if kind in _TEMPORAL and any(config.get(name, "iso8601") != "iso8601" for name in _TEMPORAL[kind]):
             return True
         if kind in ("model", "dataclass") and has_validator(schema["cls"]):
-            return False  # This is an inner pydantic class, whose fields do not count here.
+            return False  # Only pydantic's classes have `__pydantic_validator__`. Their fields do not count here.
         if kind == "definition-ref" and schema["schema_ref"] not in seen:
             seen.add(schema["schema_ref"])
             return self.is_customised(self.named[schema["schema_ref"]], config, seen)
@@ -294,7 +309,10 @@ class CoreSchema:
         return frozenset(keys)
 
     def _has_serializer(self, schema: Mapping[str, Any]) -> bool:
-        """Return whether a part has a serializer that is not one of pydantic's own functions."""
+        """Return whether a part has a serializer, unless that is known to be one of pydantic's own functions.
+
+        A serializer without a function, such as a format string, always counts.
+        """
         serializer = schema.get("serialization")
         return serializer is not None and ("function" not in serializer or is_foreign_hook(serializer["function"]))
 
@@ -305,7 +323,11 @@ _TEMPORAL = {
 }
 """The settings of a model that change the JSON of each type."""
 _NO_SCHEMAS = ("metadata", "default", "config", "definitions", "expected", "members", "function")
-"""The keys of a part whose values ``is_customised`` does not search."""
+"""The keys of a part that ``is_customised`` skips.
+
+They hold settings and values, or parts that only count where a reference leads to them. Unlike ``_NOT_VALIDATING``,
+this leaves the parts for serializing in the search.
+"""
 
 
 def _is_own_serializer(schema: Mapping[str, Any]) -> bool:

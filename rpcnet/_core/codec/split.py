@@ -13,7 +13,8 @@ Here, the Python codec converts the ``Order``, and hands ``lines`` to the native
 codec can convert alone, is called a *piece*.
 
 The Python codec *packs* a value into plain lists, dicts and scalars (*packed data*), and *unpacks* such data. The
-native codec follows a *plan*, which describes an annotation. In packed data, a wrapper takes the place of each piece::
+library cbor2 converts packed data to bytes and back. The native codec follows a *plan*, which describes an annotation.
+In packed data, a wrapper takes the place of each piece::
 
     sending      {"customer": "Ada", "lines": Encoded(b"...")}
     receiving    {"customer": "Ada", "lines": Decoded([Line(...), ...])}
@@ -101,22 +102,31 @@ class SplitConversions(Conversions):
         self._native_copier = copier
 
     def of_each(self, annotations: list[Any]) -> list[Conversion]:
-        """Return the conversions of some annotations. Their classes use a native copier to check their fields."""
+        """Return the conversions of some annotations.
+
+        To notice that a validator has changed an object, the conversion of a class copies and compares its fields; see
+        ``copies.py``. These conversions use the native copier for that.
+        """
         # The base class hands `_copier` to the conversion of each class, so it must be set before these are created.
         self._copier = self._native_copier(copying_plan(annotations))
         return list(map(self.of, annotations))
 
     def hashable(self, annotation: Any) -> Conversion:
-        """Return the conversion of keys or of the elements of a set. They are packed in Python, to be compared."""
+        """Return the conversion of keys or of the elements of a set. The sender packs them in Python, to compare them.
+
+        Unpacking stays as it is, because the elements of a set may arrive as pieces.
+        """
         return attrs.evolve(super().hashable(annotation), pack=self._whole.hashable(annotation).pack)
 
     def _make(self, described: Annotation) -> Conversion:
         """Create the usual conversion. If the values can be pieces, let its functions write and accept wrappers."""
         conversion = super()._make(described)
         plan = self._planner.without_constraints(described)
-        # Sending: `may_not_encode` is true if the native codec might decline a part, or if there are arrays. A piece
-        # must have no arrays, because their elements do not count towards the size at which cbor.py stops. If the piece
-        # is declined after all, `_whole` packs it, and so makes no attempts with the smaller pieces inside it.
+        # Sending. A union as a whole is no piece here; each of its members gets its own call of this method.
+        # `may_not_encode` is true if the plan has a part that the native codec does not support, or an array. Arrays
+        # are excluded because their elements would not count towards the limit on the size of a message in cbor.py.
+        # Any other plan can still meet an unusual value, which is declined. `_whole` then packs that value, and so
+        # makes no attempts with the smaller pieces inside it.
         if described.form not in (*_SCALARS, Form.UNION) and not self._planner.may_not_encode(plan):
             conversion = attrs.evolve(
                 conversion, pack=self._or_encoded(self._whole.without_constraints(described).pack, plan)
@@ -130,7 +140,7 @@ class SplitConversions(Conversions):
 
     def _or_encoded(self, pack: Pack, plan: Plan) -> Pack:
         """Return a function that lets the native codec encode a value, and falls back to ``pack``."""
-        sizer = self.sizer
+        sizer = self.sizer  # counts the values of a message, since too many would block the event loop
         tally = sizer.tally  # how many values this thread has packed for its message
         encoded_bytes = sizer.encoded_bytes  # how many bytes the pieces of that message take
         # The codec is created on first use, because a piece inside another piece rarely needs its own.
@@ -139,7 +149,7 @@ class SplitConversions(Conversions):
         def pack_piece(value: Any) -> Any:
             if encoded_bytes.count < PIECES_BYTES:
                 piece = encoder()(value)  # its bytes and the number of its elements; NotImplemented if declined
-                # Beyond `max_count` values, the message is too bulky for the event loop, which `pack` will report.
+                # With more than `max_count` values, drop the piece: `pack` then raises `Bulky`, as it does without one.
                 if piece is not NotImplemented and tally.count + piece[1] <= sizer.max_count:
                     data, elements = piece
                     tally.count += elements
@@ -152,7 +162,10 @@ class SplitConversions(Conversions):
 
 
 def _or_decoded(unpack: Unpack) -> Unpack:
-    """Return a function that unwraps a ``Decoded``, and calls ``unpack`` for any other value."""
+    """Return a function that unwraps a ``Decoded``, and calls ``unpack`` for any other value.
+
+    Every ``Unpack`` function takes a second argument, and ignores it.
+    """
     return lambda value, _: value.value if type(value) is Decoded else unpack(value, None)
 
 
@@ -201,13 +214,13 @@ class SplitPlanner:
                 return attrs.evolve(cast(plans.Array, self._planner.without_constraints(described)), read=read_packed)
             case Form.LIST | Form.RUN:  # RUN is tuple[T, ...].
                 return _list(self.of(arguments[0]))
-            case Form.SET:
+            case Form.SET:  # As the element of a set, `Any` only allows scalars.
                 return _list(plans.AnyScalar() if describe(arguments[0]).form is Form.ANY else self.of(arguments[0]))
             case Form.TUPLE:
                 # The plan for arguments gives a list of fixed length, which is what a packed tuple is.
                 return plans.Arguments([self.of(argument) for argument in arguments], len(arguments))
             case Form.DICT:
-                # cbor2 only reads other keys than text and bytes if an annotation has them.
+                # Like cbor.py, accept keys other than text and bytes only if the annotation asks for them.
                 key_type = describe(arguments[0]).type
                 key_plan = plans.Plain(key_type) if key_type in (str, bytes) else plans.AnyScalar()
                 return plans.Dict(key_plan, self.of(arguments[1]))

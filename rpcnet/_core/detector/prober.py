@@ -14,7 +14,7 @@ The steps of a cycle:
 * Helpers are asked with the first ping after T/10 (but not before the third), and with the next ping. If no helper has
   an answer by the last ping, the target is also asked over a QUIC connection. Any earlier, most answers would merely be
   a little late, and on an overloaded machine these requests would themselves keep it busy.
-* The cycle fails when the answer to the last ping is overdue by as much again, not before 0.4 T and not after T.
+* The cycle fails when one more ping would be due (at ``63r`` above), but not before 0.4 T and not after T.
 * An answer to a helper also proves that the target is alive. The pings still continue, without helpers, to find out
   whether the direct path works.
 * The target's host may report that the port is closed, which is called a *refusal*. Helpers are then asked only once,
@@ -97,7 +97,8 @@ class Cycle:
     """The attempts to get an answer: each ping, and each request to a helper.
 
     A ``Trial`` has its time, the probability that it is lost, and its ``hops``: 1 for a ping, 2 for a request to a
-    helper, and 0 once that helper has reported that it got no answer. ``phi.py`` judges the silence from these.
+    helper, and 0 once that helper has reported that it got no answer, so that no answer can still be on its way.
+    ``phi.py`` judges the silence from these.
     """
     helpers: dict[tuple[int, str], int] | None = None
     """The index in ``trials`` of each request to a helper, by sequence number and helper; None if none was asked."""
@@ -231,9 +232,9 @@ class Prober:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether any cycle lacks an answer that is overdue, or has not begun yet. The detector then ticks more often.
+        """Whether any cycle has not begun yet, or lacks an overdue answer. The detector then ticks more often.
 
-        That is every cycle except a fresh one that has sent exactly one ping.
+        An answer is overdue if the cycle has sent a second ping, or repeats an inconclusive cycle.
         """
         return any(len(cycle.seqs) != 1 or cycle.repeats for cycle in self.cycles.values())
 
@@ -272,8 +273,8 @@ class Prober:
         if cycle is None:
             boot_id = self._peers[node_id].boot_id
             period = self._period * self.slowdown
-            # After a long stall, the measured round trip is ignored. ``schedule`` limits the step, so passing a whole
-            # period gives the longest step, and the fewest pings.
+            # If this node has slowed down a lot, the measured round trip is ignored. ``schedule`` limits the step, so
+            # passing a whole period gives the longest step, and the fewest pings.
             step = self.round_trips.q90(node_id) if self.slowdown <= _BRIEF_SLOWDOWN else period
             offsets, length = schedule(step, period)
             repeats = 0 if after is None else after.repeats + 1
@@ -290,7 +291,7 @@ class Prober:
         self._seq = seq
         if not cycle.is_refused and now - cycle.next_at > _SHORTEST_STEP * self._period:
             # This ping is late, so the remaining steps move too. Otherwise all overdue pings and requests to helpers
-            # would leave at once, before the first answer can be read.
+            # would leave at once, before the first answer can be read. After a refusal, no answer is expected.
             cycle.move_to(now)
         may_ask = not self.is_lenient(cycle, now)
         helpers = self._choose_helpers(cycle) if may_ask and cycle.asks_helpers else ()

@@ -32,7 +32,7 @@ from . import system
 from .stamps import Stamp
 from .tree import Digests, Tree
 
-try:  # on any system, because install=True gives the hosts what the script has imported
+try:  # Import this on any system: with install=True, a Linux host only gets the packages that the script has imported.
     from inotify_simple import INotify
 except ImportError:
     INotify = None
@@ -130,7 +130,8 @@ class Feed:
 
         Args:
             tree: the files.
-            digests: returns the known digests of a file, which reveal changes on a tmpfs; see ``Tree.renew``.
+            digests: returns the known digests of a file. On a tmpfs, a file can change without a new stamp, so
+                ``Tree.renew`` compares its content, and touches the file if it has changed.
             also: further names to examine.
             scans: whether to scan everything, even if there are events.
 
@@ -187,7 +188,8 @@ class Feed:
         # watched keeps its number, so the numbers that are only in `before` belong to watches that are obsolete.
         before = self._directories
         self._directories = {}
-        # A draft is a temporary file of the mirror. The scan only removes the abandoned drafts in mirrored directories.
+        # A draft is a temporary file of the mirror. The scan removes the abandoned drafts inside mirrored directories,
+        # but it never meets those beside a path that `mirror=` lists.
         tree.remove_drafts_of_listed_files()
         stamps = tree.scan(tree.project.mirrored, self._watch)
         if self._inotify is not None:
@@ -226,7 +228,8 @@ class Feed:
     def _note_late_births(self) -> None:
         """Mark the files as newborn that were created during this look.
 
-        The look may have found such a file through an older event, as when two tasks use the same scratch name.
+        For example, one task creates and deletes ``tmp.dat``, and the next task creates it again during the look. The
+        old events then lead the look to the new file, whose own event has not been read yet.
         """
         self._late_events = self._read_events()
         for watch, mask, _, last in self._late_events:
@@ -249,7 +252,8 @@ class Feed:
     def _replaced_tops(self, tree: Tree) -> Iterator[str]:
         """Yield the paths of ``mirror=`` at which a directory has come or gone.
 
-        This compares the numbers of watches, because unlike inodes they are not reused.
+        This compares the numbers of watches, because unlike inodes they are not reused. Without inotify, nothing is
+        known, so every path is yielded.
         """
         for name in tree.project.mirrored:
             watch = self.watch(tree, name)

@@ -42,7 +42,7 @@ _CONCURRENT_HOSTS = 16
 
 
 class Receipt(NamedTuple):
-    """Says that a transfer has covered all that happened before a moment."""
+    """Says that a transfer has dealt with all changes of files that were made before a moment."""
 
     moment: int = 0
     problem: str = ""
@@ -59,6 +59,7 @@ class Remote:
         """Held for a series of requests, and to change ``bases``."""
         greeting = read_message(link, Greeting)
         self.identity = bytes.fromhex(greeting.identity).hex()  # Only accept hex digits, because it names a file.
+        """A random text that identifies the host's directory of copies; see ``reminders.py``."""
         self.prefix = greeting.prefix
         """The directory below which the host keeps its copies; empty if it works in the script's own directory."""
         self.place = f"{self.prefix + project.directory!r} on {host}"
@@ -68,15 +69,22 @@ class Remote:
         self.unchecked: set[str] = set()
         """The names that the next sending compares with their bases, even if inotify reports no change."""
         self.disputed: set[str] = set()
-        """The names with a conflict that is left until no task runs."""
+        """The names of which this host and another machine have conflicting versions. They wait until no task runs."""
         self.confirmed_disputes: set[str] = set()
-        """The disputed names that remained disputed after the other hosts were asked for failures."""
+        """The disputed names for which the other hosts need not be asked again.
+
+        A new conflict may be due to half a file from a task that was lost on another host. So ``rounds.py`` asks the
+        other hosts once, and confirms the disputes that remain.
+        """
         self.open_files: Sequence[str] = ()
         """The files that the host has last held back, because they are open for writing."""
         self.receipt = Receipt()
         """Up to which moment the host's files have come back."""
         self.uncommitted_since: float | None = None
-        """When the script took the oldest change that it has not reported as flushed; None if there is none."""
+        """When the script fetched the oldest change that it has not *committed*; None if there is none.
+
+        To commit is to flush the fetched files to the script's disk, and to tell the host that they are safe.
+        """
         self.is_left_out = False
         """Whether it gets no further tasks, because it has no room for the files."""
 
@@ -86,12 +94,15 @@ class Remote:
         return read_message(self.link, Report)
 
     def names_in_use(self, names: Iterable[str]) -> Used:
-        """Return which of the names the host's tasks have created without delivering them, as with temporary files."""
+        """Return which of the names the host's tasks have created and that have not come back, like temporary files."""
         write_request(self.link, ListUsed(list(names)))
         return read_message(self.link, Used)
 
     def births(self, request: ListBirths) -> Sequence[str]:
-        """Return the files that running tasks have just created, on a host that works in the script's directory."""
+        """Return the files that running tasks have just created, on a host that works in the script's directory.
+
+        This method takes the lock itself, because it is called during a transfer to another host.
+        """
         with self.lock:
             write_request(self.link, request)
             return read_message(self.link, Births).names
@@ -109,7 +120,10 @@ class Remote:
         return dict(read_message(self.link, Answer).failed)
 
     def settle(self, bases: Mapping[str, Base | None]) -> None:
-        """Tell the host that the script has taken some changes, so that they may be replaced there."""
+        """Record new bases for the changes that the script has fetched, here and on the host. None means deleted.
+
+        Until then, the host refuses to replace these files, because it may have their only copy.
+        """
         if not bases:
             return
         self.ask(Settle({name: None if base is None else base.stamp for name, base in bases.items()}))
@@ -118,12 +132,16 @@ class Remote:
                 self.bases.pop(name, None)
             else:
                 self.bases[name] = base
-        self.unchecked.update(bases)  # The script may delete a file before its new directory is watched.
+        # A fetched file may be in a new directory that is not watched yet. If the script deletes it, there is no event.
+        self.unchecked.update(bases)
         if self.uncommitted_since is None:
             self.uncommitted_since = time.monotonic()
 
     def remove(self, names: Iterable[str], *, is_early: bool) -> dict[str, Failure]:
-        """Remove the host's copies of some names. Return why some of them could not be removed."""
+        """Remove the host's copies of some names. Return why some of them could not be removed.
+
+        ``is_early`` says that tasks may be running, so the host keeps the files that a running task has written.
+        """
         ordered = sorted(names, reverse=True)  # children before parents
         if not ordered:
             return {}

@@ -63,6 +63,7 @@ class Sender:
         self._ledger = ledger
         self._feed: Feed | None = None
         self.outputs_in_place = OutputsInPlace()
+        """The files that tasks have written in place. They are held back until a later task may need them."""
 
     def close(self) -> None:
         if self._feed is not None:
@@ -109,6 +110,7 @@ class Sender:
         sight = Sight({name: stamp for name, stamp in stamps.items() if stamp is not OTHER})
         differences = _differences(sight, remote.bases)
         remote.unchecked.update(differences)  # The next sending checks these names again, whatever happens here.
+        # Hold back the temporary files of tasks that are running in place.
         differences = _without(differences, in_place.scratch_files(differences, remote))
         with Progress("sending files") as progress:
             return {remote: _Transfer(self._project, progress, stop, is_early=False).update(remote, differences)}
@@ -129,30 +131,31 @@ class Sender:
             outputs_until: that moment. Later outputs stay behind, because no task needs them yet.
             in_place: the hosts that work in place.
         """
-        # Step 1: collect the candidates that are known without a look.
+        # Collect the candidates that are known without a look.
         outputs = self._ledger.take_unforwarded(outputs_until)
         outputs += self.outputs_in_place.release(outputs_until)
         names: dict[Remote, set[str]] = {}  # the candidates of each host
         for remote in remotes:
-            # Take the names that must be checked even without an event. Do so before the look, because only then are
-            # their directories certain to be watched afterwards. Pop them singly, because other threads add names.
+            # Take the names that must be checked even without an event, such as a fetched file in a new directory. Do
+            # so before the look: the look watches that directory, so any later change has an event. Pop the names
+            # singly, because other threads add names.
             unchecked = {remote.unchecked.pop() for _ in range(len(remote.unchecked))}
             names[remote] = unchecked.union(outputs)
         failures: Failures = {}
 
         def update(remote: Remote) -> None:
-            """Step 3, for one host: examine its candidates again under its lock, and send what it needs."""
+            """Examine the candidates of one host again under its lock, and send what it needs. This runs last."""
             with remote.lock:
                 differences = self._needed(remote, names[remote])
                 # The next sending checks these names again, whatever happens here.
                 remote.unchecked.update(differences)
-                if in_place.hosts:
+                if in_place.hosts:  # Hold back the files that their tasks are still writing, or may delete again.
                     differences = _without(differences, unfinished_files(self._project, remote))
                     differences = _without(differences, in_place.scratch_files(differences, remote))
                 failures[remote] = transfer.update(remote, differences)
 
-        # Step 2: add the candidates that a look finds. If this look fails, the next look scans everything, and so finds
-        # the popped names again.
+        # Add the candidates that a look finds. If this look fails, the next look scans everything, and so finds the
+        # popped names again.
         sight = self._look(remotes, scans=False)
         for remote in remotes:
             # After a full scan, all bases are iterated, while another thread may change them.
@@ -170,8 +173,8 @@ class Sender:
         with Tree(self._project) as tree:
             differences = _examined(tree, remote, names)
             needed = {name: stamp for name, stamp in differences.items() if not self._can_wait(remote, name, stamp)}
-            # Two kinds of outputs cannot wait after all: the directories above a file that is sent, and the deleted
-            # contents of a directory that is removed.
+            # A directory that a task has created and a deletion by a task are outputs too, and usually wait. But a file
+            # that is sent needs the directories above it, and a directory that is removed must lose its contents first.
             parents = {parent for name, stamp in needed.items() if stamp is not None for parent in parents_of(name)}
             mirrored_parents = [name for name in parents if self._project.mirrors(name, is_directory=True)]
             leaving = [name for name, base in _removed(needed, remote.bases).items() if base.digest == DIRECTORY]
@@ -187,12 +190,16 @@ class Sender:
             return True  # An output has just got its name, but its result has not been delivered yet.
         if self.outputs_in_place.hold(name, stamp):
             return True  # A task has written it in place, and no later task needs it yet.
-        # An unchanged output waits until a task may need it.
+        # An output waits until a task may need it. `fetched` returns None if the script has changed the output since.
         return self._ledger.is_unforwarded(name) and self._ledger.fetched(name, stamp) is not None
 
 
 class _Transfer:
-    """One sending to several hosts."""
+    """One sending to several hosts.
+
+    ``is_early`` says that tasks may be running on these hosts. A host then also refuses to replace what a running task
+    has written, and a file that has grown is appended to. A host that is only joining has no tasks yet.
+    """
 
     def __init__(self, project: Project, progress: Progress, stop: threading.Event, *, is_early: bool) -> None:
         self._project = project
@@ -243,7 +250,10 @@ class _Transfer:
         return failed
 
     def _entry(self, tree: Tree, name: str, stamp: Stamp, base: Base | None) -> Entry:
-        """Describe a name for a host. If the host already has a file's content, only its time and mode are sent."""
+        """Describe a name for a host. The entry's mode is None if the content of a file must follow.
+
+        If the host already has a file's content, only its time and mode are sent.
+        """
         if not stamp.is_file:
             return Entry(name, stamp, stamp.directory_mode)
         if base is not None and base.stamp.size == stamp.size and not self._stop.is_set():
@@ -266,7 +276,7 @@ def _skip_births(names: Mapping[Remote, set[str]], in_place: HostsInPlace) -> No
     """
     if all(len(candidates) < _FEW_NAMES for candidates in names.values()):
         return
-    births = in_place.births(Used())  # The argument is empty: no name is known to be used by another host's tasks too.
+    births = in_place.births(Used())  # The receiving hosts are not asked here which names their own tasks use.
     for remote, candidates in names.items():
         waiting = {name for name in candidates & births if name not in remote.bases}
         candidates.difference_update(waiting)

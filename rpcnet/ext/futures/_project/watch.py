@@ -62,6 +62,7 @@ class FileWatch:
         self._host = host
         self._project = Project(*host.project)
         self._directory = os.getcwd()
+        # `host.running` is the directory for the markers, and is empty without a mirror.
         self._marker = Marker(host.running, host.tree) if host.running else None
         """With a mirror: marks running chunks in a file, which tells the mirror when files may be incomplete."""
         self.announcer = None if self._marker is None else Announcer(self._marker, self._project, host.tree)
@@ -92,7 +93,8 @@ class FileWatch:
         """The access that has ended the current chunk with ``FileNotFoundError``."""
         self.room = 0
         """How many more calls of the current chunk are looked at. It is 0 between chunks, and while watching pauses."""
-        # `host.homes` is empty if the host only has the program's code, and not the data files beside that code.
+        # A host runs a temporary copy of the code. `host.homes` pairs that copy with the directories that also have the
+        # data files, on a shared disk or in the mirror. If it is empty, a path that comes from `__file__` has no data.
         self.is_needed = bool(self._foreign_roots) or not self._is_at_home or not host.homes
         """Whether a path may mean another file on this host than on the script's machine."""
 
@@ -132,7 +134,11 @@ class FileWatch:
             self._accesses.append(access)
 
     def _access(self, given: str, use: Use) -> Access | None:
-        """Classify the use of a path as the task has spelled it. Return None if it is of no interest."""
+        """Classify the use of a path as the task has spelled it. Return None if it is of no interest.
+
+        An ``Access`` has two paths: ``path`` is the file on this host, and ``name`` is the path that the task would
+        have used on the script's machine.
+        """
         is_relative = given[:1] != "/"
         host = self._host
         project = self._project
@@ -140,11 +146,12 @@ class FileWatch:
             return None  # It is code, or a name such as "<string>".
         name = path = os.path.abspath(given)
         area = Area.PROJECT
-        # Find `name`, the path that the task would have used on the script's machine.
+        # Find `name`. If no branch applies, the path is in a directory of the project, and is its own name.
         if host.tree and path.startswith(f"{host.tree}/"):  # The host's copy of the mirrored files.
             name = project.without_alias(path[len(host.tree) :])
             if project.mirrors(name):
-                # The mirror takes care of this file. Only appends from several hosts can go wrong; see `outputs.py`.
+                # The mirror takes care of this file, unless tasks on several hosts append to their own copies of it.
+                # So only appends are reported; see `outputs.py`.
                 return Access(use, name, path, Area.MIRROR) if use is Use.APPEND else None
         elif path.startswith(f"{host.copy}/"):  # The host's copy of the program's code.
             name = path[len(host.copy) :]
@@ -181,7 +188,10 @@ class FileWatch:
                 self._missing = self._access(missing_path, Use.READ if is_read else Use.WRITE)
 
     def note_repetition(self) -> None:
-        """Tell the mirror which files a failed task has begun or removed, before it runs again on another host."""
+        """Tell the mirror which files a failed task has begun or removed, before it runs again on another host.
+
+        The hooks of ``announcer.py`` collect these files of the current task in two global sets.
+        """
         if self._marker is not None and (begun_files or removed_inputs):
             self._marker.note_repetition(begun_files.copy(), removed_inputs.copy())
 
@@ -193,6 +203,7 @@ class FileWatch:
         self._accesses = []
         self._missing = None
         self._calls.clear()
+        # A host that works on the script's own files reports the mirrored files that the chunk has written.
         outputs = {} if self.announcer is None else self.announcer.take_outputs()
         if self._marker is not None:
             self._marker.end(has_raised=self._has_raised)
@@ -209,7 +220,7 @@ class FileWatch:
             others = [access for access in accesses if access.area is not Area.MIRROR]
         self._reported.update(others)
         self._written.update(access.path for access in others if access.use is Use.WRITE)
-        # The working directory, if the user has chosen it for this host.
+        # The working directory, if the user has chosen it for this host, and the host has no copy of the mirror.
         chosen = [self._directory] if self._host.has_chosen_directory and not self._host.tree else []
 
         def is_intended(access: Access) -> bool:
@@ -221,6 +232,8 @@ class FileWatch:
 
 def _found(access: Access) -> object:
     """Return what the script needs to compare the file of an access with its own file."""
+    # For an output outside the project, the question is whether the script sees the very same file, as on a network
+    # file system. `identity` has the inodes for that. Otherwise a summary of what the task has found is compared.
     is_output = access.area is Area.OUTSIDE and access.use is Use.WRITE
     return identity(access.path) if is_output else fingerprint(access.path, access.use)
 
@@ -229,7 +242,7 @@ def watch_files() -> FileWatch | None:
     """Prepare a worker process for its host, and return its watch if it needs one."""
     if layout.current is None:
         return None
-    paths.use_mirror()
+    paths.use_mirror()  # With a mirror, the script's paths in tasks are translated to this host's copies from now on.
     watch = FileWatch(layout.current)
     if not watch.is_needed and watch.announcer is None:
         return None
