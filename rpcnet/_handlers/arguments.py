@@ -7,12 +7,13 @@ The rules of this file:
 
 * Decoding comes after all middleware, unless the middleware asks for the arguments itself. So a caller whom the
   middleware refuses cannot make validators run.
-* Validators may use objects that their module has created in the main thread, and that only work there. Normally, the
-  event loop runs in that thread. But a service may get the main thread as its *home*, the only thread in which it runs,
-  while the event loop moves to another thread. The arguments of that service are then decoded in the main thread too.
-* Validators may also share objects with each other, and must not be split between two threads. So if any validator has
-  to run outside the main thread, all of them do.
-* *Bulky* arguments have so many objects that decoding them would block the event loop. A thread decodes them.
+* Validators may use objects that their module has created in the main thread, and that only work there. That is no
+  problem while the event loop runs in the main thread. But a service may get the main thread as its *home*, the only
+  thread in which it runs. The event loop then moves to another thread, and has the main thread decode the arguments.
+* Validators may also share objects with each other, and should not be split between two threads. So if the services
+  have any validator that cannot run in the main thread, the event loop decodes all arguments itself.
+* Two cases override that choice, because the event loop must not be blocked. If the main thread is busy with a handler,
+  the event loop decodes the arguments. And *bulky* arguments, which have very many objects, are decoded in a thread.
 * Invalid arguments are reported in the same way wherever they are found; see :func:`note_undecodable`.
 """
 
@@ -43,7 +44,10 @@ _WITH_CODE = (Form.CLASS, Form.CUSTOM)
 
 
 def note_undecodable(call: IncomingCall, error: StatusError) -> None:
-    """Mark an error of decoding as a refusal, so that the caller gets it unchanged and knows that no handler ran."""
+    """Mark an error of decoding as a refusal, so that the caller gets it unchanged and knows that no handler ran.
+
+    The error is not marked if the call has already been passed to its handler or to a worker process.
+    """
     if not call.may_have_run:
         error.never_ran = True
         call.final_error = error
@@ -93,7 +97,8 @@ def decoding(codec: MethodCodec | None, run: Invoke[T]) -> Invoke[T]:
     """Return a function that decodes the arguments in Trio or asyncio, and then runs a handler with them.
 
     Args:
-        codec: decodes the arguments; None if a worker process does.
+        codec: decodes the arguments from the call's body, which replace the ``arguments`` that the returned function
+            gets; None if a worker process decodes them.
         run: runs the handler.
     """
 

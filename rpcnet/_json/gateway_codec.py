@@ -3,8 +3,10 @@
 In a JSON call, the node writes the result as JSON, because only the node has the classes. This side only has the
 method's description. ``bodies.py`` has the format, and ``node_codec.py`` the other side.
 
-Usually the arguments are one ordinary list. If an argument is omitted, or is JSON that the node reads itself, they are
-*separate*: each is then None, JSON text, or the bytes of its own encoding.
+Usually this side converts the arguments from JSON, and sends them as one ordinary list. Such a list cannot express two
+things: an omitted argument, whose default only the node knows, and an argument that stays JSON for the node to read,
+such as one with protobuf messages. The arguments are then *separate*: each is None if it is omitted, JSON text, or the
+bytes of its own encoding.
 """
 
 from __future__ import annotations
@@ -69,7 +71,8 @@ def json_contract(
     service = described_service(description)
     method = read_description(description)
     definition = definition_of(service)
-    # The contract completes this call in `_compile`, once the limits of the client are known.
+    # A *contract* supplies the codecs of a service's stubs. This one completes the following call in `_compile`, once
+    # the limits of the client are known.
     make = functools.partial(
         GatewayCodec, definition.methods[method.name], method, style, as_json, values=values, parses=parses
     )
@@ -101,7 +104,7 @@ class _JsonContract(Contract):
 class GatewayCodec(VariantCodec):
     """Encodes the arguments of JSON calls, and takes the JSON out of their results and errors.
 
-    :func:`json_contract` explains the arguments.
+    The base class is the ordinary codec of the method. :func:`json_contract` explains the arguments.
     """
 
     def __init__(
@@ -154,7 +157,7 @@ class GatewayCodec(VariantCodec):
         """Return the routing key of a call, also from an argument that is still JSON."""
         position = rule.position
         if position >= len(args) or args[position] is Omitted.OMITTED:
-            return rule.defaults[0]  # The argument is omitted, so the key comes from the parameter's default.
+            return rule.defaults[0]  # This is the key that the parameter's default gives; None if it gives no key.
         parameter = self._method.parameters[position]
         if parameter.name in self._as_json:
             try:
@@ -198,7 +201,8 @@ class GatewayCodec(VariantCodec):
             return super().decode_result(body)
         if (text := embedded(body)) is not None:
             return json.loads(text) if self._parses else JsonText(text)
-        # Anything else must be plain data behind the marker `DATA`, which this side still has to write as JSON.
+        # Anything else must be plain data behind the marker `DATA`. It is returned as data, which the gateway then
+        # writes as JSON.
         if body[: len(DATA)] != DATA:
             raise Internal(f"{self.definition.full_name}: the node has not answered with JSON")
         return super().decode_result(bytes(body[len(DATA) :]))

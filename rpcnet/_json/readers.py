@@ -68,8 +68,8 @@ class PydanticReader:
     Args:
         annotation: the annotation without its metadata.
         adapter: pydantic's ``TypeAdapter`` for the annotation.
-        is_converted: whether the data comes from ``model_inputs.py`` instead of straight from a request. In such data,
-            fields have their names and never their aliases, and the types and hashes have been checked.
+        is_converted: whether the gateway has already converted the request, and ``model_inputs.py`` has turned it into
+            JSON data again. In such data, fields have only their names, and the types and hashes have been checked.
         once: whether validators may run only once for a request; see ``RpcConfig.validate_once``.
     """
 
@@ -101,8 +101,10 @@ class PydanticReader:
         shares_limit = self._validator.is_limited and not is_converted
         self._validate = with_shared_limit(self._validate_data) if shares_limit else self._validate_data
         self._seen_as_input = {part["type"] for part in CoreSchema(adapter.core_schema).seen_as_input()}
-        """The kinds of pydantic's schemas, such as ``"union"``, whose raw input a validator can see."""
-        # With `OnErrorOmit`, the validators below skip invalid keys, which the real validation reports later.
+        """The kinds of pydantic's schemas, such as ``"union"``, whose raw input a validator can see; empty if no
+        validator sees any raw input."""
+        # Each validator below is for `list[OnErrorOmit[Key]]`, where `Key` is the type of the keys or elements. It
+        # skips invalid keys, which the real validation reports later.
         omit = pydantic().OnErrorOmit
         self._key_validators = [
             (part.form, make_validator(adapter_of(types.GenericAlias(list, omit[part.arguments[0]]))))
@@ -151,12 +153,15 @@ class PydanticReader:
             return self._validator(self._with_members(data, self._described, _Create.NAMED))
 
         # `bare` is what FastAPI would get. `exact` is the same, but has objects wherever pydantic would choose wrongly.
+        # For example, if `Cat` and `Dog` have the same fields, pydantic reads the bare value of `["Dog", {...}]` as a
+        # `Cat`, so `exact` has a finished `Dog`. Each form starts from its own deep copy of the data.
         bare = self._with_members(copied(data, {}), self._described, _Create.NONE)
         exact = self._with_members(copied(data, {}), self._described, _Create.MISTAKEN)
         if difference(exact, bare) is None:  # pydantic chooses every member correctly without its name.
             return self._validator(exact)
 
-        # Some members had to become objects, in which a validator may miss something. So validate the bare form too.
+        # Some members had to become objects, in which a validator may miss something. So validate the bare form too,
+        # which raises if a validator objects. Validators may modify their input, and `bare` may be needed again.
         bare_result = self._validator(copied_data(bare))
         exact_result = self._validator(exact)
         # If a validator sees the raw input of a union, the two results must agree too.
@@ -245,6 +250,7 @@ class PydanticReader:
             return by_key.get
         if described.form is Form.TUPLE:
             return dict(enumerate(arguments)).get
+        # `Form.RUN` is a tuple of any length, as in `tuple[int, ...]`.
         fitting_forms = (Form.DICT,) if container_type is dict else (Form.LIST, Form.SET, Form.RUN)
         item_annotation = arguments[-1] if described.form in fitting_forms else None
         return lambda _: item_annotation
@@ -275,7 +281,9 @@ class PydanticReader:
         if create is _Create.NONE or (create is _Create.MISTAKEN and not self._is_mistaken(data, member, union)):
             return data
         if self._once and create is _Create.NAMED and self._is_evident(data, member, union):
-            return data  # pydantic would give the object to the validators of its class a second time.
+            # pydantic would give the object to the validators of its class a second time, which `once` forbids. The
+            # bare value suffices, because its `Literal` fields leave pydantic no other choice.
+            return data
         return self._validator_for(member)(data)
 
     def _is_evident(self, data: Any, member: Any, union: Annotation) -> bool:

@@ -80,7 +80,7 @@ def _is_repeated(described: Annotation) -> bool:
     # models, even if the application has written no validator for them.
     if has_validator(described.type):
         seen: Collection[str] = fields_seen_as_input(described)
-    else:  # pydantic only gets to know a plain class with the first request from a gateway
+    else:  # A plain class has no core schema before the first request from a gateway, so all of its fields count.
         seen = fields_of(described) if has_validator_methods(described.type) else ()
     if not seen:
         return False

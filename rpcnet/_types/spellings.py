@@ -31,12 +31,17 @@ The validator asks for the alias, so the run with aliases is right about this fi
 The rules of this file:
 
 * An error in either run refuses the data, because it may come from a check. The exception is a run that has failed only
-  because the validators did not find the keys that they know.
+  because the validators did not find the keys that they know. For example, ``data["isAdmin"]`` raises ``KeyError`` in
+  the run with names, but works in both probes. That error is ignored.
 * A *difference* is a place at which the two results differ. For each, ``_Judge`` decides which run is right. One run
   must be right about all of them. Otherwise either result might have skipped a check, and the data is refused.
 
+A ``Difference`` has the two values (``first`` and ``second``), and the caller's value (``sent``, if ``was_sent``). Its
+``changes()`` returns two booleans: whether a validator has changed the sent value in the first run, and in the second.
+``ABSENT`` stands for a value that a result lacks.
+
 A field is *respelled* if it was sent and has an alias, so that its key differs between the runs. An *extra* field is
-one that a model accepts without declaring it. ``ABSENT`` stands for a value that a result lacks.
+one that a model accepts without declaring it. Start reading at :meth:`Spellings.validated`.
 """
 
 from __future__ import annotations
@@ -111,8 +116,11 @@ for _name in ("__str__", "lower", "upper", "casefold", "strip", "replace"):
 class _Probe:
     """A run in which each field has both keys. pydantic reads one spelling, so only validators touch the other.
 
-    With ``by_alias``, the data has names. The probe watches the names, adds the aliases, and lets pydantic read the
-    aliases. Without ``by_alias``, it is the other way round.
+    ``by_alias`` says which spelling pydantic reads. The probe watches the other spelling, in which ``data`` is given::
+
+        by_alias    pydantic reads    ``data`` has, and the probe watches
+        True        aliases           names
+        False       names             aliases
     """
 
     def __init__(self, keys: InputKeys, validate: Callable[..., Any], data: Any, *, by_alias: bool) -> None:
@@ -140,7 +148,10 @@ class _Probe:
         return key
 
     def record(self, fields: list[str]) -> None:
-        """Record a lookup of a key. A key and its converted copies share one list of fields, which identifies them."""
+        """Record a lookup of a key. A key and its converted copies share one list of fields, which identifies them.
+
+        The name of the field would not do: in a list of two users, one lookup in each user is not a repeated lookup.
+        """
         if id(fields) in self._looked_up:
             self.repeated.update(fields)
         else:
@@ -164,7 +175,7 @@ class _Run(NamedTuple):
     repeated: set[str]
     """The fields whose key in this spelling is looked up more than once.
 
-    This replaces ``asked`` where pydantic itself accounts for one lookup; see ``Spellings._reads_both``.
+    ``_Judge._drops_unseen`` needs this where pydantic itself accounts for one lookup; see ``Spellings._reads_both``.
     """
 
     @property
@@ -203,8 +214,9 @@ class Spellings:
     def _strays(self) -> set[str]:
         """The *stray* names: names of fields with an alias that are still keys in the input for the run with aliases.
 
-        A key is only renamed in a dict that belongs to the field's class. If a validator moves a key there from
-        elsewhere, for example out of a wrapper, the key is still a name, and gets past any check of the alias.
+        A key is only renamed in a dict that belongs to the field's class. Suppose that the caller sends
+        ``{"user": {"is_admin": True}}``, and that a validator of ``User`` returns ``data["user"]``. The schema does not
+        know the inner dict, so ``is_admin`` is still a name, and gets past any check of the alias.
         """
         return self._names_in(self._aliased)
 
@@ -212,8 +224,8 @@ class Spellings:
         """Return the validated object, or raise the error that refuses the data.
 
         Args:
-            prefers_names: whether the class is configured to accept names. A value that the run with names delivers
-                unchanged then stays unchanged, as it would in a call of the constructor.
+            prefers_names: whether all classes in the schema accept names (``keys.takes_names`` says that any does). A
+                value that the run with names delivers unchanged then stays so, as in a call of the constructor.
         """
         if self._aliased == self._named:
             return self.with_aliases()  # No field with an alias was sent.
@@ -249,7 +261,8 @@ class Spellings:
     def with_aliases(self) -> Any:
         """Return the object from a single run, with the keys that validators get in FastAPI."""
         # A validator may add a field under its name, so pydantic should read names too. That is only safe if no name
-        # can come from the caller's data, because it would get past a check of the alias.
+        # can come from the caller's data, because it would get past a check of the alias. JSON data never gets this
+        # option, and is read as in FastAPI.
         may_add_names = self._is_by_name and not self._strays
         # With None, the configuration of the class decides whether pydantic reads names.
         return self._validate(copied_data(self._aliased), by_name=may_add_names or None)
@@ -272,9 +285,13 @@ class Spellings:
         return aliases, names
 
     def _check_failure_of_aliases(self, aliases: _Run, names: _Run) -> None:
-        """Refuse the data, unless the run with aliases has failed only because the validators need names."""
-        # The probe gave the validators both keys. If it has failed too, the value itself is invalid. That is only
-        # certain if no validator asks for a name; otherwise `_check_failure` decides below.
+        """Refuse the data, unless the run with aliases has failed only because the validators need names.
+
+        For example, a validator that reads ``data["is_admin"]`` raises ``KeyError`` with aliases. It asks for the name,
+        and works in both probes, so none of the following checks refuses the data.
+        """
+        # The probe that reads aliases gave the validators both keys. If it has failed too, the value itself is invalid.
+        # That is only certain if no validator asks for a name; otherwise `_check_failure` decides below.
         has_invalid_value = error_types(aliases.probed) - _KEY_ERRORS
         if has_invalid_value and not names.asked:
             raise aliases.outcome
@@ -287,15 +304,17 @@ class Spellings:
         asks_for_all_names = names.asked >= self._names_in(self._named)
         _check_failure(aliases, names, knows_keys=asks_for_all_names)
         if self._reads_both:
-            # The probes cannot tell whether it was pydantic or a validator that has looked up these aliases.
+            # These fields were looked up under both keys, but the lookup of the alias may have been pydantic's own. One
+            # more run for each field shows whether a validator really checks the alias.
             for field in sorted(names.asked & aliases.asked):
                 self._check_alias(field, names.outcome)
 
     def _check_failure_of_names(self, aliases: _Run, names: _Run) -> None:
         """Refuse the data, unless the run with names has failed only because the validators need aliases."""
-        # Validators may refuse every key that is not a known alias. The run with names then fails, although no check
-        # of a particular name is involved. To recognize that, add a made-up key to the aliases, and see whether it
-        # causes the same error as the names did in the probe.
+        # Validators may refuse every key that is not a known alias, for example each key in snake case. The run with
+        # names then fails, although no check of a particular name is involved. To recognize that, add a made-up key to
+        # each dict that has fields, and see whether it causes the same error as the names did in the probe. Unlike
+        # `_MADE_UP`, this key looks like a name.
         data = self._keys.with_keys(self._aliased, lambda shape, it: it | {"made_up": 0} if shape.fields else it)
         errors = error_types(outcome(self._validate, copied_data(data))) - _KEY_ERRORS
         refuses_unknown_keys = bool(errors & error_types(aliases.probed))
@@ -307,8 +326,8 @@ class Spellings:
         Validators may still find names in a way that probes miss. So the run with names must show no sign of a check.
         """
         if _failed(names.outcome):
-            # The run with names may have failed just because it was the second run: a token may only be valid once.
-            # That is the case if another run with aliases fails too.
+            # The run with names may have failed just because it came second, as when a validator accepts a token only
+            # once. If another run with aliases fails too, the names were not the cause, and can be ignored.
             return _failed(outcome(self.with_aliases))
         judge = self._judge(aliases, names)
         for difference in differences(aliases.outcome, names.outcome, judge.sent):
@@ -390,9 +409,12 @@ class Spellings:
             if needed is not None:
                 candidates = [run for run in candidates if run is needed]
             elif difference.was_sent and not _failed(aliases.outcome) and difference.path not in unstable():
-                candidates = []  # A value of the caller depends on the spelling, and nothing explains why.
+                # A value of the caller depends on the spelling, and nothing explains why. (`unstable` repeats the run
+                # with aliases, so it can only be consulted if that run succeeds.)
+                candidates = []
             if difference.first is ABSENT and difference.field in self._strays:
-                # The run with names may have the field only because a stray name got past the check of its alias.
+                # Only the run with names has the field, perhaps because a stray name got past the check of its alias.
+                # So that run must not be returned.
                 candidates = [run for run in candidates if run is aliases]
             if not candidates:
                 raise _refusal(difference.field)
@@ -452,11 +474,12 @@ class _Judge:
         is_confirmed = [can_confirm and paths.isdisjoint(enclosing_paths) for paths in self._unconfirmed]
         # 2. The validators ask for the field in the run's spelling. For a derived field, any field counts.
         was_asked = [bool(run.asked) if is_derived else difference.field in run.asked for run in self._runs]
-        # 3. The run's value is not the effect of a missed key.
+        # 3. The run's value is not the effect of a key that validators did not find; see `_missed_paths`.
         has_seen = [can_confirm and difference.was_sent and difference.path not in paths for paths in self._missed]
         # 4. The run has changed the value that was sent, as a check would.
         has_changed = difference.changes() if difference.was_sent else (False, False)
 
+        # Unless the first kind of evidence applies, a field that has vanished is judged separately.
         if difference.was_sent and not is_derived and not any(is_confirmed):
             dropping_run = self._drops_unseen(difference)
             if dropping_run is not None:
@@ -497,7 +520,9 @@ class _Judge:
 def _missed_paths(run: _Run, sent: Any) -> set[tuple[Any, ...]]:
     """Return where a run has changed or added a value only because validators missed the key of the other spelling.
 
-    The probe shows what happens if they have that key: it lacks the added value, or has the value that was sent.
+    The probe shows what happens if they have that key: it lacks the added value, or has the value that was sent. For
+    example, ``data.setdefault("fullName", "")`` overrides the value of ``full_name`` in the run with names, but not in
+    the probe.
     """
     paths = set()
     for difference in differences(run.result, run.probed, sent):
@@ -518,8 +543,9 @@ def _check_failure(failed: _Run, succeeded: _Run, *, knows_keys: bool) -> None:
     if knows_keys and not failed.asked:
         return  # The validators may refuse every key that is not on their list. The probes then prove nothing.
     if not error_types(succeeded.probed) <= _KEY_ERRORS:
-        # The successful spelling fails too once validators see both keys, so they really reject a value. If the failed
-        # run has only raised something like KeyError, the error of the probe tells the caller more.
+        # The successful spelling fails too once validators see both keys, so they really reject a value. For example,
+        # a validator raises if `data.get("is_admin")`: the run with aliases only succeeds because it evades that check.
+        # If the failed run has only raised something like KeyError, the error of the probe tells the caller more.
         raise succeeded.probed if isinstance(failed.outcome, LOOKUP_ERRORS) else failed.outcome
     if failed.asked and _failed(failed.probed):
         # The validators know the spelling that has failed, and having both keys does not help. If they ask for the

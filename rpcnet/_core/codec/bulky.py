@@ -113,7 +113,7 @@ def is_bulky(body: bytes | bytearray | ReceivedParts | Parts) -> bool:
     if isinstance(body, ReceivedParts):  # It is still in the pieces in which it has arrived.
         # A message that is a single string has only one value, so it need not be joined for counting.
         return not body.is_one_string and is_bulky(body.joined())
-    # A `LongBody` that has been decoded before has given its arrays away. `readable` is the CBOR that remains.
+    # Decoding a `LongBody` hands the memory of its arrays to the result. `readable` is the CBOR that then remains.
     return has_more_values(body.readable if isinstance(body, LongBody) else body, _FEW_VALUES)
 
 

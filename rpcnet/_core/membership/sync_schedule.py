@@ -6,7 +6,8 @@ number of nodes that have joined, restarted or failed. A node is *new* for half 
 
 Regular exchanges are with a random member. Large clusters need fewer, because each node has more peers to learn from.
 Answers to probes contain a hash of the answering node's table and key ring. If the latest hash equals this node's own,
-the next exchange is skipped. If it differs, the next exchange is with that node.
+the next exchange is skipped. If it differs, the next exchange is with that node. Bringing an exchange forward discards
+the latest hash, so only a hash that arrives after that decides.
 
 Gossip misses a few nodes when many change at once. So these signs bring the next exchange forward::
 
@@ -126,8 +127,8 @@ class SyncSchedule:
     def count_turnover(self, now: float) -> None:
         """Count a node that has joined, failed or restarted.
 
-        When many nodes change at once, the transmit limits do not cover all the news, and a node that has just lost
-        many peers sends half of it to them.
+        Gossip sends each piece of news a limited number of times. When many nodes change at once, that does not reach
+        all nodes, and a node that has just lost many peers wastes half of its messages on those peers.
         """
         self._turnover += 1
         is_new = self.is_new(now)

@@ -17,13 +17,14 @@ So nodes share their work. An answer includes a *tally*: the answers that its se
 if b has heard from c and d, one question from a to b brings the answers of b, c and d. Answers thus multiply with each
 round of questions, like gossip. :meth:`Confirmations._merge` explains why such second-hand answers are safe.
 
-``renewal.py`` has a regular timer, each run of which is a *step*. In each step, it calls :meth:`Confirmations.collect`
-to learn how many members to ask, and it passes their answers to :meth:`Confirmations.note`. A node that has pending
-changes is *collecting*, in one of two modes:
+``renewal.py`` has a regular timer, each run of which is a *step*. In each step, and also at the time ``round_at``, it
+calls :meth:`Confirmations.collect` to learn how many members to ask. It passes their answers to
+:meth:`Confirmations.note`. A node that has pending changes is *collecting*, in one of two modes:
 
-* If the cluster is small, or the other nodes are not collecting, it simply asks four members in each step.
-* While it gets tallies from other collecting nodes, it is *sharing*, and asks only one or two members in each *round*.
-  The next round comes a short pause after an answer, or else after the time of a step. So late answers slow it down.
+* In a cluster of 17 or more voters, it begins by *sharing*: it relies on tallies, and asks only one or two members in
+  each *round*. The next round comes a short pause after an answer, or else after the time of a step. So late answers
+  slow it down.
+* If the cluster is smaller, or answers show that the other nodes are not collecting, it asks four members in each step.
 
 In the code, ``voters.generations.live`` is the generations that have not expired, the oldest first. Each has the time
 at which it began (``since``), and its voters as a dictionary from node id to boot id (``boots``). Its ``roll`` lists
@@ -84,7 +85,7 @@ class Confirmations:
         self._round_at = -math.inf
         """When the next round of sharing is due. :meth:`collect` sets it, and an answer may bring it forward."""
         self._until = -math.inf
-        """The last result of :meth:`until`."""
+        """The last result of :meth:`until`. The changes up to that time are not checked again."""
 
     def until(self) -> float:
         """Return the time up to which all changes are confirmed."""
@@ -126,7 +127,7 @@ class Confirmations:
             return 0
 
         wait, self._pause = self._timing(pending, now, interval)
-        after_next_step = now + 2 * interval  # Late enough that the next step comes first, and decides again.
+        after_next_step = now + 2 * interval  # The next step comes before this time, and may postpone the round again.
         if not self._is_sharing:
             # Without sharing, the node asks in every step.
             self._round_at = after_next_step
@@ -137,12 +138,15 @@ class Confirmations:
         # With sharing, it only asks when a round is due.
         changed_at = pending[0].since
         if now < changed_at + wait:
-            self._round_at = after_next_step  # It is too early for the first round.
+            # It is too early for the first round. Each step postpones that round, so it comes two steps after the last
+            # step of the wait.
+            self._round_at = after_next_step
         if now < self._round_at:
             return 0
         self._round_at = now + max(interval, self._pause)  # An answer brings this forward; see ``_pace``.
         self._n_extra = MOST_QUESTIONS
-        is_fresh = now < changed_at + interval  # The other nodes have hardly any answers to share yet.
+        # Just after the change, the other nodes have hardly any answers to share, so a second question gains little.
+        is_fresh = now < changed_at + interval
         return 1 if is_fresh or len(voters.boots) >= _ONE_QUESTION_FROM else 2
 
     def _timing(self, pending: list[Generation], now: float, interval: float) -> tuple[float, float]:
@@ -155,7 +159,7 @@ class Confirmations:
         pause = max(_LEAST_PAUSE, _PAUSE_PER_VOTER * n_voters)
         if n_voters <= _LARGE or self._is_urgent(pending, now, interval):
             return 0.0, min(pause, interval)
-        # A majority takes half of the voters beyond ``_LARGE`` too. Without sharing, this node would ask them itself.
+        # Each two voters beyond ``_LARGE`` add one answer to a majority. Without sharing, each answer costs a question.
         saved_questions = (n_voters - _LARGE) / 2
         saved_steps = saved_questions / MOST_QUESTIONS
         wait = min(saved_steps / 2, _MOST_WAITING_STEPS) * interval
@@ -198,7 +202,7 @@ class Confirmations:
         if node is not None and standing.asked_at <= now:
             # ``standing.age`` says when the sender was last *sure*, that is, writable and trusting its own voters. It
             # confirms no change after that. The age is infinite for a new node, which has never been sure. Such a node
-            # has no other voters either, so its answer counts in full.
+            # holds on to no older voters of its own, so its answer counts as of the time of the question.
             sure_at = now if math.isinf(standing.age) else now - standing.age
             self._credit((node.id, node.boot_id), min(standing.asked_at, sure_at))
             if standing.tally is not None:
@@ -233,9 +237,9 @@ class Confirmations:
 
         * A tally gives the age of each answer, and this node counts the ages back from when it asked. So no delay can
           make an answer seem newer than it is.
-        * An answer only confirms the changes that the tally's sender had already made when it got that answer.
-          Otherwise one node that changes sides would bring along a quorum for voters of which that quorum has never
-          heard.
+        * An answer only confirms the changes that the tally's sender had already made when it got that answer. Suppose
+          that b collects answers on one side of a partition, and then moves to the other side, where a has changed its
+          voters. The answers that b brings along must not confirm that change, of which their senders have never heard.
         """
         live = self._voters.generations.live[-_SEARCHED:]
         # The tally lists its answers in the order of the voters of its first generation. A roll has that order.

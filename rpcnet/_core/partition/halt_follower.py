@@ -14,9 +14,12 @@ since. :class:`Trust` has these states, and ``renewal.py`` has their timing.
 
 The rules of this file:
 
-* A node that is not sure follows while a member is halted by its own count.
-* The newer voters decide, and the later a node was sure, the newer its voters are. So a node does not follow a member
-  that was sure less recently than itself; ``Voters.halt_counts`` leaves such members out.
+* A node that is not sure follows while a member is halted by its own count. The one exception is a new node in
+  :meth:`HaltFollower.after_stable_point`.
+* The newer voters decide. A node keeps its voters up to date while it is sure, so the node that was sure last has the
+  newest voters. A node therefore does not follow a member that was sure less recently than itself;
+  ``Voters.halt_counts`` leaves such members out.
+* A node that meets much newer voters is *outdated*: ``partition.py`` no longer lets its own voters give it a quorum.
 * A node whose event loop keeps stalling is *blind*: its failure detector accuses nobody, so it may have missed a cut. A
   blind node follows even if it is sure.
 * Any halt ends when the node *adopts* the voters of a node that is sure.
@@ -39,10 +42,11 @@ class Trust(enum.Enum):
     """How far a node trusts its own count of the voters."""
 
     NEW = enum.auto()
-    """The node has never been writable among others for long enough to be sure. It only knows the present members."""
+    """The node has never been writable among others for long enough to be sure. It knows of no node that was lost
+    before it joined."""
     UNTRIED = enum.auto()
     """It has been writable for that long, but only during a *mass join*: while so many nodes joined that nobody was
-    suspected. It may have joined beyond a cut, so it follows even the members whose voters seem older than its own."""
+    suspected. It may have joined beyond a cut, so ``Voters.halt_counts`` leaves out no member for its older voters."""
     SURE = enum.auto()
     """It trusts its count, whatever others report."""
     UNSURE = enum.auto()
@@ -122,14 +126,17 @@ class HaltFollower:
         if halt_counts.n_halted or (has_no_count and halt_counts.n_following):
             return attrs.evolve(self, follows=True)
         if has_no_count or has_lost:
-            return self  # Nobody is left to follow, but only ``after_stable_point`` or ``adopted`` ends such a halt.
+            # Nobody is left to follow, but this node still misses a voter or has no count. So a node that follows goes
+            # on doing so, until ``after_stable_point`` or ``adopted`` ends the halt.
+            return self
         return attrs.evolve(self, follows=False)
 
     def after_stable_point(self, halt_counts: HaltCounts, n_not_halted: int) -> HaltFollower:
         """Return the state after a *stable point*: a moment at which the members have not changed for some seconds.
 
-        A node stops following if no member is halted by its own count. A new node instead stops if those members are
-        fewer than the other members that are not halted, of which there are ``n_not_halted``.
+        A node stops following if no member is halted by its own count. A new node instead goes with the majority: it
+        stops if those members are fewer than the other members that are not halted, of which there are
+        ``n_not_halted``. (If the node keeps generations of voters, ``partition.py`` skips this method while it is new.)
         """
         is_new = self.trust is Trust.NEW
         may_continue = n_not_halted > halt_counts.n_halted if is_new else halt_counts.n_halted == 0
@@ -138,7 +145,8 @@ class HaltFollower:
     def sure(self, *, is_lagging: bool = False) -> HaltFollower:
         """Return the state of a node that has been writable for long enough to be sure.
 
-        A blind node stays blind while ``is_lagging``, that is, while its event loop has not caught up.
+        The node no longer follows, and is no longer outdated. ``sure_at`` is left to :meth:`writable_at`. A blind node
+        stays blind while ``is_lagging``, that is, while its event loop has not caught up.
         """
         blind_since = self.blind_since if is_lagging else math.inf
         return HaltFollower(self._after(_Event.STAYED_WRITABLE), sure_at=self.sure_at, blind_since=blind_since)

@@ -216,8 +216,8 @@ class Prover:
         # If a quorum has answered questions from after the current proof, these answers are a newer proof.
         self._proven_at = self._witnesses.count(self._proven_at)
         sources = self._sources(now)
-        # The first source is the node that has no sources itself. It renews its proof earlier than the other nodes, so
-        # that they find a fresh proof to adopt.
+        # A node without sources is the lowest witness, which collects the answers for all. It renews its proof earlier
+        # than the other nodes, so that they find a fresh proof to adopt.
         due_at = self._proven_at + (_ADOPT if sources else _COLLECT) * self._duration
         if now < due_at:
             self._due_since = math.inf
@@ -307,7 +307,8 @@ class Prover:
             witness.asked_at = now
             witness.silent_since = min(witness.silent_since, now)
             member = roster[node_id]
-            # A member's *epoch* also tells its version. Older versions do not understand the question.
+            # A member's *epoch* also tells its version. Older versions do not understand the question, so they get
+            # none, and count as silent.
             if member.record.vitals.epoch >= PROVING_EPOCH:
                 self._questions.append((member.reached_at(now), question))
 

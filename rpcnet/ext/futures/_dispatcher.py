@@ -15,7 +15,8 @@ The words of this file:
 * The *script* is the user's program. A *task* is one call of its function. Its *outcome* is a result or an exception.
 * A *group* holds the tasks of one ``submit`` or ``map``. A task's *position* is its index in the group.
 * A *chunk* is one or more tasks of a group that travel in one RPC *call*.
-* The *farm* is the scheduler in the client, which assigns each call to a free worker process (a *slot*).
+* The *farm* is the scheduler in the client, which assigns each call to a free worker process (a *slot*). If the
+  executor is idempotent, the farm also retries a lost call, before the dispatcher learns of the loss.
 * A *host* is a machine from ``hosts=``, and the *roster* lists the hosts with their states.
 
 Start reading at ``_step``, the body of the thread's loop. An ordinary chunk passes through ``_next_chunk``, ``_send``,
@@ -199,6 +200,7 @@ class Dispatcher:
         async def follow_slots(client: rpcnet.ClusterClient) -> None:
             """Make the farm count the slots for tasks, from now on."""
             async with client.keep_warm(Tasks):  # This connects to the nodes, which then announce their slots.
+                # Register the method with the farm, which then follows its slots. The number of calls is unlimited.
                 self._farm.note(remote.caller, remote.target, math.inf)
                 caller = client._caller  # noqa: SLF001 - as below
                 if self._roster.hosts:
@@ -272,7 +274,8 @@ class Dispatcher:
             if self._is_closing or self.broken is not None:
                 self.check_open()
             if not group.is_cancelled:
-                # New tasks have the highest positions, so appending them keeps the list a heap.
+                # New tasks have the highest positions, so appending them keeps the list a heap. With a mirror,
+                # `submitted` requests the transfer of the script's files, and sets the `submitted_at` of the tasks.
                 group.waiting += self._files.submitted(group, tasks)
                 if not group.is_queued:
                     self._queue.append(group)
@@ -296,8 +299,8 @@ class Dispatcher:
             for group in chosen:
                 group.is_cancelled = True
             if groups is None:
-                # Interrupt the mirror's transfer to the hosts. The thread allows transfers again when it reads this
-                # message.
+                # No task is left that needs the mirror's current transfer to the hosts, so interrupt that transfer. The
+                # thread allows transfers for later tasks when it reads the following message.
                 self._files.stop_sending(is_stopped=True)
                 self._mailbox.put(partial(self._files.stop_sending, is_stopped=False))
             self._mailbox.put(partial(self._end_cancelled, list(chosen), kills=kills))
@@ -319,7 +322,7 @@ class Dispatcher:
         """
         # A fork has no thread to wait for. A callback of a future runs in that thread, which cannot wait for itself.
         waits = waits and not (self.is_inherited or threading.current_thread() is self._thread)
-        self._files.is_shutdown_awaited |= waits
+        self._files.is_shutdown_awaited |= waits  # If nobody waits, the mirror's errors are logged instead of raised.
         self.close(cancels=cancels)
         if waits:
             self.join()
@@ -469,8 +472,8 @@ class Dispatcher:
     def _has_room(self, group: Group) -> bool:
         """Return whether the next chunk of a group may be taken now."""
         if self._hosts.are_all_away():
-            # No host runs yet, so tasks have to wait. The exception is a group whose future was cancelled: it needs no
-            # host, and taking its task removes it from the queue.
+            # No host runs yet, so tasks have to wait. The exception is a group whose future was cancelled, for which
+            # `count_waiting` is 0. Its task needs no host, and taking the task removes the group from the queue.
             return not group.count_waiting()
         far_ahead = self._far_ahead()  # The hosts that must pause until more of their output files are back.
         if far_ahead and self._hosts.running() <= far_ahead | self._hosts.left_out:
@@ -490,7 +493,8 @@ class Dispatcher:
         if not group.start():
             return  # The future was cancelled.
 
-        # Choose the hosts that the call must avoid. The first task decides, because a second run is alone in its chunk.
+        # Choose the hosts that the call must avoid. The first task decides, because all tasks of a chunk avoid the same
+        # hosts. `avoided_by` only returns None for a second run.
         chunk = chunk._replace(hosts=self._roster.hosts)
         avoided = self._hosts.avoided_by(group, tasks[0])
         first_run = tasks[0].first_run
@@ -508,6 +512,7 @@ class Dispatcher:
         if far_ahead and self._hosts.running() - avoided - far_ahead:
             avoided |= far_ahead
         # With several hosts, the chunk gets a verdict, through which the farm will learn whether its host has failed.
+        # With one host, there is no choice to make: if that host had to be avoided, the tasks were held above.
         if len(self._roster.hosts) > 1:
             earlier_verdict = None if first_run is None else first_run.verdict
             chunk = chunk._replace(avoided=avoided, verdict=Verdict(earlier_verdict))
@@ -546,7 +551,9 @@ class Dispatcher:
         """Serialize a chunk, and return its call, which has not started yet."""
         group, tasks, function, avoided, verdict, _ = chunk
         bridge, remote, _ = self._method.bind()
-        if verdict is not None:  # There are several hosts, so this call gets its own choice among them.
+        if verdict is not None:
+            # There are several hosts, so this call gets its own choice among them. With `hold_verdict`, the farm does
+            # not judge the host by the response, but waits for `_report_to_farm`.
             target = remote.target.changed(where=all_but(avoided), hold_verdict=verdict.hold)
             remote = RemoteMethod.of(remote.caller, target, remote.config)
         # `limits` is the header of the chunk: when the worker must stop, and what else it has to know.
@@ -668,6 +675,7 @@ class Dispatcher:
         # The exception becomes the outcome of the task, unless the task gets a second run.
         error = partial(failure.error, results[-1], _machine(node.name))
         outcomes = self._record_outcomes(chunk, node.name, [*results[:-1], error], reply.files)
+        # With `needs_proof`, the failure alone causes no warning about the host: a second run must show its fault.
         self._hosts.note_failure(node.name, failure.summary, needs_proof=may_be_fault_of_host)
         if may_be_fault_of_host and self._may_repeat(chunk) and not group.is_cancelled:
             # The exception is taken out of the outcomes. It is only passed on if no host is left for the second run.
@@ -746,6 +754,8 @@ class Dispatcher:
         self._report_to_farm(chunk, has_failed=True if remains.hung_at is None else None)
         if self._files.mirror is not None:
             self._files.mirror.note_crash(host)
+        # The process has left no report of its files. With an empty report, the results are still checked for paths
+        # that are only valid on the host.
         outcomes = self._record_outcomes(chunk, host, remains.results or (), FileReport(host, [], None))
         # The suspect is the first task without a result. If the results were not recorded, all tasks are suspects.
         end = len(tasks) if remains.results is None else len(outcomes) + 1
@@ -793,7 +803,7 @@ class Dispatcher:
         # The worker cannot run the initializer, or cannot load the task. Only another host can help with that.
         if stage in _INITIALIZER_STAGES:
             self._hosts.note_failed_initializer(node.name, node.boot_id)
-            has_chance = self._hosts.expects_other_than(frozenset())  # This excludes the host that was just noted.
+            has_chance = self._hosts.expects_other_than(frozenset())  # A host with a failed initializer never counts.
         else:
             # A second run is sent again even if no host is left, because `_send` then passes on the first run's error.
             avoided = group.refused_by | task.refused_by | {node.name}
@@ -881,6 +891,7 @@ class Dispatcher:
 
     def _far_ahead(self) -> set[str]:
         """Return the hosts that get no further chunks for now, because too many of their parcels wait for files."""
+        # The second argument is the average number of workers per host. A host with no more parcels is never paused.
         return hosts_far_ahead(self._parcels, self.workers / len(self._roster.hosts)) if self._parcels else set()
 
     def _deliver_parcels(self) -> None:

@@ -13,7 +13,8 @@ The rules of this file:
   behind a bulk transfer. But if a fresh stream has overtaken a waiting stream, the next packet starts with a waiting
   stream, so that bulk transfers do not starve.
 * A queue keeps the order of arrival, never that of a hash or an address, so that simulated runs are reproducible.
-* ``sender.buffer_is_empty`` is False exactly while the stream is in a queue.
+* ``sender.buffer_is_empty`` is False exactly while the stream is in a queue, or has just been taken from its queue to
+  fill a packet; see :meth:`StreamTable.next_stream`.
 * A table keeps no reference to a removed stream, which is therefore freed without the garbage collector.
 * The subclasses keep every method of aioquic's classes, so aioquic's own code still works with these streams.
 * The memory for bytes that arrive out of order is limited; see ``StreamReceiver.handle_frame``.
