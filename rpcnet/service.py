@@ -9,7 +9,8 @@ The rules of this file:
 
 * A marked method is called in the same way on a stub and on the service object itself, which is a *local call*: a plain
   ``def`` is awaited, and a method that returns a stream is entered with ``async with``. So ``@rpc`` wraps such methods
-  with ``direct``, and ``written`` returns the original function again. Any other method is returned as it is.
+  with ``direct(function)``, and ``written(wrapper)`` returns the function as its author wrote it. Any other method
+  needs no wrapper. No further decorator may be put on top of such a wrapper.
 * Anything unsupported is rejected when the class is defined, not at the first call. The error names the class, the
   method and the parameter.
 * A subclass of a decorated class, protocol or abstract class serves the inherited contract, and may implement each
@@ -256,7 +257,8 @@ def _mark(
         timeout = float(timeout)
     mark = Mark(idempotent, tuple(raises), asyncio, selector, key, spill_over, declines_asyncio, concurrency, timeout)
     setattr(method, _MARK, mark)
-    # `awaitable` repairs an `async def` below a plain decorator, and `direct` adds the wrapper for local calls.
+    # A decorator whose wrapper is a plain `def` makes an `async def` look plain, and `awaitable` makes it async again.
+    # (For that it may use a thread of Trio, unless `asyncio` is set.) `direct` then adds the wrapper for local calls.
     return direct(awaitable(method, asyncio=asyncio))
 
 
@@ -356,7 +358,7 @@ def _declare(cls: Any, *, name: str | None, version: Any, asyncio: Any, enter: A
     for method, definition in methods.items():
         _adopt_method(cls, functions[method], definition)
     count_entries(cls)  # So that a node can tell whether the application has entered an object itself.
-    # Remember the functions of all services, so that a node can warn of marked functions that belong to none.
+    # Remember all functions of this class. A node warns of a marked function that is in no service class.
     members = vars(cls).copy().values()
     service_functions.update(written(member) for member in members if type(member) is types.FunctionType)
     if asyncio:
@@ -372,9 +374,9 @@ def _declare(cls: Any, *, name: str | None, version: Any, asyncio: Any, enter: A
 
 def _adopt_method(cls: type, function: Callable[..., Any], method: MethodDefinition) -> None:
     """Prepare a method of a decorated class for local calls, and record on the method that it belongs to the class."""
-    if written(function) is function:  # `written` returns the function inside a wrapper of @rpc.
-        # The function has no wrapper. If it is an override without @rpc, it may need one, because it must be called in
-        # the same way as the method that it overrides.
+    if written(function) is function:  # The function has no wrapper for local calls.
+        # For example, a subclass overrides a method with a plain `def`, and omits @rpc. Callers still await that
+        # method, so it gets its wrapper here. `direct` returns the function itself if it needs none.
         wrapper = direct(function, streams=method.shape.streams_results)
         if wrapper is not function:
             setattr(cls, method.name, wrapper)
@@ -490,8 +492,8 @@ def _make_awaitable(cls: type, name: str, *, asyncio: bool) -> Any:
     If the method is a plain wrapper around an ``async def``, it is replaced in the class with an async wrapper.
     """
     member = getattr(cls, name)
-    # If @rpc has wrapped the method, it has already taken care of this. The method is then either that wrapper, which
-    # `written` would remove, or is "covered": yet another decorator is on top of that wrapper.
+    # If @rpc has wrapped the method, it has already done this, and `written` returns another function. A *covered*
+    # method has a further decorator on top of that wrapper. It is left alone, because the later checks reject it.
     if isinstance(member, types.FunctionType) and written(member) is member and not is_covered(member):
         replaced = awaitable(member, asyncio=asyncio)
         if replaced is not member:
@@ -520,12 +522,14 @@ def _method_with_override(cls: type, definition: ServiceDefinition, method: Meth
     overriding_classes = [base for base in classes_before_contract if name in vars(base)]
     if not overriding_classes:
         return method
+    # A mark also counts if a decorator above it hides it, so that its `allow` is not lost. (`@service` rejects a hidden
+    # mark instead; see `_marked_methods`.)
     marks_or_none = (_mark_of(vars(base)[name]) or _hidden_mark(base, name) for base in overriding_classes)
     marks = [mark for mark in marks_or_none if mark is not None]
     if definition.asyncio:
-        # The override of a method with @rpc(asyncio=True) must be an async def. But here the flag belongs to the whole
-        # service, and the override may be of any kind. So check it as if there were no flag; the caller applies the
-        # flag afterwards.
+        # The contract's async methods have `Kind.ASYNCIO` here, which would force the override to be an `async def`.
+        # That is right for `@rpc(asyncio=True)`, but an asyncio service may have methods of any kind. So check the
+        # override as if the service had no flag. `_definition_with_overrides` applies the flag afterwards.
         method = attrs.evolve(method, kind=Kind.ASYNC)
     # The nearest mark decides whether the override runs in asyncio. Without a mark, it runs as the contract's does.
     _make_awaitable(cls, name, asyncio=marks[0].asyncio if marks else method.kind is Kind.ASYNCIO)

@@ -222,7 +222,8 @@ class WorkerProcessAssembly:
         self._services_of_node: list[str] = []
         """The names of all services of the node. The list is filled in place later, because the client holds it."""
 
-        # Build the table of handlers. The node identifies the callers, so this CallHost looks up no members.
+        # Build the table of handlers. The node identifies the callers, so the CallHost's `find`, its second argument,
+        # looks up no members.
         now = trio.lowlevel.current_clock().current_time
         host = _ProcessCallHost(self._node, lambda _: None, lambda: self._draining, config, now)
         self._host = host
@@ -331,7 +332,8 @@ class WorkerProcessAssembly:
         self._draining.set()
         if not argument:
             return  # This process is only being replaced, so it finishes all of its calls.
-        # `elsewhere` is None if no waiting call of another node may stay. `seconds` is a list of at most one number.
+        # `hand_back` refuses the waiting calls of the services in `elsewhere`, so that their callers try other nodes.
+        # With None, it refuses those of all services. `seconds` is a list of at most one number.
         if argument is True:
             elsewhere = None
             seconds = []
@@ -347,7 +349,8 @@ class WorkerProcessAssembly:
     async def _send_metrics(self) -> None:
         """Send the application's own metrics to the node, which exports them for all of its processes."""
         collected = await self._metrics.collect()
-        families = collected and [Family.of(metric) for metric in collected]  # None stays None.
+        # `collected` is None if the application does not use `prometheus_client`, or if collecting has failed.
+        families = collected and [Family.of(metric) for metric in collected]
         self._socket.tell(Message.METRICS, families)
 
     @asynccontextmanager

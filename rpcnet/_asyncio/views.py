@@ -52,7 +52,7 @@ _PLAIN_TYPES = (type, str, float, int, dict, NoneType)
 
 
 class View(TrioReader):
-    """Wraps a Trio object for asyncio.
+    """Wraps a Trio object for asyncio. The base class provides ``_read_in_trio``, which reads a value in a Trio task.
 
     Args:
         target: the object.
@@ -101,7 +101,7 @@ class View(TrioReader):
                     self.__left -= 1
                     return value
             # There is no value, or it is time to let other tasks run.
-            bridge.check()
+            bridge.check()  # Raise instead of waiting if the run of Trio has ended, or belongs to another loop.
             await _wait_readable(values, bridge.loop)
             self.__left = CHUNK - 1  # the next statement returns the first value of the new chunk
             for value in values.arrived():
@@ -178,7 +178,8 @@ def call_in_trio(
     bridge: AsyncioBridge, function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]
 ) -> Any:
     """Call a function from asyncio; a coroutine or a context manager that it returns runs in Trio."""
-    token = current_bridge.set(None)  # so that a stub which the function uses does not convert its result too
+    # A stub converts its results for asyncio while `current_bridge` is set. The function is Trio code, so clear it.
+    token = current_bridge.set(None)
     try:
         if kwargs:
             kwargs = {name: passed(value) for name, value in kwargs.items()}

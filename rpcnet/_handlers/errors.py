@@ -3,8 +3,9 @@
 The rules of this file:
 
 * A ``StatusError``, such as ``NotFound``, reaches the caller with its status and message. An ``ApplicationError`` that
-  the method has *declared* also keeps its fields. Everything else becomes ``Internal``.
-* If a call that the handler made has found no node (``NoWorkers``), the status is ``Unavailable``.
+  the method has *declared* also keeps its fields.
+* If a call that the handler made has found no node (``NoWorkers``), the status is ``Unavailable``. The
+  ``CancelledError`` of an asyncio handler becomes ``CallCancelled``. Everything else becomes ``Internal``.
 * An error has *hops*: the path of nodes through which it has come. If a call that the handler made has failed, its hops
   are kept, even if the handler raised another exception because of that failure.
 * An exception group with a single error is replaced by that error, because the group only comes from a nursery. If all
@@ -49,7 +50,7 @@ why a data frame is rejected. Other messages may quote the value.
 
 
 def note_failure() -> None:
-    """Keep the context variables with which the served call first fails.
+    """For the log, keep the context variables with which the served call first fails.
 
     The error is only logged after the middleware has ended, and may have reset these variables.
     """
@@ -102,6 +103,7 @@ def answer_to(error: BaseException, codec: MethodCodec, *, may_block: bool) -> S
     if not isinstance(error, ApplicationError):
         answer = _status_of(error, error.message)
         # Tell the caller if this status describes a call that the handler has made, and not the handler's own call.
+        # An inner call that was rejected before it ran leaves no hop, so the error would look like the handler's own.
         answer.is_passed_on = error.never_ran or error.is_local or error.is_passed_on
     elif (fields := codec.encode_error(error, may_block=may_block)) is not None:
         answer = _status_of(error, codec.message_of(error))
@@ -118,6 +120,8 @@ def _status_of(error: StatusError, message: object) -> StatusError:
 
 def undeclared(error: BaseException, method: str, call_id: str) -> Internal:
     """Return the caller's error for an exception that the handler did not declare."""
+    # Add a hint if the handler has used asyncio outside an asyncio task, or has returned the wrong type. `sole_error`
+    # unwraps a group that has only one error.
     hint = f": {HINT}" if lacks_asyncio(error) else _wrong_type(sole_error(error), method)
     answer = Internal(f"{method} failed with {type(sole_error(error)).__name__}{hint}", call_id=call_id)
     answer.hops = _hops_behind(error)

@@ -13,11 +13,12 @@ The rules of this file:
 * Each total is a sum of one *share* for each process. When a call starts or ends, only the share of its own process is
   recounted, and only when the counts are next read.
 * Other changes are rare, as when a process starts, stalls or stops. After such a change, everything is recounted.
-* A process that has reached a limit, such as ``max_calls``, is replaced by a *successor* with the same index. The jobs
-  that the old process still runs count against the slots of the successor. So each slot passes to the successor when
-  the job in it ends.
-* In the pool of a ``ClusterExecutor``, the successor gets no slot until the old process has exited, because a task may
-  hold GPU memory that only the exit frees.
+* A process that has reached a limit, such as ``max_calls``, is replaced by a *successor* with the same index. From then
+  on it has ``needs_successor``. It still takes jobs, unless it is *spent*: new jobs can afford to wait for the
+  successor. Once it is stopping, it is *worn*, and the jobs that it still runs count against the slots of the
+  successor. So each slot passes to the successor when the job in it ends.
+* With ``waits_for_exit``, which the pool of a ``ClusterExecutor`` sets, the successor gets no slot until the old
+  process has exited, because a task may hold GPU memory that only the exit frees.
 """
 
 from __future__ import annotations
@@ -62,7 +63,10 @@ class PoolTakers:
         return takers
 
     def on_change(self, process: WorkerProcess) -> None:
-        """Note that the load of a process has changed, that a stall has begun, or that a stall is about to end."""
+        """Note that the load of a process has changed, that a stall has begun, or that a stall is about to end.
+
+        In both cases of a stall, ``stalled_since`` is set during this call, so the takers are chosen anew.
+        """
         if process.state is not _READY or process.stalled_since is not None:
             self.reset()
         for takers in self._by_number.values():
@@ -98,7 +102,7 @@ class Takers:
         self.vacant = 0
         """The number of takers without any call."""
         self.places = 0
-        """The running jobs of the method in all processes, plus the free slots of the takers."""
+        """How many jobs of the method the pool can hold: those in all processes, plus the free slots of the takers."""
         self.places_of_service = 0
         """The same for all methods of the service, if the service has a ``concurrency`` of its own."""
         self._shares = dict.fromkeys(pool.processes, (0, 0, 0, 0))
@@ -137,11 +141,12 @@ class Takers:
                 self.free[process] = free
             has_slot = free or method.concurrency is None
             if has_slot and (vacant or not self._pool.is_exclusive):
-                jobs = len(process.jobs) if free else 0
+                jobs = len(process.jobs) if free else 0  # Here, `free` is only 0 if the method has no slots.
                 self.ranks[process] = (jobs, len(process.calls), process.last_call, position)
                 insort(self.order, self.ranks[process])
 
-        # Replace its old share of the totals with the new share.
+        # Replace its old share of the totals with the new share. `jobs_of` counts each job under two keys: the number
+        # of its method, and the name of its service.
         places = process.jobs_of[route.number] + free
         in_service = process.jobs_of[route.service] + free_in_service
         old_threads, old_vacant, old_places, old_in_service = self._shares[process]

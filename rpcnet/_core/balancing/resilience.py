@@ -18,9 +18,11 @@ How often, and when:
 * Waits are exponential with full jitter ("Exponential Backoff and Jitter", AWS Architecture Blog, 2015), so that
   callers that failed together do not return together.
 * A call may wait for workers to appear. During that time, attempts on nodes that are down but not yet declared failed
-  do not count towards ``max_attempts``: they send nothing, and connecting has a backoff of its own.
-* A *draining* node, which is shutting down, refuses new calls. Its first refusal does not count either, because an
-  autoscaler stops many nodes at the same time.
+  do not count towards ``max_attempts``: they send nothing, and connecting has a backoff of its own. They are only
+  excused while the wait lasts. At a failure after the wait, they all count.
+* A *draining* node, which is shutting down, refuses new calls. Its first refusal never counts, because an autoscaler
+  stops many nodes at the same time.
+* The retry after either kind of excused attempt takes nothing from the budget.
 * All calls of a client share a budget, so retries stay a small part of the traffic when many calls fail at once (as in
   Finagle's RetryBudget and gRPC's retry throttling).
 """
@@ -81,8 +83,9 @@ class RetryPolicy:
 def is_insistent(policy: RetryPolicy) -> bool:
     """Return whether a policy has more attempts than the default, and so was chosen to outlast an outage.
 
-    This matters for *jobs*, the calls of methods that limit their ``concurrency``. After ``Internal``, a job is usually
-    retried once on each further node. With an insistent policy, it uses all attempts, even on the same nodes.
+    This matters for *jobs*, the calls of methods that limit their ``concurrency``. After ``Internal``, the client
+    usually retries a job once on each further node. With an insistent policy, it uses all attempts, even on the same
+    nodes. The client passes that decision to this file as a :class:`Prospect`.
     """
     return policy.max_attempts > _DEFAULT_ATTEMPTS
 
@@ -189,7 +192,7 @@ class RetryState:
         self._waits_until = -math.inf
         """The end of the wait for workers."""
         self._uncounted = 0
-        """How many attempts have reached no node during that wait, apart from the refusals in ``_draining``."""
+        """How many attempts are excused while that wait lasts. The refusals in ``_draining`` are not among them."""
         self._avoided: list[str] = []
         """The id of the node of each attempt, in order."""
         self._draining: list[str] = []
@@ -205,7 +208,10 @@ class RetryState:
         """
 
     def has_attempts_left(self) -> bool:
-        """Return whether the policy and the budget allow an attempt after the current ones."""
+        """Return whether the policy and the budget allow an attempt after the current ones, such as a hedge.
+
+        Unlike :meth:`on_failure`, this does not know the time, and so excuses ``_uncounted`` even after the wait.
+        """
         # The failed attempts that count, plus the hedges, plus 1 for the attempt that is still running.
         n_attempts = self.failures - len(self._draining) - self._uncounted + self.hedges + 1
         return n_attempts < self._policy.max_attempts and self._budget.tokens >= 1
@@ -238,14 +244,14 @@ class RetryState:
             self._waits_until = now + self._wait_for_worker
         self.failures += 1
 
-        # Decide whether this attempt counts towards ``max_attempts``. Two kinds of attempt do not: the first refusal of
-        # each draining node, and an attempt that has reached no node while the call still waits for workers.
-        has_reached = not (isinstance(error, (Unavailable, Unauthenticated)) and error.never_ran)
-        is_uncounted = not has_reached and now < self._waits_until
+        # Decide whether this attempt is excused. The first refusal of a draining node goes to `_draining`. Any other
+        # attempt that has reached no handler goes to `_uncounted`, if the call still waits for workers.
+        has_reached_handler = not (isinstance(error, (Unavailable, Unauthenticated)) and error.never_ran)
+        is_excused = not has_reached_handler and now < self._waits_until
         if _is_from_drain(error) and self._avoided and self._avoided[-1] not in self._draining:
             self._draining.append(self._avoided[-1])
-            is_uncounted = True
-        elif is_uncounted:
+            is_excused = True
+        elif is_excused:
             self._uncounted += 1
         counted = self.failures - len(self._draining)
         if now < self._waits_until:
@@ -266,7 +272,7 @@ class RetryState:
         # Choose the backoff, and pay for the retry from the budget.
         delay = rng.random() * policy.backoff(self.failures)
         # The retry of a job takes nothing from the budget, but ``budget_burst=0`` still turns such retries off.
-        is_free = is_uncounted or (prospect is Prospect.JOB and policy.budget_burst > 0)
+        is_free = is_excused or (prospect is Prospect.JOB and policy.budget_burst > 0)
         if now + delay >= deadline or not (is_free or self._budget.withdraw()):
             return None
         return delay

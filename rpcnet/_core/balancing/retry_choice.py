@@ -7,9 +7,12 @@ that place is busy.
 
 ``place_record.py`` has the evidence about each place, in these terms:
 
-* A place's *run* is its failures since its latest success. The place *hangs* if its latest failure was a timeout.
-* A place is *proven broken* if a job that failed there has then succeeded elsewhere. A job that fails elsewhere too is
-  a *bad input*. A place *may be innocent* if it neither hangs nor is proven broken.
+* A place's *run* is its failures since its latest success. The place is *healthy* if there are none, and otherwise
+  *failing*. A failing place *hangs* if its latest failure was a timeout.
+* ``may_have_worked_at`` is when a failing place began its last good job. For a healthy place it is infinite.
+* A place is *proven broken* if a job that failed there has then succeeded elsewhere. The proof stays when the place is
+  healthy again, until its next run begins. A job that fails elsewhere too is a *bad input*. A place *may be innocent*
+  if it neither hangs nor is proven broken.
 * A healthy place is *trusted* if several of its failures have turned out to be bad inputs.
 * A failing place may be *paused*, and then gets no new jobs until ``run.resumes_at``. It has *rested* when it has had
   no failure for a while.
@@ -17,8 +20,8 @@ that place is busy.
 The rules of this file:
 
 * A retry waits for the best of the places that it has not tried; :meth:`RetryChoice._rank` orders them.
-* The best places may be small or busy. So when the retry has waited for the time of an average job, it also accepts a
-  *second choice*: a place that probably works too.
+* The best places may be small or busy. So when the retry has waited for the time of an average job (or of the latest
+  failure, if that took longer), it also accepts a *second choice*: a place that probably works too.
 * If the job would have another attempt afterwards, it then also *probes* places that only may work. Without such
   probes, a place that has failed the whole batch would get no new job that could show its repair.
 * A retry stops waiting for a place on which its caller has had no job for a long time: the slots there may be stuck.
@@ -55,7 +58,7 @@ class RetryChoice:
     is_last: bool
     """Whether this attempt may be the job's last."""
     is_urgent: bool
-    """Whether the wait for the safest places may cost all retries their deadlines."""
+    """Whether the caller's retries would need longer than even the latest of their deadlines allows."""
     is_busy: Callable[[PlaceRecord], bool]
     """Returns whether a place is known to run a job."""
     slots_of: Callable[[PlaceRecord], int]
@@ -66,7 +69,8 @@ class RetryChoice:
 
     def among(self, places: list[PlaceRecord]) -> list[PlaceRecord]:
         """Return the places, out of these usable ones, in which the job would take a free slot now."""
-        # A job that times out is lost, so a place that keeps hanging gets no retries, unless there is no other place.
+        # A job that times out is lost. So a place that hangs, and has been paused for its failures, gets no retries,
+        # unless there is no other place.
         places = [place for place in places if not (place.hangs and place.run.pause)] or places
         # A job that has tried all places chooses among all of them again.
         untried = [place for place in places if place not in self.tried] or places
@@ -111,15 +115,20 @@ class RetryChoice:
         return self.now >= max(place.ended_at, self.waits_since) + patience and not self.is_busy(place)
 
     def _second_choices(self, places: list[PlaceRecord], awaited: Collection[PlaceRecord]) -> list[PlaceRecord]:
-        """Return the places that probably work, although they are not the best. ``awaited`` are the untried places."""
+        """Return the places that probably work, although they are not the best.
+
+        ``awaited`` are the places that the job has not tried, and that do not seem stuck.
+        """
         # A trusted place may be used even if the job has failed there: its other failures were bad inputs.
         choices = [place for place in places if place.is_trusted(self.now)]
         if self.is_urgent:
             choices += filter(self._seems_unlucky, awaited)
+        # A failure counts as slow if it took at least half as long as an average job.
         failures_are_slow = 2 * self.fails_after >= (self.job_seconds or inf)
         if failures_are_slow:
-            # One place alone would need a long time for all such retries. So also use the places that have worked,
-            # and only began to fail after the best place had started its last good job.
+            # If the best place is failing too, it alone would need a long time for all these slow retries. So also use
+            # the places that have worked, and only began to fail after the best place had started its last good job.
+            # If the best place is healthy, `last_worked_at` is infinite, and no place is added.
             last_worked_at = max([place.may_have_worked_at for place in awaited])
             choices += [place for place in awaited if place.has_worked and place.run.since > last_worked_at]
         return choices
@@ -132,6 +141,7 @@ class RetryChoice:
 
     def _probes(self, places: list[PlaceRecord], awaited: Collection[PlaceRecord]) -> list[PlaceRecord]:
         """Return the places that are worth a spare attempt, because they have been repaired, or may have been."""
+        # The places that have failed a good job: in their latest run, or as proven while this job was waiting.
         blamed = {place for place in places if place.is_proven_broken or place.proven_at > self.waits_since}
         idle = [place for place in places if not self.is_busy(place)]
 
@@ -139,7 +149,8 @@ class RetryChoice:
         probed = [place for place in places if place in blamed and place.is_healthy]
         probed += [place for place in idle if place in awaited and self._may_have_had_bad_inputs(place)]
 
-        # Failing places that have rested for a while, if they have enough slots to be worth the risk.
+        # Failing places that have rested for a while, if they have enough slots to be worth the risk. The job only
+        # returns to a place that it has tried if that place is blamed, because the job itself may then be a good one.
         usual = self.job_seconds or 0.0
         rested = [place for place in idle if self.now >= place.rested_at(usual, is_urgent=self.is_urgent)]
         if rested and sum(map(self.slots_of, rested)) > _NEGLIGIBLE_SHARE * sum(map(self.slots_of, places)):

@@ -15,13 +15,14 @@ Further words of this file:
 * A *name* is the path of a file on the script's machine. *Ours* is what that machine has under a name.
 * A *digest* is a hash of a file's content. A *stamp* is a summary of its ``stat``, which changes with each write.
 * The *base* of a name is the last version that a host has exchanged with the script.
-* A collection is *early* if tasks may still be running.
+* Tasks run in groups called *chunks*. A collection is *early* if tasks may still be running.
 * A *scratch file* is a file that one task has both created and deleted.
 * A *visit* is the part of a collection that concerns one host, and a ``Remote`` is the connection to that host.
 * The actions: ``FETCH`` and ``DISPLACE`` make the host's version ours, and ``DISPLACE`` keeps the old version aside.
-  ``KEEP`` puts the host's version aside. ``TOUCH`` only copies a time and a mode. ``AGREE``, ``IGNORE`` and ``FORGET``
-  copy nothing, and only update the base.
-* The *origin* of a version says why it may be incomplete. From the most to the least trusted: ``FINISHED`` (nothing has
+  ``KEEP`` puts the host's version aside. ``TOUCH`` only copies a time and a mode. The other three copy nothing. With
+  ``AGREE``, the script has the same content, which becomes the base. With ``IGNORE``, the host's content is still that
+  of its base, so the base stays. With ``FORGET``, the host no longer has the file, so the base is dropped.
+* The *origin* of a version says why it may be incomplete. A greater origin is less trusted: ``FINISHED`` (nothing has
   failed), ``SUSPECT`` (a task on its host has raised ``OSError``), ``INTERRUPTED`` (a task there was lost),
   ``REPEATED`` (the task that wrote it has failed, and runs again), ``INHERITED`` (an earlier run of the script has left
   it), and ``ABANDONED`` (a lost host has returned with it).
@@ -34,8 +35,9 @@ The rules of this file:
   Otherwise a *marker*, a file such as ``_SUCCESS`` that announces other files, could appear without its data.
 * Deletions come last, because if a host is lost before the output of a task is back, the retry needs the input. Only
   what is in the way is removed first, as when a file takes the name of a directory.
-* Each version that is replaced or removed goes to the ledger. The exception is a scratch file, if all other changes of
-  its host are back.
+* Each version that is replaced or removed goes to the ledger. Any chunk that is running on the host may have made the
+  change, so the ledger holds the old version until those chunks have ended well. The exception is a scratch file,
+  which needs no copy if all other changes of its host are back.
 * A host is not trusted. Each name that it reports must be mirrored, and each link must stay within the mirror.
 """
 
@@ -155,7 +157,11 @@ class Collection:
         self._expects_leftovers = expects_leftovers
         self._visits: dict[str, _Visit] = {}
         self._changes: defaultdict[str, dict[str, Change]] = defaultdict(dict)
-        """The changes that this pass deals with, by name and then by host."""
+        """The changes that this pass deals with, by name and then by host.
+
+        It begins with all valid changes. The postponed deletions are absent between :meth:`_postpone_deletions` and
+        :meth:`_delete`, so that deciding and fetching do not see them.
+        """
         self._ours: dict[str, Ours] = {}
         """What the script's machine has under each changed name."""
         self._inherited: list[str] = []
@@ -173,7 +179,7 @@ class Collection:
         for host in sorted(self._visits):
             self._take_report(self._visits[host])
 
-        # Remove only what is in the way, and decide about the rest.
+        # Set aside the deletions that can wait. Any removal that remains in `_changes` is in the way, and happens now.
         deletions = self._postpone_deletions()
         with Tree(self._project) as tree:
             self._remove(tree, self._changes)
@@ -229,6 +235,7 @@ class Collection:
             if version.digest != stamp or not self._project.carries_link(name, stamp.target):
                 return False
             # The target looks fine as text. Check where it really leads, through the links that exist already.
+            # `without_alias` turns any other path by which the script knows a directory into the project's own path.
             end = os.path.normpath(os.path.join(os.path.dirname(name), stamp.target))
             real = self._project.without_alias(os.path.realpath(end))
             if real in self._project.roots:
@@ -289,12 +296,16 @@ class Collection:
                     self._fail(name, error)
 
     def _remove_for(self, visit: _Visit, tree: Tree, name: str, ours: Ours) -> None:
-        """Remove one name on behalf of a host, and give the old version to the ledger if it may still be needed."""
+        """Remove one name on behalf of a host, and treat the old version in one of three ways.
+
+        * An ordinary file goes to the ledger with ``is_deleted``, which makes the ledger keep it for good.
+        * A scratch file is held only while other files of the host are missing, because it may be a checkpoint whose
+          successor has not arrived. It has no ``is_deleted``, so the ledger discards it afterwards.
+        * A directory, or a scratch file when nothing is missing, is removed without a copy.
+        """
         held = None
         # A scratch file is only here because it came back with the result of another task.
         is_scratch = ours.is_fetched and name in visit.scratch
-        # Usually no copy of it is needed. But it may be a checkpoint that the task has replaced with a newer one, so
-        # keep a copy as long as any other file of the host is missing.
         is_dispensable = is_scratch and not visit.lacks_files
         if not (ours.stamp.is_directory or is_dispensable):
             held = self._hold(name, ours)._replace(is_deleted=not is_scratch)
@@ -398,6 +409,7 @@ class Collection:
         fetched = self._ledger.fetched(name, stamp)
         is_fetched = fetched is not None
         # A version that no host has sent may still be the work of a task: on a host that shares the script's disk.
+        # `in_place` is the worst origin that the failures on such hosts could give it.
         origin = self._ledger.in_place if fetched is None else fetched.origin
         if stamp is None:
             return Ours(None, NEVER, origin, is_fetched)
@@ -478,11 +490,12 @@ class Collection:
         if visit.actions[name] is Action.KEEP:
             self._keep(visit, tree, name, None)
         elif stamp.is_link:
-            # Together with other links, the new link could lead out of the mirror. The block raises in that case.
+            # Together with other links, the new link could lead out of the mirror. `adding` raises in that case.
             with self._ledger.symlinks.adding(tree, name, stamp.target, visit.is_in_environment):
                 self._take(visit, tree, name)
         elif stamp.is_file and self._ours[name].digest is None:
-            # Until the ledger has recorded the new file, the sending thread must not take it for a file of the script.
+            # Another thread sends the script's new files to the hosts. It must not take this file for one of those
+            # in the moment before the ledger has recorded it.
             with self._ledger.arriving(name):
                 self._take(visit, tree, name)
         else:
@@ -521,6 +534,7 @@ class Collection:
             path = self._ledger.aside.keep(held.path, name, "replaced")
             self.kept.append(_Kept(name, self._source_of(name), ours.origin, path))
             held = None
+        # `note_arrival` has the file flushed to the disk, and `add` records the change together with the old version.
         self._ledger.note_arrival(name, version.digest, stamp)
         self._ledger.add(name, Fetched(stamp, version.origin, visit.remote), visit.running, held)
         self._ours[name] = Ours(version.digest, stamp, version.origin, is_fetched=True)
@@ -560,11 +574,13 @@ class Collection:
         remote.settle(bases)
         if remote.link.is_closed:
             return
+        # The script sends the host no disputed file. If the host is cut off later, both lists are shown to the user.
         remote.disputed = visit.disputed
         remote.open_files = visit.report.open_files
         self.failed[remote] = visit.failed
-        # The old versions are only released when nothing is missing. A deleted file may in fact have been renamed, and
-        # its new name may be among the missing files.
+        # The old versions are only released when all reported changes are back. A deleted file may in fact have been
+        # renamed, and its new name may be among the missing files. A partial report is no obstacle: it only omits
+        # changes of running tasks, and `confirm` keeps the old versions that wait for those tasks.
         if not (visit.failed or visit.disputed):
             self._ledger.confirm(remote, visit.running)
         # The copies of scratch files go when all files are back. On a busy host that may never happen, so newer copies
@@ -583,7 +599,7 @@ class Collection:
         if change.base is not None and change.base.digest == base.digest:
             return change.base  # If the script has a newer time or mode, the host still has to get that.
         self._ledger.note_arrival(name, base.digest, base.stamp)
-        self._ledger.merged.add(name)
+        self._ledger.merged.add(name)  # If tasks have appended to it, the user is warned that equal appends became one.
         if change.origin is Origin.INHERITED and base.stamp.is_file and self._ledger.fetched(name, base.stamp) is None:
             # An earlier run has fetched this file, and was killed before it could settle the change.
             self._inherited.append(self._project.shown(name))
@@ -668,7 +684,7 @@ def _touch(tree: Tree, name: str, version: Version, stamp: Stamp) -> Stamp:
     if stamp.is_directory:
         return _write(tree, name, version, None, None)
     attributes = _attributes(version)
-    if not version.is_written:
+    if not version.is_written:  # The modification time on the host has not changed, so only the mode is copied.
         attributes = attributes._replace(modified=stamp.modified)
     return tree.touch(name, stamp, attributes)
 

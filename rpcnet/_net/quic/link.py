@@ -244,7 +244,10 @@ class QuicLink(_LinkState):
         self.acknowledged_bytes: int = 0
         """How many bytes have left :attr:`buffered_bytes` in total, as of the last recount."""
         self.frame_grew_at: float = -NEVER
-        """When a part of an incomplete RPC frame last arrived. Kept here because two sessions may share a link."""
+        """When a part of an incomplete RPC frame last arrived.
+
+        It is kept here because the owner of a two-way link divides its events between two sessions.
+        """
         self.awaits_progress: bool = False
         """Whether the handler wants a call of ``link_progress`` at the next progress."""
         self.engine: Connection = make_engine(self)
@@ -336,7 +339,8 @@ class QuicLink(_LinkState):
 
     def report_progress(self) -> None:
         """Tell the handler, if it wants to know, that the peer has acknowledged data or allowed more streams."""
-        # These two flags make the endpoint call this method. The engine sets the second when the peer raises its limit.
+        # Clear the two flags that make the endpoint call this method. `allows_streams` is only a notification: the
+        # engine sets it when the peer has raised its limit of streams.
         self.has_shrunk = False
         self.engine.allows_streams = False
         self.progress += 1

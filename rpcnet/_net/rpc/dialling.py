@@ -5,8 +5,10 @@ address, and the name that the peer must prove in its certificate (or None for a
 is the object that makes the calls on one connection. The *pump* reads the port and sends its output.
 
 To *dial* is to open a connection. A dial begins with a QUIC handshake, and the connection is *open* when both sides
-have sent their first frame, HELLO. *Early* calls are sent before that; see ``early.py``. A server *drains* while it
-shuts down gracefully. The main route through this file is::
+have sent their first frame, HELLO. *Early* calls are sent before that; see ``early.py``. Once a session has opened, its
+``was_open`` stays true. Its ``is_open`` is cleared when the connection ends, and also while it is *dormant*: so close
+to its idle timeout that each new call must check it first. A server *drains* while it shuts down gracefully. The main
+route through this file is::
 
     connect             repeats `_try` until `connect_timeout`, if the caller wants that
       _try              joins a connection or a dial in progress, or else calls `_dial`; waits until it is open
@@ -125,7 +127,7 @@ class DialledSession(EarlyClientSession):
         pump: the pump of the port.
         config: limits.
         hello: this side's HELLO.
-        on_known: called with the server's HELLO if both sides support two-way connections.
+        on_known: called with the server's HELLO, to make the connection two-way, if both sides support that.
         on_open: called when the connection is open.
         on_end: called when the connection has ended, whether or not it was open.
     """
@@ -161,9 +163,10 @@ class DialledSession(EarlyClientSession):
         self.dialled_at = trio.current_time()
         """When the handshake began, in Trio time."""
         self.has_failed = False
-        """Whether this side has given the handshake up, so that its end must not be recorded as a failed dial.
+        """Whether this side has given the handshake up. ``Dialler._ended`` then leaves the record of failures alone.
 
-        Either the failure is already recorded (:meth:`expire`), or there was none (:meth:`abandon`, ``forget``).
+        After :meth:`expire`, the failure is already recorded. After :meth:`abandon` or ``Dialler.forget``, the server
+        is not to blame.
         """
         self._has_expired = False  # Whether `connect_timeout` has passed before the connection opened.
         self.is_abandoned = False
@@ -231,7 +234,10 @@ class DialledSession(EarlyClientSession):
         self.close(CLOSE_PEER_FAILED, why)
 
     def allow_calls_back(self, hello: Hello) -> None:
-        """Allow the server to call on this connection as well, if it is another node."""
+        """Allow the server to call on this connection as well, if it is another node.
+
+        This is called with the server's HELLO, and on an early connection before that, with the remembered HELLO.
+        """
         if hello.two_way and self._hello.two_way and not self.is_two_way:
             self._on_known(self, hello)
 
@@ -354,7 +360,7 @@ class Dialler:
         if session is not None and session.is_open:
             return session
         now = trio.current_time()
-        # A *dormant* connection has been silent for so long that it may soon time out. Check how much time it has left.
+        # A dormant connection can still carry the call if it has some time left.
         if session is not None and session.is_dormant and self._review(session, now):
             return session
         if session is not None and (session.is_dormant or session.is_closed):
@@ -474,13 +480,14 @@ class Dialler:
                     return await self._try(key, next_pause, limit, even_draining=even_draining, is_early=is_early)
                 except Unavailable:
                     # A *busy* server has too many handshakes in progress. That passes soon, so it is always dialled
-                    # again. (A server at its limit of connections is not: `_try` then raises `ResourceExhausted`.)
+                    # again. Its refusal arrives here as `Unavailable`, and only the record of the dial tells it apart.
+                    # (A server at its limit of connections is not dialled again: `_try` raises `ResourceExhausted`.)
                     is_busy = isinstance(self.redialling.error(key), ResourceExhausted)
                     if not (is_busy or pause is Pause.AGAIN) or self.is_closed:
                         raise
                     next_pause = Pause.ONCE if is_busy else pause  # A busy server gets its pause even with IGNORE.
 
-        # The time is up. End the dial and record its failure, unless it began later than this caller's wait.
+        # This caller's time is up. The current dial is only ended, as a failure, if its own time is up too.
         self._expire_dial(key)
         session = self._find(key, even_draining=even_draining)  # the other side may have dialled meanwhile
         if session is not None:
@@ -507,8 +514,8 @@ class Dialler:
         """Return whether a handshake with an address, or the first lookup of its host, is in progress."""
         session = self._current.get(key)
         if session is None:
-            # Only the first lookup counts. Later lookups delay a dial only briefly, and counting them would make every
-            # new dial look as if the server had not answered.
+            # `_clients/silence.py` assumes that a server owes an answer for as long as this is true. So only the first
+            # lookup counts: later lookups are brief, and each new dial would otherwise look like a silent server.
             return self._names.awaits_first_answer(parse_address(key[0])[0])
         return not (session.was_open or session.is_closed)
 
@@ -573,8 +580,8 @@ class Dialler:
             self._supersede(key, existing)
         dialled = self._new_session(key)
         self._current[key] = dialled
-        # `may_assume` allows early calls. Send none after trouble with a server: it may be draining, and would reject
-        # call after call.
+        # `may_assume` allows early calls, which assume that the server's HELLO is the same as last time. Send none
+        # after trouble with a server: it may be draining, and would reject call after call.
         dialled.may_assume = existing is None and key not in self.redialling.unreachable
         self._start_handshake(dialled, resolved)
 
@@ -623,7 +630,8 @@ class Dialler:
         self._pump.note_dial(dialled.link.address)  # From now on, this address may report that it is starting.
         if not was_busy:
             if dialled.is_early:
-                self._pump.finish()  # HELLO is already written, as early data, and goes out with the first packet.
+                # Unlike `flush`, this can wait a turn, so that HELLO and the first call go out with the first packet.
+                self._pump.finish()
             else:
                 self._pump.flush()
 
@@ -637,12 +645,12 @@ class Dialler:
         if self._n_handshakes < _UNANSWERED_PER_PORT:
             return False
         # A dial needs two round trips within `connect_timeout`, so it is hopeless without an answer after half of that.
-        hopeless_until = trio.current_time() - self._config.connect_timeout / 2
+        hopeless_if_dialled_by = trio.current_time() - self._config.connect_timeout / 2
         for session in self._sessions:
             if not isinstance(session, DialledSession) or session.is_answered or session.is_to_starting_server:
                 return False
             is_spare = session.first is not None
-            if not is_spare and session.dialled_at > hopeless_until:
+            if not is_spare and session.dialled_at > hopeless_if_dialled_by:
                 return False  # The answer may still be on its way over a slow network.
         return True
 
@@ -795,7 +803,8 @@ class Dialler:
     def abandon_dials(self, until: float) -> None:
         """Restart the dials that began up to the time ``until``, because the port's address has changed.
 
-        A handshake cannot move to another address (RFC 9000, section 9).
+        That happens when a client's tunnel to its relay is replaced. A handshake cannot move to another address
+        (RFC 9000, section 9).
         """
         for session in self.sessions():
             if isinstance(session, DialledSession) and not session.was_open and session.dialled_at <= until:

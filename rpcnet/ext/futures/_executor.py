@@ -138,6 +138,7 @@ class ClusterExecutor(Executor):
 
         # Start the workers.
         # `project` describes the script's directories, `files` mirrors them, and `roster` follows the hosts' states.
+        # Without hosts, nothing is copied or mirrored, so the project is only a placeholder.
         project = Project("/") if hosts is None else find_project(mirror, exclude, translate_text=translate_text)
         files = ProjectFiles(project, idempotent=idempotent)
         roster = Roster()
@@ -151,11 +152,11 @@ class ClusterExecutor(Executor):
                 from ._dispatcher import Dispatcher, Options  # noqa: PLC0415 - see the top of this file
 
                 options = Options(
-                    workers=max_workers or 1,
+                    workers=max_workers or 1,  # Only a first value, until the workers have been counted.
                     idempotent=idempotent,
                     task_timeout=task_timeout,
                     keeps_globals=keep_globals,
-                    uses_files=hosts is None,
+                    uses_files=hosts is None,  # Workers on this machine can get long buffers as files in memory.
                     counts_calls=self._max_tasks_per_child is not None,
                     initializer=contents,
                 )
@@ -183,9 +184,9 @@ class ClusterExecutor(Executor):
             workers=workers or variables.workers or "auto",
             arguments={"grant": grant},
             max_calls=self._max_tasks_per_child,
-            warning_filters=True,
+            warning_filters=True,  # The processes get the script's warning filters.
             is_executor=True,
-            has_journals=True,
+            has_journals=True,  # Each process records its results in a file, so that they survive its crash.
         )
         if hosts is not None:
             from rpcnet.ext.sync._workers import start_on_hosts  # noqa: PLC0415 - see the top of this file
@@ -258,7 +259,7 @@ class ClusterExecutor(Executor):
         group = Submission(future)
         begun = time.perf_counter()
         group.failures = failures or Failures(is_read=True)  # joblib always reads the results of its futures.
-        group.batch = batch or group.batch
+        group.batch = batch or group.batch  # Outside joblib, each group has a batch of its own.
         try:
             # This calls `_pickle`. If that fails, it tries again with unpicklable annotations as text.
             pickled = despite_annotations(self._pickle, group, fn, args, kwargs)
@@ -270,7 +271,8 @@ class ClusterExecutor(Executor):
         else:
             group.size = pickled.size
             group.pickling_seconds = time.perf_counter() - begun
-            # Workers import modules from their files, so look for changes by the script that they would miss.
+            # Workers import modules from their files, so they may miss what the script has assigned to the variables
+            # of a module. These variables are the *settings*, which the workers check in order to warn of that.
             group.settings = self._dispatcher.advisor.check_modules(group.contents)
             self._dispatcher.add(group, [Task(0, pickled)])  # The only task of its group has the index 0.
         return group
@@ -286,12 +288,14 @@ class ClusterExecutor(Executor):
         repeats = None
         if (previous := self._latest_long_task()) is not None:
             repeats = previous.repeats
-            previous.repeats = None
-        # In the list, None stands for the function that has a separate pickle; see `Task.arguments`.
+            previous.repeats = None  # They refer to the previous task's values, which need not be kept any longer.
+        # With `keep_globals`, the function has a separate pickle. A list that begins with None tells the worker so.
         task = [None, args, kwargs] if dispatcher.keeps_globals else (fn, args, kwargs)
         ordered = task if repeats is None else repeats.put_first(task)
 
         if dispatcher.keeps_globals:
+            # `remembered` reuses the pickler of a function that was submitted before. Its `result` is the function's
+            # pickle, and `pickled` has the arguments. Each pickler checks its own size, so only the sum is left.
             pickler, pickled = dispatcher.remembered.pickled(
                 fn, ordered, group.contents, in_files=dispatcher.uses_files
             )
@@ -299,8 +303,9 @@ class ClusterExecutor(Executor):
             group.contents = pickler.contents
             check_size(pickled.size + group.function.size)
         else:
+            # A *captured* pickle stays the same if the script changes the values afterwards.
             pickled = TaskPickler(group.contents, in_files=dispatcher.uses_files).captured(ordered)
-        if pickled.has_long_stream:
+        if pickled.has_long_stream:  # The pickle is long enough to share memory with the next task's pickle.
             group.repeats = Repeats(task)
             self._latest_long_task = weakref.ref(group)
         return pickled

@@ -40,6 +40,7 @@ class CacheUse:
 
     def __init__(self, *task: object) -> None:
         self._task = task
+        # `scopes.current` has what was loaded for this task, and `scopes.initialized` what the initializer has set.
         self._globals = scopes.current.namespaces.get(scopes.MAIN, {})
         """This task's copy of the script's globals."""
         self._before: list[tuple[Cache, object, int]] = []
@@ -64,7 +65,8 @@ class CacheUse:
         lost = []
         for cache, function, misses in self._before:
             if cache.cached.cache_info().misses != misses:
-                cache.check_seconds += seconds  # Checks may take as long in total as the tasks that add entries.
+                # `check_seconds` is the time that checks may still take. Tasks that add entries raise that budget.
+                cache.check_seconds += seconds
                 cache.is_lasting = cache.is_lasting and self._may_last(cache, function)
                 if seconds > SLOW_TASK and not cache.is_lasting and cache.cached.cache_info().currsize == 1:
                     lost.append(getattr(function, "__qualname__", ""))
@@ -84,16 +86,18 @@ class CacheUse:
 
     def _refers_to_task(self, cache: Cache) -> bool:
         """Return whether an entry leads to a function of the task, or to one of its mutable arguments or globals."""
-        unique = set()  # The addresses of the mutable objects in the entries.
+        # Walk through the objects in the entries. In a function or class, only follow the `kept_parts`, which loading
+        # the next task does not replace. Objects beyond the limit are not checked.
+        mutable = set()  # The addresses of the mutable objects in the entries.
         for value in islice(reachable(cache.entries(), kept_parts), _MAX_ENTRY_OBJECTS):
             if type(value) is FunctionType and value.__globals__ is self._globals:
                 return True
             if has_identity(value):
-                unique.add(id(value))
+                mutable.add(id(value))
         # The globals from the initializer are the same objects in all tasks. Only the other globals are copies.
         initialized = scopes.initialized.get(scopes.MAIN, ())
         copies = [value for name, value in self._values.items() if name not in initialized and name[:2] != "__"]
-        return bool(unique) and not unique.isdisjoint(map(id, reachable([*self._task, *copies])))
+        return bool(mutable) and not mutable.isdisjoint(map(id, reachable([*self._task, *copies])))
 
 
 class _StatePickler(Pickler):
