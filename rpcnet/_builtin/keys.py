@@ -278,8 +278,8 @@ class ClusterKeys:
         """
 
         def check(before: KeyReport) -> None:
-            # Every node must seal with the same key as this node. The step has already checked that this is not the key
-            # to be removed.
+            # Every node must seal with the same key as this node. That is not the key to be removed: `_change` has
+            # already called `ring.remove`, which rejects the key in use.
             in_use = self._host.exchange.ring_sync.listing().keys[0]
             behind = [name for name, node in before.nodes.items() if node.keys[:1] != (in_use,)]
             if behind and not force:

@@ -3,6 +3,7 @@
 ``_types/custom_types.py`` uses ``TYPES``, at the end of this file. Each typed dict has two forms. Programs send the
 exact form, a tuple under the key ``pandas`` or ``pandas_series``, whose columns and axes ``pandas_columns.py`` packs.
 JSON has a readable form with ``columns``, ``index`` and ``data``, which loses the dtypes. Decoding accepts both.
+``PandasFrame`` and ``PandasSeries`` have the keys of both forms. ``FrameRows`` and ``SeriesValues`` are JSON's alone.
 
 In the exact form, a frame is ``(attrs, index, labels of the columns, values)``. The values are a list of packed
 columns, or one ndarray of two dimensions if all columns have the same numeric dtype. A series has its name in place of
@@ -99,7 +100,7 @@ def _unpack_head(attributes: Any, index: Any) -> tuple[Any, Any]:
 
 
 def _check_shape(rows: int, columns: int) -> None:
-    """Limit the size of a frame that is sent column by column."""
+    """Limit the size of a frame that is sent column by column. A frame that is sent as one array may be wider."""
     if columns > MAX_FIELDS:
         raise ValueError(f"with more than {MAX_FIELDS} columns, it must have rows, and one dtype of numbers")
     if rows > FREE_VALUES and not columns:
@@ -109,7 +110,8 @@ def _check_shape(rows: int, columns: int) -> None:
 def _check_free_values(columns: list[Any]) -> None:
     """Limit the free values of all columns together. Each Arrow column is a table, which has this limit by itself."""
     arrow = [column for column in columns if isinstance(column.dtype, pd.ArrowDtype)]
-    # Only Arrow columns have free values, and other columns lower the count. So the quick first count usually decides.
+    # Only Arrow columns have free values. `free_values` is negative for ordinary data, whose bytes make up for the free
+    # values of other columns. So all columns are only counted if the Arrow columns alone exceed the limit.
     if arrow and free_values(arrow) > FREE_VALUES and free_values(columns) > FREE_VALUES:
         raise ValueError(f"at most {FREE_VALUES} values of all its columns may take no space")
 
@@ -122,6 +124,7 @@ def _encode_frame(frame: Any) -> PandasFrame:
     # pandas stores columns of one dtype together, in *blocks*. `numbers` has the block of each column, or is None if
     # the receiver should simply make one block for each dtype; see pandas_blocks.py.
     numbers = block_numbers(frame, dtypes)
+    # A single array arrives as one block. A frame with very many columns is sent so even if it had several blocks.
     may_be_one_block = numbers is None or len(dtypes) > MAX_BLOCKS
     if may_be_one_block and len(frame) and len(dtypes) > 1 and _has_one_numeric_dtype(dtypes):
         # Send a single array. The codec would copy a slice row by row, which makes its columns slow to use, so a slice
@@ -157,6 +160,7 @@ def _decode_frame(sent: PandasFrame) -> Any:
         # In the exact form, the field "columns" has the numbers of the blocks; see `_encode_frame`.
         frame = _frame(_each_column(unpack_values, values, labels), sent.get("columns"), index, labels)
     elif isinstance(values, list) or not values.size or not is_numeric(values.dtype) or values.ndim != 2:
+        # This is a list with the wrong number of columns, or an array that `_encode_frame` would not have sent.
         raise ValueError("its values do not match its labels")
     else:  # The values are a single array.
         # `detached` copies the array if it would otherwise keep a much larger message in memory.
@@ -168,7 +172,8 @@ def _decode_frame(sent: PandasFrame) -> Any:
 def _each_column(convert: Callable[[Any], Any], columns: list[Any], labels: Any) -> list[Any]:
     """Convert each column, and name the column in the error if that fails."""
     converted: list[Any] = []
-    # `naming` would need the text of every label in advance, and a long label may repeat without taking space.
+    # `naming` would need the text of every label in advance. That text can be huge, because a message can repeat one
+    # long label many times without taking space for it.
     try:
         converted.extend(map(convert, columns))
     except Exception as error:  # noqa: BLE001 - pandas and pyarrow raise many kinds
@@ -265,7 +270,8 @@ def _text_bytes(column: Any) -> int:
 
 
 def _frame_json(frame: Any) -> FrameRows:
-    # Refuse the frame first if its JSON would be far larger than the frame, as with many free values.
+    # `spend_on` charges the frame to a budget, and raises if the JSON would be far larger than the frame, as with many
+    # free values.
     spend_on([frame.columns, frame.index, *column_arrays(frame)])
     columns = [json_cell(column) for _, column in frame.items()]
     rows = [[column[row] for column in columns] for row in range(len(frame))]

@@ -8,8 +8,8 @@ for its first 5 s. Then A is paused, its last use ends, and it is closed to make
 
 The rules of this file:
 
-* A value whose uses overlap never becomes unused by itself. So it is *paused*: new uses wait behind the other keys,
-  until the current uses have ended and the value has been closed.
+* A value whose uses overlap never becomes unused by itself. So it is *paused*: once its current uses have ended, it is
+  closed. New uses wait until it is loaded again, after the other values that are waiting for a place.
 * Before a busy value may be paused, it has its *turn*: it stays available for as long as its load took. So at most half
   of the time is spent on loading.
 * A use is *stuck* if it has taken twice as long as any earlier use. A value with such a use is not paused. The use may
@@ -82,7 +82,7 @@ class Entry:
     """Whether it is being closed or has failed, so that further calls need a new entry."""
     is_closed: bool = False
     paused_for: set[EntryCache] = attrs.field(factory=set)
-    """The caches for which the value is paused; empty if it is not paused."""
+    """The caches that have paused the value: its own, or the caches of values that it holds. Empty if none has."""
     turn_begun: float = 0.0
     """When the value was opened, or its last pause was given up."""
     used_at: float = 0.0
@@ -99,8 +99,10 @@ class Entry:
     changed: trio.Event = attrs.field(factory=trio.Event)
     """Wakes the task of the value, when the value has become unused or is to be closed."""
     scope: trio.CancelScope = attrs.field(factory=trio.CancelScope)
+    """Cancels the load if the node stops."""
     abandoned: object = None
-    """Keeps a generator from being closed while a thread that has outlived its node still uses the value."""
+    """The context manager of a loading method that is a generator. A thread that has outlived its node may still use
+    the value, and this reference keeps the garbage collector from closing the generator meanwhile."""
 
     def drop_reported_error(self) -> None:
         """Forget the error if nobody waits for it. Its traceback refers to this entry, and to the load's variables."""

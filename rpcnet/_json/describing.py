@@ -1,12 +1,14 @@
 """Describes the JSON of a service as JSON Schema, for a gateway's OpenAPI. It runs in the node, which has the classes.
 
-Three terms are used here:
+Four terms are used here:
 
 * A *written* annotation is an annotation as the source code has it, with all its metadata, such as constraints and
   descriptions. Many functions take it along with the plain ``annotation``, which is what the codecs use.
 * An *adapter* is pydantic's ``TypeAdapter``. A class or field is *customised* if the application has defined a
   serializer for it.
 * A class *hides* a value if its JSON excludes the value, masks it, or shows what a serializer makes of it.
+* A gateway has one *style* of JSON. In ``Style.RPCNET``, fields have their own names. In ``Style.FASTAPI``, fields have
+  their aliases, and pydantic converts a whole parameter or result if it can, as it would in FastAPI.
 
 Two helpers from other files appear throughout. ``describe`` analyses one level of an annotation: its ``form``, such as
 a list or a class, its ``type`` and its ``arguments``. ``layout_of`` says how the fields of a class appear in JSON.
@@ -152,6 +154,7 @@ class _Describer:
         adapter = None
         before = (dict(self.schemas), dict(self._keys))
         try:
+            # There is only an adapter if the annotation uses pydantic, and pydantic can convert all of it.
             adapter = whole_adapter(annotation, written) if self._style is Style.FASTAPI else None
             if adapter is None:
                 return self._value(annotation, written, is_input=is_input, is_outside_model=True), False
@@ -177,14 +180,15 @@ class _Describer:
             if type(default) in (list, dict) and not default:
                 # An empty container hides nothing, so the slow search through the classes of its items is not needed.
                 return {"default": default.copy()} if customising_adapter(written) is None else {}
-            # The second condition: this code would write the bytes of the default otherwise than pydantic reads them.
+            # A default with bytes is left out if pydantic reads the request. `Writers` would show the bytes in base64,
+            # which pydantic would not decode.
             if may_hide(annotation, written) or (self._style is Style.FASTAPI and _has_bytes(annotation, written)):
                 return {}
             write = Writers(self._style).of(annotation, written)
             data = json_data(write(default), self._style)
         except Exception:  # noqa: BLE001 - nothing has checked that the default matches its annotation
             return {}
-        return {} if data is None else {"default": data}
+        return {} if data is None else {"default": data}  # For example, the style of FastAPI turns NaN into null.
 
     # --- schemas that pydantic generates
 
@@ -202,7 +206,8 @@ class _Describer:
                 ref_template=REFERENCES + "{model}",
                 schema_generator=_generator(),
             )
-            # `json_data` turns both into plain JSON data. `roots` has only one entry.
+            # `json_data` turns both into plain JSON data. Its style only decides about floats: `Style.FASTAPI` leaves
+            # no NaN or infinity in the schemas. `roots` has only one entry.
             self._generated[adapter, is_input] = json_data(
                 [*roots.values(), definitions.get("$defs", {})], Style.FASTAPI
             )
@@ -222,7 +227,8 @@ class _Describer:
     def _value(self, annotation: Any, written: Any, *, is_input: bool, is_outside_model: bool) -> Schema:
         """Return the schema of a value, which is pydantic's if the annotation has a serializer.
 
-        ``is_outside_model`` is false for the fields of pydantic's classes, whose serializers ``_field`` deals with.
+        ``is_outside_model`` is false for the declared fields of pydantic's classes. ``_field`` has already asked the
+        class's own adapter about their serializers. For any other value, this method has to look for a serializer.
         """
         adapter = customising_adapter(written) if is_outside_model and not is_input else None
         if adapter is not None:
@@ -338,15 +344,18 @@ class _Describer:
     def _field(self, field: JsonField, layout: Layout, *, is_input: bool) -> Schema:
         """Return the schema of a field of a class, with its default if that may be shown.
 
-        ``field`` describes the field in JSON, and ``field.field`` is the codec's description of the same field.
+        ``field`` describes the field in JSON, and ``field.field`` is the codec's description of the same field. The
+        latter has a ``delegate`` if pydantic converts the field, and ``declared`` if the field is sent as another type
+        than the class declares. ``layout.adapter`` is None unless the class is one of pydantic's.
         """
         annotation = field.field.annotation
-        if field.field.delegate is not None or (field.is_customised and not is_input):  # pydantic converts the field.
+        if field.field.delegate is not None or (field.is_customised and not is_input):
             schema = self._from_pydantic(layout.adapter, is_input=is_input, field=field.key)
-        elif field.field.declared is not None:  # The field is sent as another type than the class declares.
+        elif field.field.declared is not None:  # Describe the type that is sent, with the notes of the declared type.
             schema = self._type(annotation, (), is_input=is_input) | _notes(field.written)
         else:
             schema = self._value(annotation, field.written, is_input=is_input, is_outside_model=layout.adapter is None)
+        # A serializer of the field, or of the whole class (`layout`), may hide the value, and so the default.
         is_hidden = field.is_excluded or field.is_customised or layout.is_customised or field.exclude_if is not None
         return schema if is_hidden else schema | self._default(field.default, annotation, field.written)
 
@@ -432,7 +441,8 @@ def _generator() -> type:
             return _without_hidden_defaults(schema, super().dataclass_schema(schema))
 
         def model_field_schema(self, schema: Mapping[str, Any]) -> Schema:
-            # Describe a field, without its default if the field is excluded from JSON or has a serializer.
+            # Describe a field, without its default if the field is excluded from JSON or has a serializer. The `{}`
+            # below stands for the settings of the class, so that only serializers count, and no format of dates.
             json_schema: Schema = self.generate_inner(schema["schema"])
             default = json_schema.get("default")
             is_hidden = schema.get("serialization_exclude") or schema.get("serialization_exclude_if")

@@ -6,8 +6,8 @@ a transition::
     STARTING --become_ready()--> READY --retire()--> STOPPING --it exits--> ENDED
 
 While a process starts, it first *enters* its services, which runs their ``__enter__`` or ``__aenter__``
-(``note_entered``). From then on, ``request_stop`` lets the process leave its services; before that, ``request_stop``
-kills it. A process can exit or be killed in any state.
+(``note_entered``). From then on, ``request_stop`` lets the process leave its services, and makes it STOPPING even if it
+has never been READY. Before that, ``request_stop`` kills it. A process can exit or be killed in any state.
 
 The node writes each call to the process's socket, where the call may wait for long. So each call also has a *claim*: a
 serial number that the process must read before it starts the call (``claims.py``). The node can read the remaining
@@ -228,9 +228,10 @@ class WorkerProcess:
     _without_thread = 0
     """How many of the plain calls need no thread at the moment, for example in middleware, as last reported."""
     _lendable = 0
-    """How many of the plain calls a nested call could overtake, as last reported.
+    """How many of the plain calls would not keep a nested call from getting a thread, as last reported.
 
-    A *nested* call is a call that a handler makes. ``ThreadLimiter.lendable`` explains why it may go first.
+    A *nested* call is a call that a handler makes. It overtakes the queue for threads, and does not have to wait for
+    the handlers that are themselves waiting for a call (``ThreadLimiter.lendable``).
     """
     _batch_owners: Sequence[int] = ()
     """The ids of the calls that run a batched handler on behalf of several calls, as last reported."""
@@ -241,7 +242,7 @@ class WorkerProcess:
     is_frozen = False
     """Whether the stall is so long that the process does not count as ready."""
     has_given_back = False
-    """Whether its waiting calls went back to their callers during this stall. The supervisor does that only once."""
+    """Whether its waiting calls went back to their callers since it has frozen. The supervisor does that only once."""
     _n_taken_back = 0
     """How many claims the node has ever taken back."""
     _n_started_at_check = 0
@@ -411,8 +412,8 @@ class WorkerProcess:
         Args:
             launch: how to spawn the process.
             settings: the argument of ``Message.START``.
-            reap: takes the id of a process group that ``reaper.py`` kills if the node dies, or a negated id to undo
-                that.
+            reap: tells ``reaper.py`` which process groups to kill if the node dies. It takes the id of a group to add
+                the group, and the negated id to remove it.
         """
         with contextlib.ExitStack() as stack:
             try:
@@ -441,7 +442,7 @@ class WorkerProcess:
                 self._kill_group()
                 with trio.CancelScope(shield=True):
                     code = await process.wait()
-                    await reap_group(process.pid)
+                    await reap_group(process.pid)  # This collects the zombies of the killed subprocesses.
                 reap(-process.pid)
                 with contextlib.suppress(ProtocolError):
                     log_socket.receive_rest(self._take)
@@ -471,7 +472,7 @@ class WorkerProcess:
             await self._reader.keep_receiving(sock, self._take)
         except ProtocolError as error:
             self.kill(f"wrote something else to its socket: {error}")
-        # The socket usually ends because the process exits. Give it time for that.
+        # The socket usually ends because the process exits, or was just killed. If so, this sleep is cancelled.
         await trio.sleep(_EXIT_TIMEOUT)
         if not self._was_told_to_stop:
             self.kill("closed its socket")
@@ -593,7 +594,8 @@ class WorkerProcess:
     def busy_threads(self, route: Route) -> int:
         """Return the number of calls that have a thread or wait for one, and so are ahead of a new call of a method."""
         busy = self._plain_calls - self._without_thread
-        # A job waits at its caller until it gets a slot, and may be a nested call, which overtakes the lendable calls.
+        # A job waits at its caller until this node offers it a slot. That job may be a nested call, so the calls that a
+        # nested call would overtake do not count as ahead of it.
         if route.method.concurrency:
             busy -= self._lendable
         return max(busy, 0)  # the reported numbers may be out of date
@@ -686,7 +688,8 @@ class WorkerProcess:
 
     def _end_stall(self) -> None:
         if self.stalled_since is not None:
-            # The order matters: `PoolTakers.on_change` only rebuilds its lists if it sees the process as stalled.
+            # The order matters: `PoolTakers.on_change` only discards its lists of processes if it sees this process as
+            # stalled. It builds the new lists later, when they are needed.
             self._on_change(self)
             self.stalled_since = None
 
@@ -800,9 +803,9 @@ class WorkerProcess:
         self._without_thread = without_thread
         self._lendable = lendable
         self.loaded = {name: LoadedStatistics(*counts) for name, counts in loaded.items()}
-        # A cancelled call cannot stop while other calls wait for its batch. So its time to stop begins again, and it
-        # moves to the end of the dict, which stays sorted by time.
-        # `_batch_owners` still has the owners of the previous report here, whose batches may have ended only now.
+        # A cancelled call that runs a batch for other calls cannot stop, so its time to stop only counts from the end
+        # of that batch. The batches of the previous report may have run until now, so their owners count as cancelled
+        # now. Removing and adding an entry keeps the dict sorted by time.
         for call_id in self._batch_owners:
             if self.cancelled.pop(call_id, None) is not None:
                 self.cancelled[call_id] = trio.current_time()

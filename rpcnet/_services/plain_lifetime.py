@@ -75,7 +75,7 @@ def _is_entered_by_application(service: object) -> bool:
 
 
 def count_entries(cls: Any) -> None:
-    """Wrap ``__enter__`` and ``__exit__`` of a service class, to record which of its objects are inside a block."""
+    """Wrap ``__enter__`` and ``__exit__`` of a class, to record which objects are inside a block; for ``@service``."""
     if not issubclass(cls, AbstractContextManager) or issubclass(cls, AbstractAsyncContextManager):
         return
     enter = cls.__enter__
@@ -148,7 +148,8 @@ async def _in_thread(service: AbstractContextManager[Any], home: HomeThread | No
     entered = trio.Event()  # Also set if entering has failed.
     leaving = trio.Event()
     errors: list[BaseException] = []
-    """The errors of `__enter__`, of the block and of `__exit__`, in their order. All three parts below share it."""
+    """The errors of `__enter__`, of the block and of `__exit__`, in their order. The error of the block appears twice
+    if it passes through `__exit__`, which is harmless, because only the last error is raised."""
 
     async def stay() -> None:
         """Wait while the service is in use. Then raise the error of the block, so that ``__exit__`` sees it."""

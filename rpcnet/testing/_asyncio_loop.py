@@ -3,7 +3,8 @@
 A real asyncio loop reads the real clock and blocks in ``select``, so it cannot run in virtual time. ``SimulatedLoop``
 keeps its own callbacks and timers instead, and an ordinary Trio task runs them. Each simulated process that uses
 asyncio gets such a loop through ``open_loop``. A simulated *process* is the tree of Trio tasks that runs one node or
-one program of the user. A *bridge* (``AsyncioBridge``) lets Trio code and asyncio code call each other.
+one program of the user. A *bridge* (``AsyncioBridge``) lets Trio code and asyncio code call each other. Its names call
+asyncio the *host* and Trio the *guest*, as in Trio's guest mode, although here it is Trio that runs asyncio.
 
 The rules of this file:
 
@@ -204,8 +205,8 @@ class SimulatedLoop(asyncio.BaseEventLoop):
                 future.set_exception(task.failure)
             elif task.outcome is not None:
                 future.set_result(task.outcome.unwrap())
-            task.on_done = bool  # This does nothing, and drops the task's reference to the future.
-            task.forget()
+            task.on_done = bool  # `bool()` serves as a callback that does nothing, and does not refer to the future.
+            task.forget()  # Drop the outcome, whose traceback would form a reference cycle with the task.
 
         future = self.create_future()
         # A `BridgedTask` runs a Trio function for asyncio code, here without a deadline. When it has ended, it has an
@@ -277,6 +278,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         outer_loop = sys.modules["_asyncio"]._get_running_loop()
         outer_as_completed = asyncio.as_completed
         self.bridge.make_current()
+        # Python calls `firstiter` with each async generator that starts, and `setdefault` adds it to the ordered set.
         sys.set_asyncgen_hooks(firstiter=self._generators.setdefault, finalizer=self._close_generator)
         asyncio._set_running_loop(self)
         sniffio.thread_local.name = "asyncio"
@@ -414,7 +416,8 @@ async def open_loop(process: Process, report: Report, cleanup_timeout: float) ->
     async def serve(task_status: trio.TaskStatus[AsyncioBridge]) -> None:
         try:
             async with trio.open_nursery() as running:
-                # The loop must keep running when the block is cancelled, because its tasks need it to clean up.
+                # The loop must keep running when the block is cancelled, because its tasks need it to clean up. The
+                # shield covers the code below too, so only `block_ended` begins the shutdown.
                 running.cancel_scope.shield = True
                 async with trio.open_nursery() as for_asyncio:
                     loop = SimulatedLoop(process, report, for_asyncio)
@@ -432,7 +435,8 @@ async def open_loop(process: Process, report: Report, cleanup_timeout: float) ->
                     for_asyncio.cancel_scope.cancel()
                 running.cancel_scope.cancel()
         finally:
-            if trio.lowlevel.in_trio_task():  # This is false if the watchdog has abandoned the run.
+            # `_watchdog.py` may abandon a run that is stuck. This code then runs outside of Trio, and cannot unwind.
+            if trio.lowlevel.in_trio_task():
                 loop.unwind()
 
     async with trio.open_nursery() as outer:

@@ -6,6 +6,7 @@ The words of this file:
 * A simulated *process* is a tree of Trio tasks. It runs either a node from ``SimulatedCluster.start``, or a *program*
   from ``spawn``: an async function of the user, which opens its own nodes, servers or clients.
 * A *host* is the ``SimulatedNode`` on which a process runs. At a restart, the same host gets a new process.
+  ``host.host`` is its IP address. ``host.node`` is its ``Node``, or a placeholder until a program has opened a node.
 * In a *strict* process, functions of the standard library such as ``time.time`` and ``os.urandom`` return virtual time
   and seeded randomness (``_virtual.py``). Programs are always strict, and ``run(strict=True)`` makes the scenario and
   all nodes strict.
@@ -118,8 +119,9 @@ def _describe(event: ClusterEvent) -> str:
 class Processes(HostFaults):
     """Runs the processes of a cluster. ``SimulatedCluster`` derives from this class, and calls its private methods.
 
-    The base classes provide ``_network``, the ``_clocks`` of the hosts, the scheduler's ``_queue``, ``_note``, which
-    adds an entry to the trace, and ``_notify``, which wakes the tasks that wait for a change in the cluster.
+    ``HostFaults`` and its base ``ClusterState`` provide ``_network``, the ``_clocks`` of the hosts, the scheduler's
+    ``_queue``, ``_note``, which adds an entry to the trace, and ``_notify``, which wakes the tasks that wait for a
+    change in the cluster.
     """
 
     def __init__(self, nursery: trio.Nursery, network: MemoryNetwork, recorder: Recorder) -> None:
@@ -194,11 +196,11 @@ class Processes(HostFaults):
         # A program creates its nodes itself, so the cluster only learns about them here.
         if process.is_program and process.host is not None and not process.is_dead:
             if state == "open":
-                # `owes_node` was set if the program had a node before its restart. `converged` has been waiting for
-                # that node to come back.
+                # If the program had a node before its restart, `owes_node` has made `SimulatedCluster.converged` wait
+                # for this new node.
                 process.owes_node = False
                 process.background.start_soon(self._follow, process, node)
-            # The test's handle of the host shows the first node of the program, once that node has joined.
+            # `member` is the first node of the program, once that node has joined. The test sees it as `host.node`.
             if (member := process.member) is not None:
                 process.host.node = member
                 process.host.address = member.address
@@ -207,7 +209,8 @@ class Processes(HostFaults):
     async def _follow(self, process: Process, node: Node) -> None:
         """Record the membership events of a node in the trace, until the node closes.
 
-        This also reports that the process has started, as soon as none of the node's events can be missed.
+        For a node from ``start``, this also reports that the process has started, as soon as none of the node's events
+        can be missed. A program has reported that already.
         """
         async with node.events() as events:
             process.start.succeed()
@@ -267,7 +270,8 @@ class Processes(HostFaults):
             background=self._nursery,
             host=host,
             scope=host.scope,
-            owes_node=isinstance(host.node, Node),  # A program that had a node before its restart will open one again.
+            # This is false only for a program that has never opened a node. Any other process will have a node again.
+            owes_node=isinstance(host.node, Node),
             is_strict=self._supervision.is_strict or host.program is not None,
             seed=f"{self._supervision.seed} {self._n_processes}",
         )
@@ -404,8 +408,8 @@ class Processes(HostFaults):
             process.is_dead = True
             if process.task is not None:
                 self._queue.freeze(process.task, _DEAD)
-            # The rest needs a task of its own, for two reasons. Trio has already chosen the tasks of its current
-            # iteration, so they may still take one step. And the caller may itself be one of the frozen tasks.
+            # The rest needs a task of its own, for two reasons. Trio runs its ready tasks in batches, and a frozen task
+            # that is already in the current batch still takes one step. And the caller may be one of the frozen tasks.
             self._nursery.start_soon(self._finish_killing, host, process, unplug)
         had_jobs = bool(process.jobs)  # A job is a function that the test runs inside the process, with `run_on`.
         await host.ended.wait()
@@ -473,7 +477,7 @@ class Processes(HostFaults):
             # The process was still running when the scenario ended. It must not say goodbye to its peers.
             self._network.crash(host.host)
             self._end_lag(host)
-            if not process.is_program:
+            if not process.is_program:  # Only then is the root task known to be inside a node, and not in user code.
                 spared = _supervising_tasks(root, (process.background, host.tasks))
         process.cancel()
         host.killing = self._opener
@@ -524,6 +528,6 @@ def _as_failure(error: BaseException, *, is_asyncio: bool) -> BaseException:
 def _needs_asyncio(error: BaseException) -> bool:
     """Return whether an error comes from using asyncio in a program that runs in Trio."""
     if hasattr(error, "__notes__"):
-        return False  # The error of a service already has a note with its own hint.
+        return False  # If the error comes from a service, its note already recommends the option for that service.
     is_of_extension = type(error) is RuntimeError and str(error).startswith("rpcnet.ext.asyncio ")
     return is_of_extension or lacks_asyncio(error)

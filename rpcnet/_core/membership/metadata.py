@@ -257,7 +257,8 @@ class MetadataStore:
         ]
         is_many = len(ready) > _MANY
         if not is_many:
-            # A first attempt waits for a random time, so that the members do not all ask the owner at once.
+            # A first attempt waits for a random time, so that the members do not all ask the owner at once. With many
+            # bodies, the first attempt goes to any member instead, and need not wait.
             ready = [(digest, want) for digest, want in ready if not self._spread(want, now, len(peers))]
         return [
             self._ask(node_id, digests, now)
@@ -294,7 +295,7 @@ class MetadataStore:
         return known
 
     def failed(self, fetch: Fetch, now: float) -> None:
-        """Record that a node did not answer. While other members do, the node is only asked for bodies that it owns."""
+        """Record that a node did not answer. It is then only asked as an owner, unless all other members are silent."""
         self._silent[fetch.node_id] = None
         self._take(fetch, {}, now)
 
@@ -327,6 +328,7 @@ class MetadataStore:
                 # The store is full.
                 want.at = now + _LONGEST_PAUSE
             elif node_id is None or not self._has_room(chosen, node_id, digest):
+                # No request has room for the body, which soon changes, or there is no live member to ask.
                 want.at = now + _SOON if peers else now + _FIRST_PAUSE
             else:
                 chosen.setdefault(node_id, []).append(digest)

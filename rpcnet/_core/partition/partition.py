@@ -8,7 +8,7 @@ partition, and the flag ``writable``, which says that this node's side may conti
 * A voter is *lost* while it is failed, or suspect for longer than a refutation takes (``voters.py``).
 * A *stable point* comes when the members have not changed for ``stable_after`` seconds. Conclusions wait for it,
   because the failures of one partition are noticed one by one. Joins, failures, recoveries and departures postpone it,
-  by a minute at most.
+  by a minute at most unless a node of an old version is present.
 * A node is *new* at first, and *sure* of its own count once it has been writable for a while. A node that is not sure
   *follows* halted members: it halts too, because they may remember voters that it does not (``halt_follower.py``).
 
@@ -25,8 +25,9 @@ The ordinary path, for ``a b c`` cut off from ``d e``:
 
 Who votes:
 
-* With ``KeepMajority`` and ``KeepOldest``, the voters of a writable node follow the members, in *generations*
-  (``renewal.py``). Otherwise the voters are the members of the last stable point without a partition.
+* With ``KeepMajority`` and ``KeepOldest``, a writable node takes the members as its new voters whenever they change.
+  Each such set of voters is a *generation*. The old generation stays for some seconds, during which the node needs a
+  quorum of both (``renewal.py``). Otherwise the voters are the members of the last stable point without a partition.
 * Departures, restarts and confirmed deaths are not losses: if a host reports that the process is gone, the network is
   not cut. So only nodes with silent hosts can cost a quorum, and only while these hosts are silent.
 * Membership eventually forgets (*reaps*) a failed node. A halted side keeps counting such a voter, unless a member that
@@ -147,7 +148,7 @@ class PartitionSnapshot:
     writable: bool
     """Whether this side may continue, all things considered, when the snapshot was taken."""
     is_halted: bool
-    """What this node publishes: whether it may not continue. Always False without a strategy."""
+    """What this node publishes to the other members: the opposite of ``writable``. Always False without a strategy."""
     is_following: bool
     """Whether the node is halted only because others are."""
     follower: HaltFollower
@@ -187,13 +188,13 @@ class PartitionSnapshot:
         if self.follower.is_outdated:
             return f"other members have continued without it, and it must reach a writable one. {_LAST_RESORT}"
         if self.lacks_only_proof:
-            if self.proof is not None and self.proof.lost:
+            if self.proof is not None and self.proof.lost:  # With ``LeaseQuorum``: the proof needs failed members.
                 return (
                     "failed members, which 'rpcnet members' lists, may still run in another part of the network, and "
                     "it does not have the lease, or does not reach the member with the lowest id"
                 )
             return "its quorum has not answered recently; check the network, and whether nodes are paused or overloaded"
-        if self.has_quorum:
+        if self.has_quorum:  # The node has a quorum again, but is still held back.
             return "enough voters are back; it becomes writable when the members stop changing"
         if names := sorted(node.name for node in self.lost if self.generations.has_vote(node.id)):
             more = f" and {len(names) - _MOST_NAMES} others" if len(names) > _MOST_NAMES else ""
@@ -277,7 +278,8 @@ class PartitionMachine:
         # must then keep its vote, so the voters must not follow the members.
         keeps_votes = (config.least_lost, config.lost_share) == (1, 0)
         self._has_generations = isinstance(strategy, KeepMajority | KeepOldest) and not keeps_votes
-        """Whether the settings allow generations. ``_is_renewing`` says whether the other nodes support them too."""
+        """Whether the settings allow generations; the quorum is then counted in them. They only begin and expire while
+        all other nodes support them too, which ``_is_renewing`` says."""
         self._detected: tuple[str, ...] = ()
         self._status = PartitionStatus.WHOLE
         self._since = now
@@ -433,10 +435,10 @@ class PartitionMachine:
             self.prover.handle(event, now)
 
         # Events of the failure detector.
-        if isinstance(event, ProbesSlowed):
+        if isinstance(event, ProbesSlowed):  # The detector would notice a cut late, because of stalls or many joins.
             self._renewal.notice_slow_probes(now, by_mass_join=event.by_mass_join)
             if event.by_mass_join:
-                return []  # This event comes in every probe period, and the joins themselves cause steps of renewal.
+                return []  # This event comes in every probe period. The events of the joins call ``hasten`` anyway.
         self._renewal.hasten(now)  # The members are about to change, so the next step of renewal comes soon.
         if isinstance(event, SelfIsolated):
             self._isolated_until = math.inf
@@ -449,18 +451,21 @@ class PartitionMachine:
         # Events about members.
         if isinstance(event, DeathConfirmed) and self._voters.drop_dead(event.node_id):
             self._postpone(now)
-            self._renewal.resized_at = now
+            self._renewal.resized_at = now  # See the same assignment below.
             return self._conclude(now, event.cause)
         if not isinstance(event, NodeEvent):
             return []
 
-        # ``may_postpone`` must be decided first, because ``apply`` replaces what was known about the node.
+        # ``may_postpone`` must be decided first, because ``apply`` replaces what was known about the node. With
+        # ``keeps_forgotten``, a reaped voter keeps its vote, so that a halted side cannot become writable by waiting.
         may_postpone = not isinstance(event, NodeUpdated) or self._waits_for(event.node)
         is_change = self._voters.apply(event, now, keeps_forgotten=self._is_held_back)
         if is_change and may_postpone:
             self._postpone(now)
             if not isinstance(event, NodeFailed | NodeUpdated | NodeReaped):
-                self._renewal.resized_at = now  # A node has joined, returned or left.
+                # A node has joined, returned or left. In a cluster that is being resized, ``Renewal`` does not keep an
+                # old generation for longer after a large loss.
+                self._renewal.resized_at = now
             if isinstance(event, NodeJoined) and self._is_whole and not event.node.is_halted:
                 return []  # A new node changes no conclusion, and when a cluster starts, there are very many.
         return self._conclude(now, event.cause)
@@ -480,11 +485,12 @@ class PartitionMachine:
         """
         if self._voters.follower.trust is Trust.SURE and not self._is_held_back:
             return False
-        # The report that one more node is halted postpones nothing. This node waits anyway until the last halted node
-        # continues, and such reports may arrive late, because many of the nodes that would relay them are lost. A new
-        # node makes no such exception, because it compares the number of halted nodes with the number of the others.
+        # A node that has been sure before waits anyway until the last halted node continues. So it can ignore the news
+        # that one more node has halted by its own count. Such news may arrive late, because many of the nodes that
+        # would relay it are lost. A report that also changes the tags is not ignored, because tags can change a quorum.
         before = self._voters.nodes.get(node.id)
         is_one_more = node.is_halted and not node.is_following and before is not None and before.tags == node.tags
+        # A new node ignores no report, because it compares the number of halted nodes with the number of the others.
         return self._voters.follower.trust is Trust.NEW or not is_one_more
 
     def reset(self, nodes: Iterable[NodeInfo], now: float) -> list[ClusterEvent]:
@@ -532,7 +538,7 @@ class PartitionMachine:
                 self._restart_clock(now)
         events = self._conclude(now, 0)
 
-        # Renew the voters, or else ask other nodes to confirm them.
+        # Renew the voters, or else ask other nodes to confirm them. Without generations, ``round_at`` is infinite.
         if self._has_generations and now >= self._renewal.at:
             self._renew(now)
         elif now >= self._renewal.confirmations.round_at:
@@ -575,9 +581,12 @@ class PartitionMachine:
         is_isolated = self._isolated_until is not None
         self._renewal.step(now, is_writable=self._voters_allow(), is_isolated=is_isolated, hold=hold)
         if not self._is_suspected:
+            # Forget the failed nodes whose generations have expired, except for the nodes of a reported partition.
             voters.drop_expired(frozenset(self._detected))
         if self._follows and self._changed_at is None and not voters.halt_counts().n_halted:
-            self._restart_clock(now)  # The nodes that this node followed have turned out to have older voters.
+            # Nobody is left to follow: the halted members have answered that their voters are older, so they no longer
+            # count. A stable point can end this node's halt, but none is pending.
+            self._restart_clock(now)
 
     # --- conclusions
 
@@ -601,6 +610,8 @@ class PartitionMachine:
 
         # Decide whether this node is halted: because it follows others, and then because of its own count.
         if self._considers_halts:
+            # A new node that has lost a voter, or has no other voter, has no count to rely on. It then follows even the
+            # members that only follow others.
             has_lost = bool(voters.lost)
             has_voters = self._is_renewing and len(voters.boots) > 1
             voters.follower = voters.follower.after_change(
@@ -651,7 +662,10 @@ class PartitionMachine:
         return self._config.strategy is not None and not isinstance(self._config.strategy, StaticQuorum)
 
     def _become_unsure(self) -> None:
-        """Stop trusting this node's own count, because the other nodes may have continued without it."""
+        """Stop trusting this node's own count, because the other nodes may have continued without it.
+
+        With ``LeaseQuorum``, nothing changes. The lease, and not the count, decides which side continues.
+        """
         if not isinstance(self._config.strategy, LeaseQuorum):
             self._voters.follower = self._voters.follower.without_quorum()
 
@@ -682,7 +696,9 @@ class PartitionMachine:
         self._changed_at = None
         self._is_suspected = False
         if not (is_renewing and voters.follower.trust is Trust.NEW):
-            # The node may stop following halted members now. With generations, a new node does not stop in this way.
+            # The node may stop following halted members now. A new node does so if they are outnumbered by the others.
+            # With generations, a new node skips this. It waits until the halted members no longer count, or until it
+            # adopts the voters of a writable node (``hear``).
             voters.follower = voters.follower.after_stable_point(voters.halt_counts(), voters.n_not_halted())
         self._is_held_back = self._config.strategy is not None and finding.quorum is not True
         if finding.is_partition:
@@ -702,7 +718,8 @@ class PartitionMachine:
         # over a long time are not.
         is_large = (self._is_suspected or bool(self._detected)) and self._is_large(len(lost))
         # A loss only costs the quorum if the side would have a quorum without the loss. For example, two nodes with
-        # ``StaticQuorum(3)`` never had a quorum, so the failure of one of them is not a partition.
+        # ``StaticQuorum(3)`` never had a quorum, so the failure of one of them is not a partition. With generations,
+        # the complete voters always count as enough here, even on an outdated node, to which ``_quorum`` denies that.
         could_continue = self._has_generations or self._quorum({}) is True
         is_costly = self._config.strategy is not None and quorum is not True and could_continue
         is_by_lease = isinstance(self._config.strategy, LeaseQuorum)

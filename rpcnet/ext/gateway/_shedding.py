@@ -54,6 +54,7 @@ _PROBE_AFTER = 2.0
 _PROBE_LENGTH = 2.0
 """How long a probe waits, as a multiple of the patience."""
 _SHORT = 0.05
+"""Seconds below which a call counts as short."""
 _ONE_IN = 8
 """Of the calls that take less than ``_SHORT`` seconds, only one in this many is recorded, to save time."""
 
@@ -91,8 +92,8 @@ class Shedder:
         """Return whether a new request without a deadline would be answered too late."""
         if now > self._forget_at or self._patience == math.inf:
             return False
-        # Probes only happen while requests are refused. So if both a disconnect and a probe were within the last two
-        # patiences, clients leave in spite of refusals; see `_RECOVERY_SHARE`.
+        # Only refused requests become probes, so `_probed_at` is a time of refusals. `_moment_at` is a time at which
+        # a client left. If both are recent, clients leave in spite of refusals; see `_RECOVERY_SHARE`.
         is_recovering = now < min(self._moment_at, self._probed_at) + 2 * self._patience
         allowed_seconds = self._patience * _RECOVERY_SHARE if is_recovering else self._patience
         return self._limit.refusal(allowed_seconds, now) is not None
@@ -104,6 +105,7 @@ class Shedder:
             The seconds for which the request has to wait before :meth:`end_probe`; 0 to refuse it immediately.
         """
         self._refusals += 1
+        # The more requests are refused, the more a wrong patience costs, so the sooner it is tested.
         interval = _MOMENT if self._refusals >= _REFUSALS_PER_PROBE else self._patience + _PROBE_AFTER
         if now < self._probed_at + interval:
             return 0.0
@@ -117,7 +119,8 @@ class Shedder:
             self._note_stay(seconds, now)
         elif not self._is_too_soon(seconds):
             self._remember(seconds, now)
-            # A probe must not raise the patience, because that would fail the less patient clients.
+            # This client has left, so it confirms the patience, but must not raise it: that would fail the less patient
+            # clients. Only the clients that stay, above, can end the refusals.
             self._add_wait(min(seconds, self._patience))
 
     def begin(self) -> int:
@@ -135,7 +138,8 @@ class Shedder:
             self._short_calls += 1
             if self._short_calls % _ONE_IN != 1:
                 return
-        # The limit learns from such samples how long a call takes with so many calls ahead of it.
+        # The limit learns from such samples how long a call takes with so many calls ahead of it. The gateway does not
+        # know how long the call has waited in the node, so all of its time counts as `work`.
         self._limit.record(ahead, seconds, now, work=seconds)
         self._answers.append(seconds)
         self._note_stay(seconds, now)
@@ -144,7 +148,7 @@ class Shedder:
         """Record a call whose client has left after ``seconds``. ``ahead`` is the result of :meth:`begin`."""
         if self._is_too_soon(seconds):
             return
-        self._limit.record(ahead, seconds, now, work=seconds, is_late=True)
+        self._limit.record(ahead, seconds, now, work=seconds, is_late=True)  # It counts like a missed deadline.
         self._remember(seconds, now)
         if now > self._moment_at + _MOMENT:  # A new moment begins.
             self._moment_at = now
@@ -166,7 +170,10 @@ class Shedder:
             self._add_wait(math.inf)
 
     def _remember(self, seconds: float, now: float) -> None:
-        """Postpone the expiry of the patience, after a disconnect. If it has expired already, start from scratch."""
+        """Postpone the expiry of the patience, after a disconnect.
+
+        If the patience has expired already, forget the old waits. The caller's ``_add_wait`` then computes it anew.
+        """
         if now > self._forget_at:
             self._waits.clear()
             self._moments = 0

@@ -20,7 +20,8 @@ from typing import NamedTuple
 from rpcnet._hosts.record_locks import RecordLocks, open_keeping_locks
 
 LOCKED = "locked"
-"""The fingerprint of a file that has a record lock, and so is not read for a comparison."""
+"""The fingerprint of a file on which this process holds a POSIX record lock, as SQLite does on its database. The file
+is not read, because closing it would release the lock."""
 _COMPARED_BYTES = 64 << 10
 """How much of each end of a file goes into its fingerprint."""
 _COMPARED_NAMES = 10_000
@@ -35,7 +36,7 @@ class Use(enum.Enum):
     LIST = "listed"
     WRITE = "written"
     APPEND = "appended to"
-    """Outside a mirror, this counts as writing."""
+    """Only reported for mirrored files, where appends from several hosts can go wrong. Elsewhere it becomes WRITE."""
 
 
 class Area(enum.Enum):
@@ -56,7 +57,8 @@ class Access(NamedTuple):
     """The path that the task has really used on the host."""
     area: Area
     found: object = None
-    """A :func:`fingerprint`, or the :func:`identity` of a file that was written outside the project."""
+    """A :func:`fingerprint`. A file that was written outside the project has its :func:`identity` instead, because that
+    write is harmless if both machines share the file system."""
 
 
 class FileReport(NamedTuple):
@@ -67,17 +69,19 @@ class FileReport(NamedTuple):
     missing: Access | None
     """The access that has ended the chunk with a ``FileNotFoundError``, if any."""
     outputs: Mapping[str, str] = {}
-    """On a host that uses the script's own files: the mirrored files that the chunk has written. Each has its *stamp*,
-    which is its file status as text."""
+    """The mirrored files that the chunk has written, each with its file status as text. Only a host that shares the
+    script's file system reports these, so that the mirror does not send them until a later batch begins."""
     untranslated: str = ""
-    """An absolute path that a task has received as a string, and that is not valid on the host."""
+    """A path on the script's machine that a task has received as a plain string, and that is not valid on the host.
+    Such strings are only rewritten with ``translate_text``, so the script warns of this path."""
 
 
 def fingerprint(path: str, use: Use) -> object:
     """Return a small value that summarizes what a use of a path finds, or None if the path does not exist.
 
-    To bound the time, the fingerprint for reading covers only the size and both ends of a file. For the same reason,
-    all huge directories have the same fingerprint.
+    Fingerprints are only compared for equality, so their types may differ: a checksum of the names for listing, the
+    size and a checksum for reading, and the size alone for other uses. To bound the time, only both ends of a file are
+    read. For the same reason, all huge directories have the same fingerprint.
     """
     try:
         status = os.stat(path)
@@ -93,7 +97,7 @@ def fingerprint(path: str, use: Use) -> object:
             return status.st_size
         if RecordLocks().is_locked(status):
             return LOCKED
-        # Closing an ordinary file object would release the record locks that this process has on the file.
+        # Another thread may lock the file meanwhile, and closing an ordinary file object would release that lock.
         with open_keeping_locks(path) as file:
             first = zlib.crc32(file.read(_COMPARED_BYTES))
             file.seek(max(status.st_size - _COMPARED_BYTES, file.tell()))
