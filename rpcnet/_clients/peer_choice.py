@@ -9,8 +9,13 @@ Terms:
 * A *target* describes the method that is called, together with the options of its stub.
 * A *slot* is a worker's capacity to run one call of a method. A *job* is a call of a method that declares
   ``concurrency``, which is the number of its slots.
-* A *loose* call could go to any worker, so it waits for a slot at its caller. Other calls wait at their node.
+* A *loose* call could go to any worker, so it waits for a slot at its caller. Other calls wait at their node. A job is
+  loose unless its stub names a node or it has a key. Some other calls are loose too; ``is_loose`` has the rules.
 * A *request* has what all attempts of one call share, and a *body* is the encoded arguments of a call.
+
+For a new call, ``Caller`` asks ``_select`` for a peer, and ``_place`` whether that peer has room. A call without a peer
+waits in ``_start_in_turn`` or else in ``_wait_for_peer``. After a failed attempt, the call either queues again
+(``_goes_back``), or waits in ``_back_off`` and is retried.
 """
 
 from __future__ import annotations
@@ -72,7 +77,7 @@ class PeerChoice(ABC, Generic[P]):
         return None
 
     async def _wait_for_connection(self, target: Target, *, is_early: bool) -> None:
-        """Wait for a connection before an attempt, for longer than one dial takes. By default, do not wait.
+        """Before an attempt, wait for a usable connection, dialling again if needed. By default, do not wait.
 
         ``is_early`` says whether a connection may be used before its handshake has ended (QUIC's 0-RTT).
         """
@@ -97,7 +102,10 @@ class PeerChoice(ABC, Generic[P]):
         """Let a loose attempt take a slot just before it is sent. Raise ``Returned`` if the peer has no free slot."""
 
     def _goes_back(self, attempt: Attempt[P], peer: P, error: StatusError) -> bool:
-        """Return whether a call goes back to waiting for a slot after an error, without counting the attempt."""
+        """Return whether an error only means that the peer was full or gone, so that the call queues for a slot again.
+
+        Such an attempt does not count as a failure.
+        """
         return False
 
     async def _start_in_turn(self, request: Request, preferred: P | None) -> Attempt[P] | None:
@@ -122,11 +130,14 @@ class PeerChoice(ABC, Generic[P]):
         return None
 
     def _is_cut_job(self, target: Target, peer: P, error: StatusError) -> bool:
-        """Return whether a failed attempt was a running job that has only lost its connection."""
+        """Return whether a failed attempt was a running job that has only lost its connection.
+
+        The first retry of such a job may go to the same peer, which a retry otherwise avoids.
+        """
         return False
 
     def broken_connections(self, target: Target) -> set[ClientSession | None]:
-        """Return the connections to the workers that keep failing the jobs of a method."""
+        """Return the connections to the workers that keep failing the jobs of a method, and only get trial jobs."""
         return set()
 
     def waiting_retries(self, target: Target) -> int:

@@ -1,10 +1,12 @@
 """Converts the frames and series of Polars to Arrow tables for sending, and back; see ``arrow_tables.py``.
 
 ``_types/custom_types.py`` uses ``TYPES``, at the end of this file. JSON has a readable form instead, with ``columns``
-and ``data``, and decoding accepts both forms. A *free value* takes no space in a message, as a null does in Arrow.
+and ``data``, and decoding accepts both forms.
 
-Because free values cost a peer nothing, their number is limited. They are counted as a balance: the number of values,
-minus ``VALUES_PER_BYTE`` for each byte that they take. So the count is negative for ordinary data.
+A *free value* takes no space in an Arrow message, such as each value in a column of the dtype ``Null``. So a tiny frame
+can have billions of them, which do take memory when they are copied or written as JSON. This file counts them before it
+does either. The count is the number of all values, minus ``VALUES_PER_BYTE`` for each byte that they take. So it is
+negative for ordinary data, and only large if most values are free.
 
 The rules of this file:
 
@@ -112,7 +114,11 @@ def _table(frame: Any) -> Any:
 
 
 def _exported(frame: Any) -> Any:
-    """Return a frame as an Arrow table, working around the faults of older versions of Polars with nested columns."""
+    """Return a frame as an Arrow table.
+
+    Polars before 2.2 exports slices of nested columns with wrong offsets, so such columns are copied first. The result
+    is still validated with ``check_sizes``, because pyarrow may abort the process on an invalid array.
+    """
     if _VERSION >= (2, 2) or not any(dtype.is_nested() for dtype in frame.dtypes):
         return frame.rechunk().to_arrow()
     frame = pl.DataFrame({column.name: _copied(column) if column.dtype.is_nested() else column for column in frame})
@@ -124,7 +130,7 @@ def _exported(frame: Any) -> Any:
 
 
 def _copied(series: Any) -> Any:
-    """Copy a nested column, because Polars before 2.2 exports slices with wrong offsets."""
+    """Return a copy of a nested column, which is no longer a slice. Raise if the copy would take too much memory."""
     if _free_values(series) > _FREE_IN_COPY:
         raise ValueError(f"before Polars 2.2, at most {_FREE_IN_COPY} of its values may take no space")
     return series.gather(pl.int_range(len(series), eager=True))
@@ -186,10 +192,12 @@ def _decode(stream: memoryview) -> Any:
     # of many calls.
     is_shared = message_bytes == 0
     if is_shared:
-        # Each of these calls would copy the small columns again, so copy fewer of them. With this made-up size of the
-        # message, only the columns that are smaller than a quarter of the average column are copied.
+        # Each of these calls would copy the small columns again, so copy fewer of them. A column is small if it has
+        # less than an eighth of `message_bytes`. Pretend that the message is as large as two average columns, so that
+        # only a column with less than a quarter of the average is copied.
         message_bytes = 2 * stream.nbytes // max(table.num_columns, 2)
-        # The first call got the frame in an ordinary message, and has made more copies. Arrow would keep their memory.
+        # An argument is only shared once it repeats, so an earlier call got this frame in an ordinary message, and
+        # copied more columns. Arrow's pool would keep the memory of those copies even after they were freed.
         pa.default_memory_pool().release_unused()
     if len(set(table.column_names)) < table.num_columns:
         raise ValueError("two columns have the same name")
@@ -203,7 +211,8 @@ def _decode(stream: memoryview) -> Any:
 
 def _detached(table: Any, message_bytes: int) -> Any:
     """Copy the small columns out of their message; see ``memory.py``."""
-    if not table.num_rows or not is_small_part(0, message_bytes):  # In a short message, no column counts as small.
+    # If not even a column of 0 bytes counts as small, the message is so short that copying is not worth it.
+    if not table.num_rows or not is_small_part(0, message_bytes):
         return table
     columns = [
         pa.concat_arrays(column.chunks) if is_small_part(column.get_total_buffer_size(), message_bytes) else column
@@ -265,14 +274,18 @@ def _decode_series(sent: PolarsSeries) -> Any:
 def _from_json(cells: list[Any], name: str) -> Any:
     """Return a series for the cells of a column from JSON."""
     with naming(f"column {name!r:.60}"):
-        kind = common_type(cells)
+        kind = common_type(cells)  # `object` if the cells have no common simple type, or if all are None
         if kind is object and any(cell is not None for cell in cells):
             raise ValueError("in JSON, its values must be all numbers of 64 bits, all strings or all booleans")
         return pl.Series(name, cells, pl.Null if kind is object else kind)
 
 
 def _spend_on(columns: Iterable[Any]) -> None:
-    """Charge the free values and the repeated bytes of some columns to the size limit of the JSON."""
+    """Charge what grows in JSON to the size limit of the JSON, before it is written.
+
+    That is the free values, and the *repeated bytes*: text that Arrow stores once, but JSON has in each row, such as
+    the names of categories.
+    """
     values = 0
     repeated = 0
     for series in columns:

@@ -1,7 +1,13 @@
 """Handles the fields of pydantic classes and typed dicts for which rpcnet has no converter.
 
 Applications often use classes that they cannot change, such as the models of an SDK. One exotic field should not make
-the whole class unusable. ``fields_of`` in ``annotations.py`` uses this file to send such a field in another way.
+the whole class unusable. This file has the tools to send such a field in another way, in three groups:
+
+1. ``annotations.py`` decides about each field. It removes members of unions with :func:`without_opaque`, asks the
+   ``has_*`` and ``serializes_*`` functions how pydantic would treat the field, and may then call :func:`delegated`.
+2. The sender calls the ``dump`` that :func:`delegated` has created. For a field such as ``Filter | Any``, which is not
+   delegated, it uses :func:`is_partly_typed` and :func:`inferred_json`.
+3. The receiver builds the object with :func:`with_delegates`, after :func:`check_lengths`.
 
 Two of pydantic's terms occur here. Its *core schema* is a tree of dicts (*parts*) that says how it validates a type;
 see ``core_schemas.py``. A *serializer* is a function with which the application tells pydantic how to write a value.
@@ -13,7 +19,7 @@ The rules of this file:
   a value of such a type is rejected, when it is sent.
 * If a field of a pydantic class still has a type that rpcnet cannot convert, the field is *delegated*: it is sent as
   the JSON data that pydantic writes for it, and the validator of the class reads that data. The sender checks that this
-  round trip gives an equal value.
+  round trip gives an equal value (``codec/classes.py``).
 * Other classes cannot delegate. There, the members that only pydantic could convert are removed like opaque ones.
 * A peer could make some of pydantic's conversions take endless time, for example those of ``re.Pattern``. A field with
   such a type is never delegated.
@@ -58,9 +64,9 @@ _CONTAINER_MODULES = ("builtins", "types", "typing", "collections", "collections
 def is_opaque_class(cls: type) -> bool:
     """Return whether pydantic cannot write JSON for a class. The caller has checked that rpcnet cannot send it."""
     if issubclass(cls, enum.Enum):
-        return not cls.__members__
+        return not cls.__members__  # An enum without members, such as `Enum` itself, has no values to write.
     if cls.__module__ in ("collections", "collections.abc"):
-        return cls.__name__ == "Callable"
+        return cls.__name__ == "Callable"  # The other classes there count as containers of data.
     has_schema = hasattr(cls, "__get_pydantic_core_schema__") or hasattr(cls, "__get_validators__")
     # `pydantic.main` has the bare `BaseModel`, which counts as opaque although it has a schema.
     return cls.__module__ == "pydantic.main" or not (has_schema or cls is complex)
@@ -89,7 +95,7 @@ def without_opaque(annotation: Any, is_opaque: Callable[[Any], bool], aliases: t
         # With a serializer, pydantic can write the type, whatever it is, so there is nothing to search. Otherwise only
         # the first argument is searched, because the other arguments are metadata.
         arguments = () if has_serializer(arguments[1:]) else arguments[:1]
-    elif origin is not types.UnionType and is_opaque(annotation):
+    elif origin is not types.UnionType and is_opaque(annotation):  # The origin of `A | B` would pass for a class.
         return OPAQUE
     elif isinstance(origin, type) and origin.__module__ not in _CONTAINER_MODULES:
         return annotation  # The arguments of an array or a generic class need not be types of values.
@@ -128,7 +134,10 @@ def has_serializer(metadata: collections.abc.Sequence[Any]) -> bool:
 
 
 def has_own_schema(annotation: Any) -> bool:
-    """Return whether metadata of the application replaces the schema of a part of an annotation."""
+    """Return whether ``Annotated`` metadata of the application replaces the schema of a part of an annotation.
+
+    The field may then hold other types than it declares.
+    """
     is_own = any(
         not module.startswith("pydantic.") for module in _hook_modules(getattr(annotation, "__metadata__", ()))
     )
@@ -136,13 +145,16 @@ def has_own_schema(annotation: Any) -> bool:
 
 
 def serializes_field(cls: Any, name: str) -> bool:
-    """Return whether a pydantic class may have its own way to write a field."""
+    """Return whether a pydantic class may have its own way to write a field, and so may write any member of a union."""
     is_marked = has_serializer(cls.__pydantic_fields__[name].metadata)
     return is_marked or _has_field_serializer(cls, name) or bool(config_of(cls).get("json_encoders"))
 
 
 def serializes_types(cls: Any, name: str, kinds: list[type], hints: list[Any]) -> bool:
     """Return whether a pydantic class may have its own way to write some types that occur in a field.
+
+    This is asked about a field that rpcnet could convert itself. Unlike :func:`serializes_field`, it also finds
+    serializers deep inside the annotation, and it only counts ``json_encoders`` for the given types.
 
     Args:
         cls: the class.
@@ -195,6 +207,8 @@ def delegated(cls: Any, field: Field) -> Field:
     is_in_dict = by_class and not is_root_model(cls)
     read = field_reader(cls)
     kinds = {part["type"] for part in parts}
+    # Whether the application's own code may write the value, or pydantic may mask it. Such code may represent an
+    # iterator, such as a file, without using it up, so `dump` then only rejects Python's own iterators.
     is_custom = serializes_field(cls, name) or CoreSchema(adapter.core_schema).may_hide(adapter.core_schema)
 
     def dump(owner: Any, *, exclude_unset: bool) -> Any:
@@ -218,6 +232,8 @@ def delegated(cls: Any, field: Field) -> Field:
         """Return the field's value for its JSON data, without running the validators of the class."""
         return adapter.validator.validate_json(to_json(data), by_name=True)
 
+    # `with_work_limit` rejects data for which pydantic would need too many steps to try the members of unions.
+    # A part of the type "json" is a `Json[...]`, whose text may hold further containers for `check_lengths`.
     delegate = Delegate(
         dump, with_work_limit(parse, parts), hashes=any(map(_hashes, parts)), parses_text="json" in kinds
     )
@@ -258,7 +274,10 @@ def inferred_json(value: Any) -> Any:
 
 
 def is_partly_typed(annotation: Any) -> bool:
-    """Return whether an annotation has a union such as ``Filter | Any``, which rpcnet sends as plain data."""
+    """Return whether an annotation has a union of a pydantic class and ``Any``, such as ``Filter | Any``.
+
+    rpcnet sends such a field as plain data, so a ``Filter`` in it must first become its :func:`inferred_json`.
+    """
     arguments = typing.get_args(annotation)
     if typing.get_origin(annotation) in (typing.Union, types.UnionType) and (Any in arguments or object in arguments):
         return any(map(has_validator, arguments))
@@ -271,7 +290,8 @@ def with_delegates(model: Model, fields: Mapping[str, Field]) -> Model:
     A ``Model`` is rpcnet's description of a class, and its ``build`` creates an object from a dict of its fields.
     """
     build = functools.partial(_build, model.build, fields)
-    # `has_code`: building an object may change its fields. `can_restore=False`: the receiver must not undo that.
+    # `has_code` says that building an object may change its fields. For other classes, the receiver may undo a repeated
+    # change such as `self.price *= 100` (`codec/rebuilding.py`). `can_restore=False` turns that off.
     return attrs.evolve(model, fields=fields, build=build, has_code=True, can_restore=False)
 
 

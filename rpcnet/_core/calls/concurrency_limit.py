@@ -4,14 +4,18 @@ Suppose that each handler holds a lock for 10 ms, and that calls have a timeout 
 call would take 2 s, so it is better refused immediately. But that queue is inside the handlers, where the node cannot
 see it. The node only knows how long each call took, and its *company*: how many other calls were running at its start.
 From these two numbers, :class:`ConcurrencyLimit` infers whether there is a queue. It keeps the average duration for
-each *octave* of company: 0, 1, 2 to 3, 4 to 7, and so on.
+each *octave* of company: 0, 1, 2 to 3, 4 to 7, and so on. In the code, ``ahead`` is a call's company, and its
+*concurrency* is ``ahead + 1``, because that includes the call itself.
 
-A new call is refused if both of these hold:
+A call's *work* is its duration without its longest wait. If the running calls have little work, as long polls do, they
+cannot be waiting for each other, and every call is admitted. Otherwise, a new call is refused if both of these hold:
 
 * It is expected to be late. Its expected duration is the number of running calls, including itself, times the recent
-  seconds per running call (Little's law). In the example, that is 201 times 10 ms.
+  seconds per running call (Little's law). In the example, that is 201 times 10 ms. This estimate is ignored if calls
+  with as much company have needed less than half the timeout.
 * There is *evidence* of a queue: recent calls took a good part of the timeout, and clearly longer than calls that had
-  less company. A method that is merely slow, or whose calls differ, gives no such evidence.
+  less company. A method that is merely slow, or whose calls differ, gives no such evidence. For a method that runs in
+  threads, it is also evidence if many calls in a row were late while all threads were in use.
 
 A needless refusal is worse than a late call, so the first refusal needs strong evidence, and bursts are spared. After a
 refusal, the method counts as *limited* for a while, and weak evidence is enough. If calls turn out to be no faster with
@@ -125,8 +129,9 @@ class ConcurrencyLimit:
         self._running_at_end = self.running
         self._late_in_a_row = self._late_in_a_row + 1 if is_late and was_full else 0
         self._most_served = 0 if is_late else max(self._most_served, ahead + 1)
-        # The estimate of the work rises quickly and falls slowly. A call that did not have to queue shows too little
-        # work, because the work itself, such as one query, was then its longest wait.
+        # The estimate of the work rises quickly and falls slowly, because calls without a queue understate it. Suppose
+        # that a handler waits for a lock, and then for a query of 10 ms. In a queue, its longest wait is for the lock,
+        # so the query counts as work. Without a queue, its longest wait is the query, so it seems to have no work.
         self._work += (work - self._work) * (_GAIN if work > self._work else _WORK_DECAY)
         per_call = seconds / (ahead + 1)
         self._add_to_octave(ahead.bit_length(), seconds, per_call)
@@ -154,12 +159,13 @@ class ConcurrencyLimit:
 
     def _add_to_octave(self, octave: int, seconds: float, per_call: float) -> None:
         """Add a call's duration to the average of the calls with similar company."""
-        # Forget the octaves that are so much faster that no queue explains it: the method itself has become slower.
+        # Even if all calls queue, `per_call` is only the time of one call alone, so no octave should be far below it.
+        # If an octave is, the method itself has become slower since, and that octave is forgotten.
         self._by_octave = {known: old for known, old in self._by_octave.items() if old.mean * _SLOWER >= per_call}
         if octave not in self._by_octave:
             self._by_octave[octave] = _Average()
-        # An octave has ``2 ** octave / 2`` values of company. With a memory of half as many calls, one rise of the
-        # concurrency through the octave replaces most of what was known about it.
+        # The average remembers half as many calls as the octave is wide: for a company of 16 to 31, that is 8 calls.
+        # So if the company rises once from 16 to 31, these 16 calls replace most of what was known about the octave.
         self._by_octave[octave].add(seconds, max((1 << octave) / 4, 1))
 
     def refusal(self, time_left: float, now: float) -> float | None:
@@ -186,8 +192,8 @@ class ConcurrencyLimit:
         if self._has_queue(time_left, now):
             self._limited_until = now + 2 * max(time_left, self._seconds.mean)  # Two timeouts, or two slow calls.
             return expected
-        # The evidence has gone, so the concurrency may grow, step by step. A refusal here does not prolong the limit,
-        # or handlers that hang would keep it for ever.
+        # The evidence has gone, so the concurrency may grow, step by step. A refusal here does not prolong the limit.
+        # Otherwise, handlers that hang would keep `running` high, and the method would stay limited for ever.
         return expected if is_limited and self.running >= _GROWTH * self._concurrency.mean else None
 
     def _may_be_in_time(self, time_left: float) -> bool:
@@ -195,7 +201,8 @@ class ConcurrencyLimit:
         # As many concurrent calls have just been served in time, so this is only a burst.
         has_served_as_many = self.running < self._most_served and self._seconds.mean < time_left
         # The company has not doubled, and the latest call was not nearly late. A method that slowly becomes slower also
-        # gets more company, which only looks like a queue.
+        # gets more company, which only looks like a queue. Doubling is measured from the recent average or from the
+        # moment when the latest call ended, whichever had fewer calls.
         usual = min(self._concurrency.mean, self._running_at_end)
         is_gradual = self.running < _SURGE * usual and self._last < _NEARLY_LATE * time_left
         # The estimate that the call will be late comes from an average, but the latest call alone says otherwise.
@@ -208,7 +215,9 @@ class ConcurrencyLimit:
         if now - self._ended_at > _FORGET_AFTER + 2 * recent.mean:
             return False  # No call has ended for a long time, so the recent averages are out of date.
         if self._late_in_a_row >= _RECENT_CALLS:
-            return True  # These calls could not be cancelled, and have used up the threads, so they are no long polls.
+            # A thread cannot be cancelled, so these calls have kept all threads busy beyond their deadlines. Long polls
+            # may fill the threads too, but they return in time.
+            return True
 
         # Compare the recent calls with a baseline, which takes in one octave of less company after the other. For
         # example, if recent calls ran 16 at a time, the baseline is first the calls with a company of 0, then of 0 to

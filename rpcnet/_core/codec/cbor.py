@@ -78,7 +78,10 @@ _KNOWN_TAGS = (0, 1, 4, 5, 25, 28, 29, 30, 35, 36, 37, 100, 256, 258, 260, 261, 
 
 
 LARGE = 2000
-"""In a message with this many values, arrays are always copied. Finding out whether they must be would take longer."""
+"""In a message with this many values, ``MessageSizer.encode`` always copies the arrays, and never returns ``Parts``.
+
+``value_codecs.py`` writes the arguments of such a call one by one.
+"""
 _FEW = 16
 """Messages with fewer values are not measured while they are written, which saves a fifth of the time."""
 _WRITES_PER_CHECKPOINT = 256
@@ -172,7 +175,9 @@ class _PacedInput(io.BytesIO):
 class MessageSizer:
     """Writes messages, and keeps count of a message while it is packed, so that an oversized one fails early.
 
-    Threads may share an instance, because each thread has its own counts.
+    The converters of ``conversion.py`` add to ``tally`` while they pack, and call :meth:`check` for growing containers.
+    Threads may share an instance, because a ``Tally`` has a separate count for each thread. ``max_count`` and
+    ``is_for_bulky`` are settings, which a codec chooses when it creates its converters.
 
     Args:
         max_bytes: the size limit of a message.
@@ -185,7 +190,7 @@ class MessageSizer:
         self.tally: Tally = Tally()
         """Its ``count`` is roughly how many values the current thread has packed for its message so far."""
         self.encoded_bytes: Tally = Tally()
-        """The size of the :class:`Encoded` parts of that message."""
+        """The size of the :class:`Encoded` parts of that message. Only ``split.py``, which creates them, uses it."""
         self.max_count: int = sys.maxsize
         """Packing raises ``Bulky`` rather than let ``tally`` exceed this. A thread then packs the value instead."""
         self.is_for_bulky: bool = False
@@ -199,10 +204,11 @@ class MessageSizer:
             may_change: whether its arrays may be modified before it has been sent. They are copied then.
 
         Returns:
-            ``bytes``, or :class:`Parts` if it is long.
+            ``bytes``, or :class:`Parts` if it is long. The caller must check the length of the result: a message with
+            few values is not measured, and neither are a single string of bytes or the memory of arrays.
 
         Raises:
-            TooLarge: the message exceeds the limit. The caller must check the length of the result as well.
+            TooLarge: what was measured exceeds the limit.
         """
         # A message that is only one string needs no encoder to copy it, or to find that it is too long.
         if type(packed) is bytes and len(packed) > LONG_STRING:
@@ -331,14 +337,19 @@ def _load_stream(data: bytes, trailer: Trailer | None, **options: Any) -> Any:
     return trailer.apply(value, second)
 
 
-# A reader consists of three functions:
+# A reader consists of three functions, from the outside in:
 #
-# * `load` is one call of cbor2 with the strict options. It is enough for a short message without a trailer.
-# * `load_long` counts the values of a bulky message, chooses between `load` and decoding as a stream, and checks the
-#   keys of long maps.
-# * `read` chooses between those two. From a long message, it first cuts out the long strings: `rest` has a tag in the
-#   place of each, and `put_back` has the decoder that turns such a tag into its string again. That works only once for
-#   each string, so only a message from which nothing was cut out may be decoded twice.
+# * `read` is the result. A short message without a trailer goes straight to `load`, and any other to `load_long`.
+#   Short means not bulky and, with `other_keys`, with room for at most `MAX_COLLISIONS` map entries of two bytes.
+# * `load_long` takes the precautions: it counts the values of a bulky message, and checks the keys of long maps. It
+#   then calls `load`, or `_load_stream` with the same options (`load.keywords`).
+# * `load` is one call of cbor2 with the strict options.
+#
+# Besides `bytes`, `read` takes three forms of a long message. `ReceivedParts` is still in the pieces that arrived, a
+# `LongBody` is in one piece of memory, and `Spliced` is a request plus parts that the receiver has kept from earlier.
+# `cut_out` spares cbor2 from copying their long strings: `rest` has a tag in the place of each string, and `put_back`
+# has the decoder that turns such a tag into its string again. That works only once for each string, so only a message
+# from which nothing was cut out may be decoded twice (`may_repeat`).
 def reader(
     *,
     max_depth: int,
@@ -359,7 +370,7 @@ def reader(
         trailer: the second item to look for.
     """
     decoders = _WITH_ARRAYS if arrays else _DECODERS
-    short = 2 * MAX_COLLISIONS if other_keys else BULKY_BYTES  # A shorter message is not bulky, and has no long map.
+    short = 2 * MAX_COLLISIONS if other_keys else BULKY_BYTES  # The longest message that needs no precautions.
     load = functools.partial(
         cbor2.loads,
         max_depth=max_depth,

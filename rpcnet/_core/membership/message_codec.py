@@ -18,7 +18,8 @@ The rules of this file:
   ``MAX_PAYLOAD_BYTES``. Encryption adds 36 bytes, which makes the 1200 that every path carries (RFC 9000, section 14).
 * Integers are big-endian; ids have 16 bytes; texts are UTF-8 after a length byte. Updates have the same encoding in
   datagrams and in exchanges over streams.
-* Short pings and answers only go to nodes that understand them. Such nodes count their epochs from 2**31.
+* Short pings and answers only go to nodes that understand them. The sender of a message decides that, not this file;
+  see ``FIRST_EPOCH`` in ``members.py``.
 * The decoder trusts nothing. It checks every length against the remaining bytes before it builds anything, and every
   number against its range. Any error raises :class:`MessageError` before any state changes.
 
@@ -29,7 +30,8 @@ Layouts, with the size of each part in bytes; ``1+n`` is a length of one byte, f
     vitals    epoch 4 | stall class 1 | place 6 | error 2
     update    age ms 2 | id 16 | status 17 | name 1+n | address 1+n | metadata 2+n
               the state's byte has 0x80 if vitals follow, and 0x40 if the metadata is only a digest (``metadata.py``)
-              if suspect: count 1, (accuser 16, phi 1, refused 1) each
+              after the metadata, if alive and with 0x80: vitals 13
+              after the metadata, if suspect: count 1, (accuser 16, phi 1, refused 1) each
               the byte of a stall class, in vitals and refreshes, has 0x80 if the node is halted, and also 0x40 if
               that is only because others are
     refresh   age ms 2 | key 8 | boot 2 | epoch 4 | stall class 1 | place 6
@@ -96,7 +98,10 @@ MAX_PAYLOAD_BYTES = 1200 - 36
 """Limit for a datagram's payload: 1200 bytes less the sealing layer's header (20) and tag (16)."""
 
 MAX_ACCUSERS = 5
-"""Maximum number of accusers sent with a suspicion; equals the number of confirmers. The strongest are chosen."""
+"""Maximum number of accusers sent with a suspicion. The strongest are chosen.
+
+It equals the number of *confirmers*, the nodes that probe a suspect when they hear of the suspicion.
+"""
 
 DIGEST_BYTES = 12
 """Size (4) and hash (8) of metadata that is too large to be sent inline."""

@@ -7,8 +7,8 @@ with every start of the node's process, and its *incarnation* with every suspici
 
 The rules of this file:
 
-* Every change goes through :meth:`Roster.apply`, which merges records (``members.py``) and returns the resulting
-  events.
+* All news about other nodes goes through :meth:`Roster.apply`, which merges records (``members.py``) and returns the
+  resulting events. Only ``set_local``, ``complete`` and ``reap`` change records without a merge.
 * For each node, ``NodeJoined`` comes before any ``NodeFailed`` or ``NodeLeft``. A node that is first heard of as failed
   or left is remembered, so that older news cannot add it, but causes no event until it is alive.
 * A higher boot id means a replacement if the node was a member, and a new join if it had failed or left. The same boot
@@ -310,7 +310,7 @@ class Roster:
                 return None
             member = Member(record, origin.alive_at)
             self._insert(member, origin.at)
-            if record.state is NodeState.ALIVE:  # The usual case needs only one step of ``_transition``.
+            if record.state is NodeState.ALIVE:  # A fast path: for this case, ``_transition`` only calls ``_arrival``.
                 return self._arrival(member, None, record.info(), origin) + _vitals_heard(None, record, origin)
             # The accusations are stored first, because ``NodeSuspected`` lists them. But their events come after it.
             heard = self._accuse(member, accusations, origin) if record.state is NodeState.SUSPECT else []
@@ -482,7 +482,11 @@ class Roster:
         return []
 
     def _departure(self, member: Member, old: MemberRecord | None, origin: Origin) -> list[ClusterEvent]:
-        """Return the event for a gone node, unless the application has never seen the node or knows that it is gone."""
+        """Return the event for a gone node, unless the application has never seen the node.
+
+        A failed node that turns out to have left still gets a ``NodeLeft``. A ``NodeFailed`` is only for a node that
+        was present until now.
+        """
         new = member.record
         if old is None or not member.announced:
             return []
@@ -508,7 +512,8 @@ def _vitals_heard(old: MemberRecord | None, new: MemberRecord, origin: Origin) -
     A new node without coordinates needs no such event, because its :class:`NodeJoined` has everything else.
     """
     vitals = new.vitals
-    # For a known node, the same object means that the merge has kept the old vitals.
+    # The vitals of a new node are no news if they lack coordinates. The vitals of a known node are no news if they are
+    # the same object as before, which means that the merge has kept the old vitals.
     is_known = vitals.coordinates is None if old is None else vitals is old.vitals
     if is_known or vitals == NO_VITALS:
         return []

@@ -1,9 +1,10 @@
 """A host's copy of the mirrored files: stores what the script sends, and cleans up before and after a run.
 
 A *host* runs tasks for the user's *script*, on copies of the script's files. The copies are in the directory ``tree``,
-each under its *name*, the path that it has on the script's machine. The *record* of a file describes the last version
-that the host has exchanged with the script (``index.py``), with its *stamp*, a summary of ``stat``, and its *digest*, a
-hash of its content.
+each under its *name*, the path that it has on the script's machine. The script's code is unpacked into the same tree.
+A file's *stamp* is a summary of its ``stat``, and its *digest* is a hash of its content. Its *record* (``index.py``)
+describes the last version that the host has exchanged with the script. ``Record`` takes the digest, the stamp of the
+script's file, the stamp of the host's copy, and the permissions. ``Old(stamp)`` is the version that a change replaces.
 
 When the script sends a new ``in.csv``, :meth:`Replica.store` checks that the present copy still equals its record,
 writes the new file, and updates the record. If a task has changed the copy, the request fails with ``HELD``, and the
@@ -13,8 +14,8 @@ The rules of this file:
 
 * A file is only changed or removed while it equals its record, because otherwise it has work that the script lacks. Any
   other file that must go is moved to the directory ``kept``.
-* A file is not changed or removed if a task that still runs has written it, because the tasks of other hosts may use
-  the same name for their temporary files.
+* A file is not changed or removed if a task that still runs has written it, even if it equals its record. For example,
+  tasks on two hosts both use ``tmp.dat``. When one task ends, its version must not replace the other task's file.
 * The project's ``.git`` is the exception: there the script's version always wins.
 """
 
@@ -54,7 +55,10 @@ class Replica:
         self._project = project
         self.prefix = str(directory / "tree")
         self.outputs: set[str] = set()
-        """The names whose recorded versions were written by tasks on this host, since the executor was last idle."""
+        """The names whose recorded versions were written by tasks on this host, since the executor was last idle.
+
+        The script also fetches files while tasks run, so the task that wrote such a version may still be running.
+        """
         self._moved: list[str] = []
         """The paths in ``kept`` that the user has not been told about."""
         self._kept = ""
@@ -86,12 +90,18 @@ class Replica:
         return failed
 
     def _disown(self, name: str) -> None:
-        """Note that the script has changed a name, so that no task is blamed for its new time or its directory's."""
+        """Note that the script has changed a name, which gives the name and its directory new times.
+
+        If they stayed in ``outputs``, :meth:`_is_of_running_task` would take these times for the work of a task.
+        """
         self.outputs.discard(name)
         self.outputs.discard(name.rpartition("/")[0])
 
     def _empty(self, tree: Tree, directory: str) -> None:
-        """Move the entries that are not mirrored out of a directory. Raise if it has any mirrored entry."""
+        """Move the entries that are not mirrored out of a directory. Raise if it has any mirrored entry.
+
+        ``__pycache__`` stays, because ``Tree.remove`` deletes it together with the directory.
+        """
         left = [f"{directory}/{last}" for last in os.listdir(self.prefix + directory) if last != "__pycache__"]
         for name in left:
             is_skipped = self._project.skips(name, is_directory=os.path.isdir(self.prefix + name))
@@ -105,8 +115,8 @@ class Replica:
         failed = {}
         stamps = []
         for entry in request.entries:
-            # An entry without a mode is a file whose content follows on the link. If storing it fails, that content
-            # must still be read, so that the link is at the next file.
+            # `mode` is None if the content of a file follows on the link, because the mode then comes with the content.
+            # If storing the file fails, that content must still be read, so that the link is at the next file.
             arrival = Arrival(link) if entry.mode is None else None
             try:
                 if entry.stamp.is_directory:
@@ -141,9 +151,10 @@ class Replica:
         present = self._replaceable(tree, name, is_early=is_early)
         if present is not None and present.is_directory:
             raise Refused(HELD)
-        if script_stamp.is_file and mode is not None:  # Only the time and the permissions have changed.
+        # The tree makes each file readable for its owner, so the records below add `S_IRUSR` to the mode.
+        if script_stamp.is_file and mode is not None:  # No content follows: only the time and the mode have changed.
             record = self.index.records[name]
-            # A changed file only gets here if it is in `.git`, for which `_replaceable` checks nothing.
+            # The host must still have the recorded content. `_replaceable` has checked that, except in `.git`.
             if present is None or (present != record.stamp and self._project.is_repository(name)):
                 raise Refused(HELD)  # The script wrongly assumes that the host still has the content.
             stamp = tree.touch(name, present, Attributes(script_stamp.modified, mode))
@@ -171,7 +182,8 @@ class Replica:
         if record is None or record.mode != request.mode:
             return {name: HELD}
         try:
-            self._replaceable(tree, name, is_early=True)  # This raises if a task has changed the file.
+            # This raises if a task has changed the file. An `Append` does not say whether tasks run, so assume they do.
+            self._replaceable(tree, name, is_early=True)
             if tree.stamp_if_closed(name) is None:
                 return {name: _OPEN}
             self.index.announce(name, request.stamp, request.digest)
@@ -207,6 +219,7 @@ class Replica:
             return name in self.outputs and os.lstat(self.prefix + name).st_ctime_ns > last_ring(self.prefix)
         # A task has written the file if its recorded version is an output, or if it was modified since it was recorded.
         is_written_here = name in self.outputs or stamp.modified != record.stamp.modified
+        # Both the file's mtime (`modified`) and its ctime (`changed`) must be later than the end of that chunk.
         return is_written_here and min(stamp.modified, stamp.changed) > last_ring(self.prefix)
 
     # --- before and after a run
@@ -220,9 +233,11 @@ class Replica:
             for name in sorted(names, reverse=True):  # In this order, a directory comes after its content.
                 # Delete an unchanged copy. Keep any other file, which may be an output that the script lacks.
                 with contextlib.suppress(OSError):
-                    if records[name].stamp.is_link and tree.stamp(name) is OTHER:  # It leads out of this run's mirror.
+                    # A recorded link has the stamp `OTHER` if its target is outside of what this run mirrors.
+                    if records[name].stamp.is_link and tree.stamp(name) is OTHER:
                         tree.remove(name, Old(OTHER))
-                    # With the stamp `NEVER`, the script may not have flushed its copy, so the file is kept below.
+                    # `NEVER` marks an output that the script has fetched, but may not have flushed to its disk. This
+                    # copy may be the only one, so it is not deleted here, and moves to `kept` below.
                     elif records[name].stamp != NEVER and (stamp := self._replaceable(tree, name)) is not None:
                         tree.remove(name, Old(stamp))
                 with contextlib.suppress(OSError):
@@ -232,7 +247,10 @@ class Replica:
         self.index.save()
 
     def sweep(self, directory: str = "") -> None:
-        """Remove the code, and move away all else that is not mirrored, so that no later task finds it."""
+        """Clear the tree of all that is not mirrored, so that no later task finds it.
+
+        The unpacked code (``is_copied``) and incomplete transfers are deleted. Files of tasks are moved to ``kept``.
+        """
         for path in list(Path(self.prefix + directory).iterdir()):
             name = f"{directory}/{path.name}"
             if is_within(name, self._project.mirrored):

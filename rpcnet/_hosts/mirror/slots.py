@@ -1,7 +1,7 @@
 """The *slots* in a host's cache: directories that keep the mirrored files between runs, to save sending them again.
 
 A *host* runs tasks for the user's *script*, and a *keeper* is the program that serves one script there. An *output* is
-a file that a task has written. A slot has the mirrored files, and these small marker files:
+a file that a task has written. A slot has the mirrored files, and these small files:
 
 * ``lock`` and ``owner`` say who uses the slot. The keeper locks the first, and puts the name of its machine into the
   second, which is a link. Machines with a shared home directory may not share locks, so only that same machine takes
@@ -9,10 +9,18 @@ a file that a task has written. A slot has the mirrored files, and these small m
 * ``used`` is touched by each keeper that takes the slot. A slot that was not used for 30 days is emptied.
 * ``unfetched`` exists until a keeper has seen that all outputs are back. Such slots are taken first, so that those
   outputs are fetched.
-* ``delivering`` exists while the script gets each result together with its files. Suppose that the host is lost then,
-  and returns to the same script. Any file that is left belongs to a task that has failed or has run again, so it must
-  not count as an output. For any other run of the script, such a file is an output that must be fetched. So the marker
-  contains the modification time of ``used``, and expires when another keeper uses the slot.
+* ``delivering`` tells a keeper what the files are that its predecessor has left unfetched; see below.
+* ``identity`` has random bytes, and ``notices`` has warnings for the next run; see the methods of :class:`Slot`.
+
+During a run, the script fetches the outputs of each task together with the task's result, and ``delivering`` exists.
+Suppose that the connection to the host is lost at that time. What the remaining files mean depends on who comes next:
+
+* If the same script reconnects, it has the outputs of all tasks that have succeeded. The remaining files belong to
+  tasks that have failed or have run again, so they must not count as outputs.
+* If another run takes the slot, it knows nothing about those tasks, and must fetch the files as outputs.
+
+So the marker must only be valid for the very next keeper. It contains the modification time of ``used``, which changes
+whenever the slot is taken. Only a keeper of the same script writes the marker again, with the new time.
 
 A slot belongs to one project and one entry of ``hosts``, which together form its *key*. It is used by one keeper at a
 time, so a second script with the same key gets the slot with the next number.
@@ -90,9 +98,9 @@ def take_slot(cache: Path, key: str, preferred: str) -> Slot:
     for name in names:
         (cache / name).mkdir(mode=0o700, exist_ok=True)
         if (slot := _try_to_take(cache / name)) is not None:
-            if name != preferred:
+            if name != preferred:  # The marker `delivering` is from another run, so it does not count.
                 slot = slot._replace(was_delivering=False)
-            (slot.directory / "used").touch()
+            (slot.directory / "used").touch()  # This invalidates the marker, so the next line renews or removes it.
             slot.mark_delivering(is_delivering=slot.was_delivering)
             with contextlib.suppress(OSError):  # a full disk must not keep outputs from leaving it
                 (slot.directory / "unfetched").touch()
@@ -117,6 +125,8 @@ def _try_to_take(directory: Path) -> Slot | None:
         try:
             owner.symlink_to(machine)  # atomic with its content, also on NFS
         except FileExistsError:
+            # The last keeper has not released the slot. If it ran on this machine, the free lock proves that it has
+            # died, and the slot is taken over. A keeper on another machine may still be running.
             try:
                 if os.readlink(owner) != machine:
                     return None
@@ -149,7 +159,7 @@ def empty_unused(cache: Path) -> list[str]:
                     moved = replica.take_notices("no run has fetched them for 30 days")
                     notices += moved
                     (slot.directory / "notices").write_text("\n".join(moved), "utf-8")
-                    if not moved:
+                    if not moved:  # Otherwise `unfetched` stays, so the next run takes this slot and shows the notices.
                         slot.mark_fetched()
                     used.unlink()
                 finally:

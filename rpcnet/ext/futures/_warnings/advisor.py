@@ -34,8 +34,10 @@ WAITING_BYTES = 2 << 30
 _LARGE_BYTES = 32 << 10
 """The times of tasks whose pickles are smaller than this are ignored, because copying is not what makes them slow."""
 _MEASURED_BYTES = 100_000
-"""A warning names no smaller global. Sizes are measured in pickle's frames of 64 KiB, so a small global seems to have
-that size if it happens to complete a frame."""
+"""A warning only names a global of at least this size, because smaller sizes are unreliable.
+
+A pickler writes frames of 64 KiB, and a tiny global that happens to complete a frame is charged with the whole frame.
+"""
 _MAX_WARNINGS = 100
 _MAX_STATES = 1024
 """The most entries in ``Advisor._advanced``."""
@@ -71,7 +73,8 @@ class Advisor:
     def check_modules(self, contents: Contents) -> list[Setting]:
         """Warn of modules that the script has reloaded. Return the variables of modules that the script has changed.
 
-        Workers import modules from their files, so they may miss such changes. They check the returned variables.
+        Workers import modules from their files, so they may miss such changes. They compare the returned variables with
+        their own values, and report each difference as a ``Setting``; see :meth:`note_reports`.
         """
         reloaded, settings = self._modules.differences(contents)
         for name in reloaded:
@@ -158,9 +161,11 @@ class Advisor:
                     if self._refills[what] > max(_LEAST_REFILLS, 2 * workers) and not self._keeps_globals:
                         text = "each task fills %s again, because it has its own copy of the globals; %s"
                         self.warn(report, text, what, "ClusterExecutor(keep_globals=True) keeps them in each worker")
+                # The task has written to its copy of an array that the script expects to be shared.
                 case Overwritten(shape):
                     text = "a task has written to its copy of a memmap or a shared array of shape %s, which is lost; %s"
                     self.warn(Overwritten, text, shape, "return the values, or open it by its name in the task")
+                # A variable from `check_modules` has another value in the worker.
                 case Setting(module, name):
                     text = "the script has changed %s.%s, but tasks see the value from the module's file; %s"
                     self.warn((module, name), text, module, name, "set it in an initializer, or pass it as an argument")
@@ -192,7 +197,8 @@ def _draw_equal_numbers(reports: list[Advanced], contents: Contents) -> bool:
     names = {name for code in contents.code.copy() for name in names_in(code)}
     if reports[0].can_be_seeded_by(names):
         return False  # Equal seeds give equal numbers in a plain loop too.
-    # There are two kinds of evidence. Either as many tasks as a worker watches in one call have all left the generator
-    # in the same state, or at least two tasks have certainly drawn numbers from it.
+    # A changed state alone is no evidence, because the task may have set a seed. So either at least two tasks have
+    # provably drawn numbers (`has_drawn`), or all watched tasks have left the generator in the same state. A worker
+    # only watches the first `WATCHED_TASKS` tasks of a call.
     have_ended_alike = reports == [reports[0]] * WATCHED_TASKS
     return have_ended_alike or sum(map(Advanced.has_drawn, reports)) > 1
