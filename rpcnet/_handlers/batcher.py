@@ -22,6 +22,15 @@ The rules of this file:
   or copied, as soon as the handler returns.
 * A call does not enter a batch if it is cancelled, has expired, or has waited for ``queue_timeout``. Without that
   setting, a call may wait for any length of time, because each batch ends at some time.
+
+The *lead* belongs to one call at a time, and passes through these states (see :meth:`Batcher._pass_lead`)::
+
+    state        _leader    _running     what comes next
+    free         None       None         a call arrives and collects, or a batch returns and runs
+    collecting   a call     None         the leader takes its batch and runs it, or leaves and passes the lead on
+    running      a call     its batch    the batch ends or steps aside, and the lead is passed on
+
+A batch that is aside is in ``_aside``. Its leader still waits for it, but does not have the lead until it returns.
 """
 
 from __future__ import annotations
@@ -66,7 +75,7 @@ T = TypeVar("T")
 _BEFORE_TIMEOUT = 0.9
 """The share of ``queue_timeout`` after which a batch starts, however long ``max_wait`` is."""
 _MAX_ASIDE = 100
-"""How many batches may step aside, each perhaps with a thread. Beyond that, no batch starts until one has returned."""
+"""While more batches than this are aside, each perhaps with a thread, no new batch starts."""
 
 Place = Callable[..., Awaitable[Any]]
 """Runs a function with arguments in a thread or in asyncio, as the handler requires, and returns its result."""
@@ -173,7 +182,8 @@ class Batcher:
         self._by_key: dict[Hashable, OrderedDict[_Member, None]] = {}
         """The same calls by key. A method without a key uses None."""
         self._leader: _Member | None = None
-        """The call that is collecting or running a batch now; None if no call may lead. See :meth:`_pass_lead`."""
+        """The call that is collecting or running a batch now. None if no call waits, if all waiting calls have keys
+        that are aside, or if too many batches are aside."""
         self._running: _Batch | None = None
         """The batch that has the turn to run; None while the leader collects, or there is no leader."""
         self._aside: dict[Hashable, _Batch] = {}
@@ -193,7 +203,10 @@ class Batcher:
 
     @property
     def owners(self) -> list[IncomingCall]:
-        """The leaders that cannot end even if cancelled, because their batch serves other calls or is aside."""
+        """The leaders that cannot end even if cancelled, because their batch serves other calls or is aside.
+
+        A worker process reports these calls to its node, which then gives them more time to stop after a cancellation.
+        """
         batches = list(self._aside.values())
         batch = self._running
         # The leader's task is the parent of the batch's task, and so has to wait for it.
@@ -207,6 +220,8 @@ class Batcher:
 
     def hand_back(self, stays: Callable[[IncomingCall], bool]) -> None:
         """Refuse the calls that wait behind the next two batches, because the node *drains*: it is about to stop.
+
+        A long queue would be cut off at the end of the drain, whereas a refused call can be retried on another node.
 
         Both of these batches have the key of the next leader. ``stays`` returns True for a call that is kept in any
         case, for example because it cannot go to another node.
@@ -234,7 +249,7 @@ class Batcher:
         key = None if self._method.key is None else _exact(self._method.key.value_in(arguments, {}))
         member = _Member(call, capture, arguments, trio.current_time(), deadline, key)
         self._waiting[member] = None
-        call.started_at = None  # its handler only starts with its batch
+        call.started_at = None  # This is when the call's handler has started, which only happens with its batch.
         if key not in self._by_key:
             self._by_key[key] = OrderedDict()
         self._by_key[key][member] = None
@@ -253,9 +268,10 @@ class Batcher:
         if member.outcome is None:  # the call has expired, or its batch was cancelled
             await trio.lowlevel.checkpoint()  # raises if its caller has cancelled it
             raise DeadlineExceeded("the deadline passed before the batch had ended")
-        # Copy an error of the handler. A `final_error` is rpcnet's own refusal of this call, and must stay as it is.
+        # Copy an error of the handler. The exception is a refusal from `overloaded`, which is the call's `final_error`:
+        # only that very object tells the caller that the call never ran.
         if isinstance(member.outcome, Failed) and member.outcome.error is not member.call.final_error:
-            note_failure()
+            note_failure()  # Saves the call's context variables, for logging the error later.
             # A shared error would collect the frames, and so the variables, of the middleware of other callers.
             member.outcome.error = copy_of_error(member.outcome.error, member.outcome.error.__traceback__)
         return member.outcome
@@ -306,8 +322,9 @@ class Batcher:
     @asynccontextmanager
     async def stepping_aside(self, batch: _Batch) -> AsyncIterator[None]:
         """Let batches of other keys run during a block. Leaving waits for the running batch, even if cancelled."""
-        # The batch is not the running one if another of its tasks has already made it step aside. A batch may step
-        # aside even above `_MAX_ASIDE`, because the batches that are aside may hold all values that it waits for.
+        # The batch is not the running one if another of its tasks has already made it step aside.
+        # `_MAX_ASIDE` is not checked here. This batch may be waiting for a model that a batch in `_aside` still holds,
+        # and that batch can only return and release the model if this batch makes way.
         if self._running is batch:
             self._aside[batch.members[0].key] = batch
             self._running = None
@@ -351,6 +368,7 @@ class Batcher:
         if not leader.is_live(now):
             return  # The leader takes no batch. `_leave` passes the lead on to the next call.
         # A draining node starts no batch that might outlast the drain, judging by the longest of the recent batches.
+        # The drain needs the caller's name, because the node's own calls are never too late.
         if self._drain.has_end and self._drain.is_too_late(leader.call.session.peer_name, self._durations.longest):
             leader.outcome = leader.capture.error(overloaded(leader.call, DRAINING))
             return
@@ -358,12 +376,12 @@ class Batcher:
         # Take the batch, run it in a child task, and wait for the leader's own outcome.
         batch = self._running = self._take(leader.key, now)
         leader.woken = trio.Event()  # the first event may have been used to make it the leader
-        # The batch gets a context of its own, with only what the blocking clients of its handler need.
+        # The batch gets a fresh context, with only the three variables that its handler needs in order to make calls.
         context = clean_context()
         context.run(served_call.set, batch)
-        # The depth counts the plain handlers that are waiting for a call. The batch inherits that of its deepest call.
+        # A call's depth is the number of plain `def` handlers, on any node, that may be blocked until it is answered.
         context.run(call_depth.set, max([member.call.note.depth for member in batch.members], default=0))
-        context.run(serving_run.set, serving_run.get())
+        context.run(serving_run.set, serving_run.get())  # The Trio run of this node.
         async with trio.open_nursery() as nursery:
             context.run(functools.partial(nursery.start_soon, name=self._method.full_name), self._serve, batch)
             try:
@@ -439,8 +457,9 @@ class Batcher:
     def _call(self, batch: _Batch) -> list[Captured[Any]]:
         """Run a plain ``def`` handler in the current thread."""
         try:
-            # `in_thread` opens the blocks of `@around_calls`, and is None without any. Inside these blocks, a result
-            # that cannot be sent must raise, so that the blocks see the error; `result_inside` does that.
+            # `in_thread` opens the blocks of `@around_calls`, and is None without any. `Capture.result` turns a result
+            # that cannot be sent into a failed outcome. Inside the blocks, `_capture_in_thread` raises instead, so that
+            # the blocks see the error.
             with batch.span(self._method.full_name), (self._around.in_thread or nullcontext)():
                 rows = self._rows(self._function(*batch.columns()), batch)
                 return _captured(batch, rows, _capture_in_thread if self._around.in_thread else Capture.result)
@@ -455,7 +474,7 @@ class Batcher:
             return _captured(batch, rows, Capture.result_inside if self._around.in_task else Capture.result)
 
         span = batch.span(self._method.full_name)
-        if self._around.in_task:
+        if self._around.in_task:  # `captured_inside` enters the span and the blocks, and captures errors as below.
             return await captured_inside(self._around.in_task, run, [member.capture for member in batch.members], span)
         try:
             with span:
@@ -489,7 +508,7 @@ def _captured(batch: _Batch, rows: list[object], result: Callable[..., Any] = Ca
     """Capture the result or the exception of each call. ``result`` is the method of ``Capture`` to use for results.
 
     A long array is only sent without a copy if nothing else refers to it. So each row is popped from ``rows``, and is
-    never stored in a variable.
+    never stored in a variable. For the same reason, ``result`` gets the row in a list, from which it can pop the row.
     """
     rows.reverse()
     outcomes: list[Captured[Any]] = []

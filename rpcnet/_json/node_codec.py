@@ -1,8 +1,16 @@
 """The codec with which a node serves *JSON calls*: calls from a gateway or ``rpcnet call`` that ask for JSON results.
 
 Only the node has the classes of a service, so only it knows which fields they hide or rename in JSON. It therefore
-writes the JSON itself (``writers.py``). Most arguments arrive already converted by the caller. Some arrive as JSON
-text, for pydantic to read (``readers.py``). ``bodies.py`` has the format, and ``gateway_codec.py`` the other side.
+writes the JSON itself (``writers.py``). Most arguments arrive *converted*: the caller has turned their JSON into the
+CBOR of an ordinary call. Some arrive as JSON text, for pydantic to read (``readers.py``). ``bodies.py`` has the format,
+and ``gateway_codec.py`` the other side.
+
+A :class:`NodeCodec` works with several codecs:
+
+* Its inherited attributes ``arguments``, ``request`` and ``result`` are the parts of the method's ordinary codec. They
+  know nothing of JSON, unlike the methods that this class overrides, such as ``decode_arguments``.
+* ``_inputs`` decodes a whole list of converted arguments, and ``_codec_for_one`` a single converted argument.
+* ``_untyped`` encodes and decodes plain data, without looking at annotations.
 
 The rules of this file:
 
@@ -56,7 +64,7 @@ from .writers import Write, Writers
 _LONG_BYTES = 64 << 10
 """A longer result is not written in the event loop."""
 _SHORT_BYTES = 256
-"""A shorter result is not searched for vectors."""
+"""A shorter result is not searched for *vectors*: long lists of floats, for which there is a faster writer."""
 _MOST_GROWTH = 8
 """JSON is rarely more than this many times as long as the CBOR of the same value."""
 _ENDS_LINES = re.compile("\x85|\u2028|\u2029".encode())
@@ -66,7 +74,10 @@ _LIKE_REPR = re.compile(r"[\w.]+\(")
 
 
 class NodeCodec(VariantCodec):
-    """Reads the arguments of JSON calls, and writes their results and errors in one style."""
+    """Reads the arguments of JSON calls, and writes their results and errors in one style.
+
+    ``usual`` is the method's ordinary codec, if that already exists, so that its classes are not compiled again.
+    """
 
     def __init__(
         self,
@@ -102,7 +113,7 @@ class NodeCodec(VariantCodec):
         rest = bytes(body[HEAD_BYTES:])
         if head is None:
             raise self._refusal("the arguments are not those of a JSON call")
-        _, is_separate = head
+        _, is_separate = head  # The first item is the style, which this codec already has.
         if not is_separate:  # The arguments are one ordinary list.
             return self._inputs.arguments.decode(rest)  # type: ignore[no-any-return]
         # Each argument was encoded separately, as JSON text or as CBOR. `_untyped` only unpacks the list of them.
@@ -114,12 +125,16 @@ class NodeCodec(VariantCodec):
         return self._for_validators(self.definition) or self
 
     def _for_validators(self, method: MethodDefinition) -> MethodCodec | None:
-        """Return a codec that gives validators JSON data, as FastAPI does; None if no validator could tell."""
+        """Return a codec that gives validators JSON data, as FastAPI does; None if the ordinary codec is enough.
+
+        A pydantic validator with ``mode="before"`` sees raw input. It expects a dict for an inner model, where the
+        ordinary codec would give it an object.
+        """
         annotations = [method.requests, *(parameter.annotation for parameter in method.parameters)]
         if not any(is_seen_as_input(annotation, once=self._once) for annotation in annotations):
             return None
         conversions = (OnceConversions if self._once else InputConversions)(self._depth, self._limit)
-        native = NativeCodecs(None, conversions, self._depth)
+        native = NativeCodecs(None, conversions, self._depth)  # Without an engine, all decoding is done in Python.
         method = attrs.evolve(method, result=None, raises=())
         return MethodCodec(method, conversions, native, max_depth=self._depth, max_bytes=self._limit)
 
@@ -177,8 +192,9 @@ class NodeCodec(VariantCodec):
 
     def _reader(self, name: str, annotation: Any) -> Callable[[str | bytes], Any]:
         """Return a function that takes the JSON text of a parameter, and returns its value."""
-        if message_readers(annotation):
+        if message_readers(annotation):  # The annotation contains protobuf messages.
             return self._reader_with_messages(name, annotation)
+        # There is an adapter if pydantic can convert the whole annotation. `written` returns it with its metadata.
         adapter = whole_adapter(annotation, self.definition.written(name))
         depth = self._depth
         if adapter is not None:
@@ -194,8 +210,9 @@ class NodeCodec(VariantCodec):
         # decodes it with the real annotation.
         receiver = self._codec_for_one(name, annotation)
         sender = self._compile(attrs.evolve(self._untyped.definition, parameters=(Parameter(name, Any),)))
-        method, names = method_with_names(receiver.definition)
-        classes = json_classes(names, self._style)
+        method, names = method_with_names(receiver.definition)  # The description that a gateway would have.
+        classes = json_classes(names, self._style)  # Other spellings that a request may use, such as aliases.
+        # `for_programs` selects the rules of a gateway, as opposed to those for JSON that a person has typed.
         values = Values(method, for_programs=True, classes=classes, messages=message_readers(annotation))
         depth = self._depth
 
@@ -226,7 +243,8 @@ class NodeCodec(VariantCodec):
         """Encode the result, or one item of a result stream."""
         if self._is_plain_bytes:
             return super().encode_result(value, may_change=may_change, may_block=may_block)
-        # The ordinary encoding checks the value, and gives its size. The bytes themselves are not used.
+        # The ordinary encoding checks the value, and gives its size. The bytes themselves are not used, so arrays need
+        # not be copied: the last argument is `may_change`.
         size = len(self.result.encode(value, may_block, False))  # noqa: FBT003 - keywords are slower
         if size > _LONG_BYTES and not may_block:
             raise Bulky
@@ -235,19 +253,19 @@ class NodeCodec(VariantCodec):
 
     def _result_as_json(self, value: object, size: int, *, may_block: bool) -> bytes:
         """Return the body for a valid result, whose ordinary encoding has ``size`` bytes."""
-        if self._streams_bytes:  # These bytes are secret or have a serializer, so the stream gets their JSON form.
+        if self._streams_bytes:  # The bytes are secret or have a serializer, so send the text that JSON would show.
             return self._untyped.encode_result(str(self._write(value)).encode())
         if self._dump is not None:
             return self._embedded(self._dump(value), "result")
         data = self._write(value)  # Plain data, which has yet to become JSON text.
         fits_as_json = size * _MOST_GROWTH < self._limit
-        if fits_as_json and not (size > _LONG_BYTES and self.returns_buffers):
+        if fits_as_json and not (size > _LONG_BYTES and self.returns_buffers):  # Buffers are arrays and the like.
             if type(data) is str:  # This is a fast path for streams of text, such as the tokens of a language model.
                 return self._embedded(encode_basestring_ascii(data).encode(), "result")
             to_text = json_text if size < _SHORT_BYTES else json_text_with_vectors
             return self._embedded(to_text(data, self._style), "result")
         # The JSON might be too long for a message, or far longer than the data. So the gateway writes it. The prefix
-        # `DATA` tells the gateway that the body is CBOR.
+        # `DATA` tells the gateway that the body is CBOR. A long body is in `Parts`, whose `after` adds a prefix.
         body: bytes | Parts = self._untyped.encode_result(data, may_block=may_block)
         return cast(bytes, body.after(DATA)) if isinstance(body, Parts) else DATA + body
 

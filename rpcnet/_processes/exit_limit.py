@@ -10,13 +10,16 @@ The numbers are the seconds after that timeout at which each step must be over::
     4. open files are flushed                                    19.7
     5. Python frees its objects, and libraries clean up          20
 
+The limit of step 2 is below that of step 1, because it is meant for a server that has stopped early.
+
 The main thread takes these steps as in any program. If it misses a limit, a thread called the *watcher* takes over: it
 reports what is late, takes steps 3 and 4, kills the children of ``multiprocessing``, and exits without step 5.
 
 The rules of this file:
 
-* The countdown starts in the signal handler, because the event loop may be blocked, or with ``rpcnet leave``. If the
-  server ends with an error instead, the countdown starts at the end of step 1, and includes no drain timeout.
+* A signal or ``rpcnet leave`` starts the countdown. For a signal, that happens in the signal handler, because the event
+  loop may be blocked. If the server ends with an error instead, the countdown starts at the end of step 1, and includes
+  no drain timeout.
 * A process that exits in time is not affected. Neither is a program that goes on after the command has returned, such
   as a test runner or a debugger.
 * The watcher does nothing that can block. It gives each such action to a thread of its own, and stops waiting for that

@@ -113,7 +113,8 @@ def define(  # noqa: PLR0917 - one caller, which passes them all
     check_name(name, where)
     if name.startswith("_"):
         raise ConfigError(f"{where}: the name of an rpc must not begin with an underscore")
-    # @rpc may have wrapped the method, for calls on the service object itself. That wrapper must be the outermost one.
+    # @rpc may have wrapped the method, so that it can be awaited on the service object as on a stub (`direct.py`). That
+    # wrapper must be the outermost one.
     if is_covered(member):
         raise ConfigError(f"{where}: there is another decorator above @rpc; put @rpc on top")
     function = written(member)  # The method without that wrapper.

@@ -5,6 +5,9 @@ possible or correct: a handwritten ``__init__`` may take other arguments, and an
 This file works out, once for each class, how to do it, and returns the answer as a :class:`Model`. ``models.py`` does
 the same for the other kinds of classes, and uses :class:`Field` and :class:`Model` from here.
 
+Start with :func:`read_fields` and :func:`plain_model`. The rest is shared with other files: :func:`is_default`,
+:func:`evaluate_hints`, and the attributes of ``Field`` and ``Model`` that only matter for pydantic or msgspec.
+
 The rules of this file:
 
 * If calling the constructor stores the fields unchanged, the receiver calls it. Otherwise the receiver creates an empty
@@ -134,12 +137,13 @@ class Model:
     can_restore: bool = False
     """Whether the receiver may undo a change that this code repeats on every run, such as ``self.price *= 100``.
 
-    See ``codec/rebuilding.py``.
+    The sender's object has had that change already. So the receiver runs the code, and then sets the field back to the
+    value that has arrived (``codec/rebuilding.py``). This is true for attrs classes and dataclasses.
     """
     is_validated: bool = False
     """Whether pydantic or msgspec validates the objects, at the sender too."""
     knows_unset: bool = False
-    """Whether the result of ``content`` may have ``UNSET_KEY``."""
+    """Whether the result of ``content`` may have ``UNSET_KEY``, because pydantic tracks which fields were set."""
     private: Callable[[Any], dict[str, Any]] | None = None
     """Returns the attributes of an object that are not sent, so that the sender can check that none would be lost."""
     extra: Any = None
@@ -147,7 +151,7 @@ class Model:
 
 
 def is_default(value: Any, default: Any) -> bool:
-    """Return whether a value is so similar to a default that the default can take its place.
+    """Return whether a value is so similar to a default that the default can take its place, so it can be left out.
 
     Equality is not enough. ``Decimal("0.00")`` equals ``Decimal("0")``, ``(1,)`` equals ``(True,)``, and one instant in
     two time zones is equal too, yet the application can tell them apart.
@@ -170,7 +174,8 @@ def _has_same_details(value: Any, other: Any) -> bool:
     parts = _parts(value)
     other_parts = _parts(other)
     if parts is None or other_parts is None:
-        # A class without a repr of its own only shows the address, which says nothing about the details.
+        # The reprs must be equal too. But the repr of `object` only shows the address, and so says nothing about the
+        # details. A value with that repr always passes.
         return repr(value) in (repr(other), object.__repr__(value))
     return len(parts) == len(other_parts) and all(map(is_default, parts, other_parts))
 
@@ -201,8 +206,8 @@ _READ: weakref.WeakKeyDictionary[type, Mapping[str, Field]] = weakref.WeakKeyDic
 def read_fields(cls: type) -> Mapping[str, Field]:
     """Return the fields of an attrs class or dataclass by name.
 
-    The fields are read once, when the class is first used. By then, all names in its module are defined, and the fields
-    stay known if the class gets the name of another module later.
+    The fields are read once, when the class is first used. By then, all names in its module are defined. Annotations
+    are resolved in the module that ``__module__`` names, so the cache also keeps them valid if that attribute changes.
 
     Raises:
         Unsupported: an annotation is missing or contains an undefined name.
@@ -350,8 +355,8 @@ def own_code(cls: Any, fields: Iterable[Field]) -> OwnCode | None:
         raise Unsupported("it is abstract; name the classes that implement it, as in Circle | Square")
     hook = _post_init_hook(cls)
 
-    # A handwritten `__init__` is the class's own code. The exception is an `ApplicationError`: if it has an `__init__`
-    # of its own, that is skipped, and its fields are set directly.
+    # A handwritten `__init__` is the class's own code. So is a generated one that first calls `__attrs_pre_init__`.
+    # An `ApplicationError` is an exception to that: its own `__init__` is skipped, and its fields are set directly.
     is_error = issubclass(cls, ApplicationError)
     if not is_error and (not _is_generated(cls.__init__) or hasattr(cls, "__attrs_pre_init__")):
         return OwnCode(_written_constructor(cls, fields), is_in_constructor=False)
@@ -361,6 +366,8 @@ def own_code(cls: Any, fields: Iterable[Field]) -> OwnCode | None:
     stores_unchanged = all(field.convert is None and field.argument is not None for field in fields)
     if is_error and cls.__init__ is not ApplicationError.__init__:
         stores_unchanged = False
+    # Storing a field already runs a setter, so `OwnCode.run` has nothing to add. But a setter may change the value, so
+    # the class must count as having code.
     has_setters = _has_own_setattr(cls) or any(_is_property(cls, field.name) for field in fields)
     if hook is None and stores_unchanged and not has_setters and not any(field.validate for field in fields):
         return None
@@ -410,7 +417,7 @@ def _build_by_calling(cls: type, fields: Mapping[str, Field]) -> Callable[[dict[
 def _build_by_setting(cls: type, run: Callable[[Any], object]) -> Callable[[dict[str, Any]], Any]:
     """Return a ``Model.build`` that sets the fields of an empty object, and then passes the object to ``run``."""
     new = empty_object(cls)
-    fields = tuple(read_fields(cls).values())
+    fields = tuple(read_fields(cls).values())  # This includes the fields that are not sent, which get their defaults.
 
     def build(values: dict[str, Any]) -> Any:
         instance = new()

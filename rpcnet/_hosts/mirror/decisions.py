@@ -9,14 +9,20 @@ Throughout, *ours* is the script's side. For each name that hosts have changed, 
 whether the script's file is removed. Then :func:`incoming` gives each host's change an action, and :func:`must_wait`
 says whether that action has to wait.
 
+For example, a host has received ``out.csv`` from the script, and a task has rewritten it there. If the script still has
+the version that the host received, it fetches the host's version. If the script has rewritten the file too, the
+script's version stays, and the host's version is kept aside.
+
 The rules of this file:
 
 * For each name, a host remembers a *base*: the last version that it has exchanged with the script. A side has changed a
   file if it has something else now. The times of two machines are never compared.
 * A version only replaces or deletes its own base. In any other conflict, the version that loses is kept aside.
 * A version that a failed task may have written loses to a version that deserves more trust, even if the winner has the
-  old content. The retry of a task often writes what an earlier run has written.
-* While tasks run, a dispute between healthy machines waits. It may be over a scratch file, which is gone in the end.
+  old content. For example, yesterday's run of the script has left ``out.csv``. Today a task writes half of that file
+  and is lost, and its retry writes yesterday's content again. The half is the only new content, yet it must lose.
+* While tasks run, a finished task's version that has lost is not yet kept aside. It may be a scratch file, which is
+  gone in the end.
 
 Each branch has a named case in ``tests/hosts/test_mirror_decisions.py``.
 """
@@ -47,9 +53,9 @@ class Origin(enum.IntEnum):
     INTERRUPTED = 2
     """A task that was running on its host was lost or has timed out."""
     REPEATED = 3
-    """A task has begun or removed this very file and has failed, and gets a second run."""
+    """A task has begun to write this very file, or has removed it. The task has then failed, and will be retried."""
     INHERITED = 4
-    """No task of this run has made the change: an earlier run has, or somebody who has cleaned the host's cache."""
+    """No task of this run of the script has made the change: an earlier run has, or somebody has cleaned the cache."""
     ABANDONED = 5
     """It was there when a lost host returned, and belongs to a task that has failed or run again since."""
 
@@ -63,7 +69,7 @@ class Ours(NamedTuple):
     origin: Origin = Origin.FINISHED
     """How far the version can be trusted, since a task may have written it: on a host, or on a shared disk."""
     is_fetched: bool = False
-    """Whether this executor has taken that version, or that deletion, from a host."""
+    """Whether the script has taken that version, or that deletion, from a host, instead of making it itself."""
     is_open: bool = False
     """Whether a process is still writing it, as with a log."""
 
@@ -121,7 +127,7 @@ def _may_remove(ours: Ours, change: Change) -> bool:
     if change.origin >= Origin.INHERITED:
         return False  # No task of this run has deleted the file. For example, somebody has cleaned the host's cache.
     if change.origin is Origin.REPEATED:
-        return False  # The second run needs its input.
+        return False  # The retry of the task needs its input.
     if change.base.digest != ours.digest:
         return False  # The task has not seen what the script has now.
     # The script may have written the same content again, for a later task, and that file must stay. So its modification
@@ -174,7 +180,8 @@ def _replacing(ours: Ours, change: Change) -> Action | None:
         return Action.FETCH
     has_seen_ours = change.base_digest == ours.digest  # The task has started from the content that the script has now.
     if ours.digest == change.digest:
-        return Action.TOUCH if has_seen_ours else None  # Otherwise two machines have written the same.
+        # If the task has not seen ours, two machines have written the same, and `_beside` answers with AGREE.
+        return Action.TOUCH if has_seen_ours else None
     if ours.is_open:
         return None  # All further writes would be lost.
     if ours.digest in (DIRECTORY, OTHER) or change.digest == DIRECTORY:
@@ -186,7 +193,7 @@ def _replacing(ours: Ours, change: Change) -> Action | None:
     is_untouched = change.base is not None and change.base.stamp == ours.stamp
     if has_seen_ours and (is_untouched or change.origin is Origin.FINISHED):
         return Action.FETCH
-    if change.origin < ours.origin:
+    if change.origin < ours.origin:  # The host's version deserves more trust than the script's.
         return Action.DISPLACE  # This is probably the retry of the task that has left the script's version.
     if ours.origin is not Origin.FINISHED and change.origin is ours.origin and change.size > ours.stamp.size:
         return Action.DISPLACE  # Both may be cut short, and the longer one has got further.
@@ -205,7 +212,9 @@ def _beside(final: str | None, change: Change) -> Action:
     if not change.is_written:
         return Action.IGNORE  # It is only an old copy.
     if final is None or change.origin is Origin.FINISHED:
-        return Action.KEEP  # A task has written the old content again, so it is an output.
+        # A task has written the old content again, so it is an output. Even a failed task's output is kept if the
+        # script ends up without any version.
+        return Action.KEEP
     if change.origin is Origin.INHERITED:
         # An earlier run has delivered this output. A power cut on the script's machine may have emptied the script's
         # copy since, so the host may have the only good copy.
@@ -219,5 +228,5 @@ def must_wait(change: Change, action: Action) -> bool:
         # If a finished task's version has lost, the dispute may be over a scratch file that will be deleted, so it
         # waits. But a failed task's version must make way now: later tasks on its host need the retry's version.
         return change.origin is Origin.FINISHED
-    # Half a file must not reach the second run, which may read it as its input.
+    # Half a file must not reach the retry of its task, which may read it as its input.
     return change.origin is Origin.REPEATED and action is Action.FETCH

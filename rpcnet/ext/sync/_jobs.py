@@ -3,7 +3,7 @@
 Terms:
 
 * The *run* is the ``trio.run`` of the async client, in another thread. :class:`ThreadBridge` is the way into it.
-* A :class:`Job` is one piece of work, such as a call. It is unrelated to the jobs of methods with ``concurrency``.
+* A :class:`Job` is one piece of work, such as a call.
 * A *mailbox* is the queue on which the calling thread sleeps. A message is None, or a function for the thread to call.
 * In a simulation, threads and the event loop run one at a time. A thread then has a *turn*. Outside a simulation,
   ``current_turn()`` is None.
@@ -71,7 +71,8 @@ waits are not reported; see :meth:`Job._wait_longer`."""
 Mailbox: TypeAlias = SimpleQueue[Callable[[], object] | None]
 """Wakes a waiting thread, and passes functions for it to call."""
 before_waiting: ContextVar[Callable[[Mailbox | None], None] | None] = ContextVar("rpcnet check", default=None)
-"""A function that a thread calls before it waits. It is only set while ``scatter`` runs a function of the application.
+"""A function that a thread calls before it waits. It is only set while ``scatter``, the blocking client's parallel map,
+runs a function of the application for one item.
 
 It raises if that work was cancelled. Otherwise it remembers the mailbox, so that a cancellation can wake the thread.
 """
@@ -138,11 +139,11 @@ class ThreadBridge:
 
     Args:
         run: the run.
-        clock: its clock, if the pauses of the program do not count towards deadlines.
+        clock: its clock, if that stands still while the whole program is suspended, as by Ctrl-Z or a debugger.
     """
 
     def __init__(self, run: ServingRun, clock: PausingClock | None = None) -> None:
-        watch_collections()
+        watch_collections()  # This makes `is_collecting` work, for `can_be_awaited`.
         self.token = run.token
         self.clock = clock
         self._run_soon = run.run_soon

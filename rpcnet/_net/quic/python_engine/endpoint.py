@@ -4,6 +4,20 @@
 single connections (:class:`Engine`), so this file routes each datagram to a connection (a *link*) by the connection id
 in its header. Invalid datagrams are counted and cost no memory: a connection is created only for a first packet that
 decrypts, and that ``../admission.py`` allows.
+
+The reader of the port calls ``receive`` for each datagram, which *touches* its link (``_touch``). The base class then
+calls ``_settle`` for each touched link, and finally *flushes*: it sends the packets of the links that have output.
+
+A link is *dialled* if this side has opened it (``_connect``), and *accepted* otherwise (``_admit``). These attributes
+tell its state:
+
+* ``slot`` is an accepted link's share of the limits on connections; None for a dialled link.
+* ``proof`` is set when the peer's certificate has been verified, which ends the handshake.
+* ``carries_data`` is true from then until the link is closed. With *early data* (0-RTT), which a client with a session
+  ticket sends during the handshake, it is true sooner.
+* ``closing`` is set when this side has decided to close, and ``closed`` when the link has ended.
+
+``_routes`` maps connection ids to links. ``_route_to(link)`` returns a function that adds an id for that link.
 """
 
 from __future__ import annotations
@@ -97,7 +111,10 @@ class AioquicEndpoint(QuicEndpoint):
         self._answer_unknown(data[1 : 1 + CID_BYTES], self._resets.answer(data), source, now)
 
     def awaits(self, data: bytes) -> bool:
-        """Return whether a datagram belongs to a handshake in progress that has not used up its share of bytes."""
+        """Return whether a datagram belongs to a handshake in progress that has not used up its share of bytes.
+
+        The rate limiter for datagrams from unknown sources asks this, in order to recognize such handshakes.
+        """
         is_long = data[0] & LONG_BIT and len(data) > ID_OFFSET
         link = self._routes.get(id_in_long_header(data) if is_long else data[1 : 1 + CID_BYTES])
         if link is None or link.proof is not None or link.closed is not None:  # With `proof`, the handshake is over.
@@ -108,7 +125,7 @@ class AioquicEndpoint(QuicEndpoint):
         """Pass a datagram to the connection of its link, unless the link has ended or its handshake is too long."""
         if link.closed is not None:
             self._count.datagrams += 1
-            self._repeat_close(link)
+            self._repeat_close(link)  # The peer still sends, so it may have missed the close.
             return
         # Until its peer is verified, an accepted link may only receive a limited number of bytes.
         if link.proof is None and link.slot is not None and not self._admission.take(link.slot, data):
@@ -118,7 +135,7 @@ class AioquicEndpoint(QuicEndpoint):
         try:
             cast(Engine, link.engine).receive_datagram(data, source, now)
         except Exception:  # noqa: BLE001 - errors that a peer provokes in the engine affect only its own link
-            self._break(link)
+            self._break(link)  # Logs the exception, and ends the link.
         link.acked = True  # The datagram may have acknowledged data, so the buffered bytes must be recounted.
         self._touch(link)
 
@@ -155,7 +172,7 @@ class AioquicEndpoint(QuicEndpoint):
             else:
                 self._count.retried += 1
                 self._port.send([(answer, source)])
-        else:
+        else:  # REFUSE, or DELAY: the rate limit is reached, and the client usually gets in when it repeats the packet.
             self._count.refused += 1
             self._refuse_connection(data, source, now, is_delayed=verdict is Verdict.DELAY)
 
@@ -203,7 +220,8 @@ class AioquicEndpoint(QuicEndpoint):
         if engine.ended is not None:
             self._finish(link, engine.ended)
             return
-        # If the peer has acknowledged data or allows more streams, tell the handler. `count` sets `has_shrunk`.
+        # If the peer has acknowledged data or allows more streams, tell the handler. `buffered_at_most` is an upper
+        # bound of the unacknowledged bytes. `count` replaces it with the exact number, and sets `has_shrunk`.
         if link.acked and link.buffered_at_most:
             link.count(engine.unacknowledged_bytes)
         if link.has_shrunk or engine.allows_streams:
@@ -214,7 +232,8 @@ class AioquicEndpoint(QuicEndpoint):
         if link.closing is not None or engine.has_output or engine.owes_acknowledgement(now):
             self._flush_soon(link, now)
         elif link.wake_at > now + SOON:
-            # Only an acknowledgement may be due: it goes out with the next data, or when the timer fires.
+            # Only an acknowledgement may be due: it goes out with the next data, or when the timer fires. `_arm` sets
+            # that timer. If the timer is about to fire anyway (`wake_at`), asking the engine is not worth its cost.
             self._arm(link, now)
 
     def _deliver_events(self, link: QuicLink, engine: Engine) -> None:
@@ -234,7 +253,7 @@ class AioquicEndpoint(QuicEndpoint):
             elif link.handler is not None and link.carries_data:
                 self._deliver_event(link, link.handler, event)
             elif link.handler is None and engine.takes_early and link.closing is None:
-                self._begin_early(link, event)
+                self._begin_early(link, event)  # The event is early data, which arrives before the link has a handler.
 
     def _deliver_event(self, link: QuicLink, handler: LinkHandler, event: object) -> None:
         if isinstance(event, StreamDataReceived):

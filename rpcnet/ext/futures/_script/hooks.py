@@ -20,16 +20,34 @@ Loading ``is_known`` loads its global ``KNOWN``, and so hashes a ``Point`` while
 The methods that unpickling an instance may call are the *hooks* of a class: ``__new__``, ``__setstate__``, ``__hash__``
 and ``__eq__``.
 
-A worker creates each class only once, and later pickles only set its attributes again. So the solution is to load the
-same pickles twice (:func:`with_complete_classes`). Each load is called an *attempt*. In the example:
+A worker creates each class object only once, and keeps it even if a load fails. But each task brings its own copy of
+the script's globals, and its pickle sets the class's attributes again, so that the methods read that copy. The solution
+is to load the same pickles twice (:func:`with_complete_classes`). Each load is called an *attempt*. In the example:
 
 1. The first attempt creates ``Point``, and fills ``KNOWN`` with a wrong hash. When the class has got its attributes,
    the attempt raises ``_LoadAgain``.
 2. The second attempt finds the class with its hooks, so ``KNOWN`` is right. Later tasks need only this attempt.
 
+A pickle reports to the current attempt through the three functions at the end of this file, in this order::
+
+    the empty class is created, or the existing class is found
+    open_class()      then the new hooks are loaded, with their globals
+    renew_hooks()     then the other attributes are loaded, and all attributes are set
+    close_class()
+
 A set would silently fail to find an object that was inserted with a wrong hash. So each hash that is computed while its
-class is open is checked after the load. If that check or a hook fails, the rare cases in ``_Draft`` and ``_AfterDraft``
-apply. The pickles report to the current attempt through the three functions at the end of this file.
+class is open is checked after the load. In two rare cases, a hook runs too early even in the second attempt:
+
+* The nodes of a graph hash their names, and each node has a set of its neighbours. In a cycle, pickle puts a node into
+  a set before that node has its name.
+* A hook calls a function that refers to the class, and that function is itself still being loaded.
+
+Then the check or the hook fails, and two other kinds of attempt follow. The kinds differ in the hooks that an open
+class has:
+
+* ``_Attempt``: the hooks of the previous load, and after ``renew_hooks`` the new hooks. A new class has no real hooks.
+* ``_Draft``: no real hooks, so that none can fail.
+* ``_AfterDraft``: the hooks that the attempt before it has loaded completely.
 """
 
 from __future__ import annotations
@@ -77,7 +95,8 @@ def with_complete_classes(load: Callable[..., _T], *args: object) -> _T:
     attempt = _AfterDraft(classes, [])
     with suppress(_WrongHash):
         return attempt.run(load, args)
-    # A provisional hash was wrong. Load once more, with the final hashes that the previous attempt has revealed.
+    # The load has completed, but the check has found a wrong provisional hash. Load once more, with the final hashes
+    # that this attempt has revealed.
     return _AfterDraft(classes, attempt.real_hashes()).run(load, args)
 
 
@@ -106,7 +125,8 @@ class _Attempt:
             loaded = load(*args)
         finally:
             _running.pop()
-            # After a failed load, restore the old hooks, because objects of the executor's initializer still need them.
+            # Classes are only still open if the load has failed. Restore their old hooks, because older instances still
+            # need them, such as the objects that the executor's initializer has created when the worker started.
             for cls, hooks in self.open_classes.items():
                 _set_hooks(cls, hooks)
         for cls, instance, used in self._hashed:
@@ -116,7 +136,8 @@ class _Attempt:
 
     def open(self, cls: Any, hook_names: list[str], *, needs_stand_ins: bool) -> None:
         """Prepare a class whose attributes are about to be loaded; see :func:`open_class` for the arguments."""
-        # A class from an earlier load already has hooks, whose hashes must be checked. A new class has no hooks yet.
+        # A class from an earlier load keeps its old hooks until `renew`. Loading the new hooks may already hash
+        # instances, so these hashes must be checked too. A new class has no hooks yet.
         if cls in _complete_classes:
             self._note_hashes(cls)
         elif needs_stand_ins:
@@ -125,7 +146,8 @@ class _Attempt:
     def renew(self, cls: type, hooks: dict[str, Any]) -> None:
         """Give a class from an earlier load its new hooks, before its other attributes are loaded.
 
-        The old hooks must not be used, because they read the globals of another task.
+        The old hooks read the globals of another task, so they are replaced as early as possible. That also removes
+        the wrapper of :meth:`_note_hashes`, so the new ``__hash__`` is wrapped again.
         """
         if cls in _complete_classes:
             _set_hooks(cls, hooks)
@@ -148,7 +170,7 @@ class _Attempt:
             return value
 
         # The wrapper is only installed if the pickle will replace it. A metaclass may have added `__hash__` in this
-        # process alone, and then the wrapper would stay forever.
+        # process alone, and then the wrapper would stay forever. `open_classes` only has hooks that the pickle names.
         is_replaced_later = "__hash__" in self.open_classes.get(cls, ())
         if is_replaced_later and isinstance(own_hash, FunctionType):
             cls.__hash__ = noted_hash
@@ -189,8 +211,8 @@ class _AfterDraft(_Attempt):
     an object gets a provisional hash. If that turns out to be wrong, a last attempt gives each blank object the final
     hash that its copy had in the attempt before.
 
-    The hooks of a draft use the draft's globals, whose instances may be incomplete. So loading fails if the hooks read
-    those instances, and can fail if they call ``super().__hash__()``.
+    Known limits: the hooks of a draft use the draft's globals, whose instances may be incomplete, so loading fails if
+    the hooks read those instances. Loading can also fail if a hook calls ``super().__hash__()``.
 
     Args:
         classes: a list to which the loaded classes are added, to keep them alive.
@@ -258,8 +280,10 @@ def _set_hooks(cls: type, hooks: dict[str, Any]) -> None:
 def _set_stand_ins(cls: Any, hook_names: list[str]) -> None:
     """Give a class *stand-ins*: placeholders for its missing hooks, with which pickle can create instances of it."""
     if "__new__" in hook_names and issubclass(cls, tuple):
+        # The class is like a named tuple: pickle passes its fields one by one, which `tuple.__new__` would refuse.
         cls.__new__ = staticmethod(lambda kind, *fields: tuple.__new__(kind, fields))
     if "__setstate__" in hook_names and "__slots__" in vars(cls):
+        # Without `__setstate__`, pickle would put the state into the instance's `__dict__`, which may not exist.
         cls.__setstate__ = lambda *_: None
     if "__hash__" in hook_names:  # The inherited `__hash__` may be None, or read the state that the stand-in drops.
         cls.__hash__ = object.__hash__
@@ -271,7 +295,8 @@ def _set_stand_ins(cls: Any, hook_names: list[str]) -> None:
 def open_class(cls: type, hook_names: list[str], needs_stand_ins: bool) -> None:  # noqa: FBT001 - from a pickle
     """Prepare a class with hooks, before any of its attributes is loaded.
 
-    ``needs_stand_ins`` says whether its instances would be wrong without their hooks.
+    ``hook_names`` lists the hooks that the pickle is going to set. ``needs_stand_ins`` says whether instances would be
+    wrong without their hooks. It is true for ``Point``, and for any class that customizes hashing or pickling.
     """
     attempt = _current()
     attempt.open_classes[cls] = {name: vars(cls)[name] for name in hook_names if name in vars(cls)}

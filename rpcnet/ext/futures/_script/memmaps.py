@@ -1,12 +1,21 @@
 """Pickles numpy arrays on memory-mapped files, whose data numpy itself would copy into each pickle stream.
 
-The *script* is the user's program, which submits the tasks. A read-only array on such a file travels in one of two
-ways:
+The *script* is the user's program, which submits the tasks. A task is pickled when it is *submitted*, and may wait for
+a long time before it is *sent* to a worker. Writable buffers are copied at submission, but read-only buffers only when
+the task is sent, because they may not fit into memory (``_pickles.py``).
 
-* As a copy. A ``memmap`` within the size limit of a pickle (``MAX_BYTES``) is copied when its task is submitted, like
-  an ordinary array. So tasks can share equal copies, and the script may rewrite the file while its tasks wait.
-* As a *range* of its file: an offset and a size. A larger ``memmap`` may not fit into memory. So its task holds the
-  file open instead, and a worker on this machine maps that range.
+A read-only array on a mapped file is a ``numpy.memmap``, or a plain ``ndarray`` that views the mapping. *Huge* means
+above the size limit of a pickle (``MAX_BYTES``). The first of these cases that applies decides how the array travels:
+
+1. A huge array on a huge file travels as a *range* of that file: an offset and a size. Its task holds the file open,
+   and a worker on this machine maps that range.
+2. A contiguous ``memmap`` is copied at submission, like an ordinary array, even if it is a slice of a huge file. So
+   tasks can share equal copies, and the script may rewrite the file while its tasks wait.
+3. A contiguous plain ``ndarray`` on a huge file travels as a range too. It would only be copied when its task is sent,
+   so a copy would not protect it from changes to the file either.
+4. Any other array is left to numpy.
+
+Writable arrays are always copied. :func:`is_shared_for_writing` finds those for which that deserves a warning.
 """
 
 from __future__ import annotations
@@ -60,6 +69,7 @@ def reduce_read_only(array: Any, mapping: mmap.mmap, stand_in: Callable[[FileRan
 
     ``stand_in`` returns the placeholder that is pickled for a range of a file.
     """
+    # Short arrays, which stay inside the pickle stream anyway, and arrays of objects are always left to numpy.
     if array.nbytes < SHARED_BYTES or array.dtype.hasobject or not memoryview(mapping).readonly:
         return NotImplemented
 
@@ -74,14 +84,13 @@ def reduce_read_only(array: Any, mapping: mmap.mmap, stand_in: Callable[[FileRan
     is_memmap = hasattr(array, "mode")
     is_file_too_large = len(mapping) > _pickles.MAX_BYTES
     if is_file_too_large and ((is_dense and not is_memmap) or array.nbytes > _pickles.MAX_BYTES):
-        # The array travels as a range of its file. So does a plain `ndarray` on a small part of such a file. A copy
-        # would not protect it from changes to the file, because read-only arrays are only copied when they are sent.
+        # Cases 3 and 1: a range. If the file cannot be opened, for example after its deletion, the other cases apply.
         origin = _origin(array, mapping)
         with suppress(OSError):
             buffer = stand_in(FileRange(OpenFile.at(origin.path, origin.inode), start - origin.zero, size))
     if buffer is None and is_dense and is_memmap:
-        # The memmap travels as a copy. Only writable buffers are copied at submission, so wrap its memory in a view
-        # that claims to be writable.
+        # Case 2: a copy. Only writable buffers are copied at submission, so wrap the array's memory in a view that
+        # claims to be writable.
         memory: Any = (ctypes.c_ubyte * size).from_address(start)
         memory.array = array  # Keeps the mapping alive.
         buffer = pickle.PickleBuffer(memory)
@@ -93,7 +102,8 @@ def reduce_read_only(array: Any, mapping: mmap.mmap, stand_in: Callable[[FileRan
 def _array(cls: type, *layout: object) -> Any:
     """Rebuild an array from its shape, dtype, buffer, offset and strides."""
     array = sys.modules["numpy"].ndarray(*layout).view(cls)
-    array.flags.writeable = array.flags.forc  # In an array that is not contiguous, elements may overlap.
+    # The task may write to its array, except if that is not contiguous, because its elements may then overlap.
+    array.flags.writeable = array.flags.forc
     return array
 
 

@@ -3,12 +3,13 @@
 For example, all tasks that draw from a global ``rng`` get equal copies of it, and so draw the same numbers. To notice
 that, the script gives each random generator and each array in shared memory a *serial* number when it pickles it. The
 worker compares these values before and after a task. Its ``Report`` of a change travels back with the result. The
-worker also reports a global that a task has loaded lazily, because the next task has to load it again.
+worker also reports a global that a task has loaded lazily, because the next task has to load it again, and a module's
+variable that the script has changed but that still has its default in the worker (:class:`Setting`).
 
 The rules of this file:
 
-* A worker watches only the first tasks of each call, to limit the cost. The script (``advisor.py``) decides on
-  warnings.
+* One *call* to a worker brings a chunk of tasks. The worker watches only the first tasks of each call, to limit the
+  cost. The script (``advisor.py``) decides on warnings.
 * Two generators count as equal copies only if they come from one object of the script, in one state. Equal generators
   that the script has made separately would give the same numbers in a plain loop too.
 """
@@ -156,7 +157,8 @@ class Watch:
         self._empty = [name for name, value in self._globals.items() if value is None]
         """The globals that are None before the task, and which it may load lazily."""
         self._settings = settings
-        # Record the state of the first few generators and shared arrays, from the initializer and from the task.
+        # Record the state of the first few generators and shared arrays, from the task and from `scopes.initial`, which
+        # has what the worker has loaded for the executor's initializer.
         values = list(itertools.islice((scopes.initial.watched | self._scope.watched).items(), _MAX_VALUES))
         if any(serial <= SHARED_ARRAY for serial, _ in values) and next(_array_checks) >= _CHECKED_ARRAY_TASKS:
             # This worker has checked arrays often enough.
@@ -180,6 +182,7 @@ class Watch:
         if self._globals.get(name) is None:
             # The global was None before the task, and still is.
             return False
+        # `named` has the script's definitions that the task has brought, by name.
         functions = [value for value in self._scope.named.values() if type(value) is FunctionType]
         uses = [_global_uses(function.__code__) for function in functions]
         # A second assignment means that the task resets or updates it, so keeping it would save nothing.
