@@ -35,7 +35,12 @@ The rules of this file:
   ``CallbackLoop``, a plain callback leads while the queue begins with such calls. It leaves all other calls to a task.
 * A task enters its cancel scope once and serves many calls in it, until one of them is cancelled or reaches its
   deadline. Each call gets a copy of a clean context with the environment of its node; see ``app_context.py``.
-* Only Ctrl-C and a cancellation from outside end a task.
+* An error of a handler does not end its task; only Ctrl-C and a cancellation from outside do. A task also ends if it
+  has nothing to do, and enough other tasks are parked.
+
+``Lead`` (``lead.py``) records whether there is a leader (``is_taken``), and whether it has the reading role
+(``reads``). ``release_port`` flushes the answers and returns the reading role, and ``give_up`` also ends the lead. The
+leader *corks* the pump during a slice: the pump is then ``busy``, and holds answers back until ``finish`` sends them.
 """
 
 from __future__ import annotations
@@ -195,14 +200,20 @@ class Dispatcher:
             self._lead_in_task()
 
     def _lead_in_task(self) -> None:
-        """Wake a task to lead, and pass it the reading role. If the node is full, check the queue instead."""
+        """Wake a task to lead, and pass it the reading role.
+
+        If the node is full, ``on_full`` instead returns or refuses the waiting calls that should not stay here.
+        """
         if self._wake_leader():
             self.lead.reads = self.lead.pump.take_reading()
         else:
             self.calls.on_full()
 
     def _can_offload_next(self) -> bool:
-        """Return whether the first waiting call can be expected to need no task."""
+        """Return whether the first waiting call can be expected to need no task.
+
+        Its method must be one that is offloaded: to a worker process (``is_forwarded``), or to a thread that is free.
+        """
         handler = self._table.get(self._waiting[0].number)
         if handler is None or not handler.start.offloads:
             return False
@@ -214,7 +225,8 @@ class Dispatcher:
             self.hand_over_lead(None)
             return
         # A worker process (`claims_calls`) starts only one call in each iteration of the loop. If that call takes the
-        # GIL or crashes the process, the node can still give the unstarted calls to other processes.
+        # GIL or crashes the process, the node can still give the unstarted calls to other processes. `is_paced` tells
+        # the threads about this, which would otherwise not take a call without a task while other calls are queued.
         is_paced = self._threads.is_paced = self._threads.claims_calls
         try:
             running, is_behind = self.run_slice(CALLBACK, 1 if is_paced else SLICE_CALLS)
@@ -261,6 +273,7 @@ class Dispatcher:
         """Start a call in a task that does not lead; see ``ActiveCalls.start``."""
         running = self.calls.start(call, self.new_context, self.calls.watch.clock())
         if self._threads.has_short_calls:
+            # A short call that has already ended in its thread does not wake the loop. Answer it now, without blocking.
             self._threads.wait_briefly(may_block=False)
         return running
 
@@ -294,10 +307,12 @@ class Dispatcher:
 
         ``method`` is the number of the method whose handler has just suspended, if that is the reason.
         """
+        # As the guest of an asyncio loop, wake no task that would find neither a call nor the reading role.
         if self._is_hosted and not self._waiting and not self.lead.reads:
-            self.lead.give_up()  # a new leader would have nothing to do
+            self.lead.give_up()
             return
         # Unlike `give_up`, this neither flushes nor returns the reading role: the next leader takes both duties over.
+        # `uncork` only clears the pump's `busy`, and sends nothing.
         self.lead.is_taken = False
         self.lead.pump.uncork()
         if not self._wake_leader(method):
@@ -331,18 +346,21 @@ class Dispatcher:
                 if starter is CALLBACK and not self._can_offload_next():
                     return None, False  # a task goes on, without a pause
                 running = calls.start(waiting.popleft(), new_context, now, starter)
-                if calls.step_ended > now:  # noqa: PLR1730 - max() is slower; a refused call takes no step
+                # Save a look at the clock: `start` has noted in `step_ended` when the handler returned or suspended.
+                # For a call that was refused, no handler has run, and `step_ended` is still an older time.
+                if calls.step_ended > now:  # noqa: PLR1730 - max() is slower
                     now = calls.step_ended
                 if threads.is_crowded and running is None:  # collect the results of short calls in threads first
                     threads.wait_briefly()
                     now = clock()
         finally:
             # Block the loop for a moment for the short calls that this slice has started in threads, which is cheaper
-            # than being woken by them.
+            # than being woken by them. If a handler has suspended, only answer the short calls that have already ended.
             if threads.has_short_calls:
                 threads.wait_briefly(may_block=running is None)
 
-        # The leader must pause if calls remain, or if it has used up its slice. Tell the shedder if that has changed.
+        # The leader must pause if calls remain, or if it has used up its slice. After a suspension, the slice does not
+        # matter, because this task is about to wait anyway. Tell the shedder if `is_behind` has changed.
         is_behind = bool(waiting) or (running is None and now > pause_at)
         if is_behind and not shedder.is_behind:
             shedder.fall_behind()
@@ -450,8 +468,9 @@ class _HandlerTask:
                         return False
                     await self._lead()
         except BaseException as error:
-            # `_drive` handles most errors of a handler itself. An error that passes it is examined again here, outside
-            # of the call's scope, where only a cancellation from outside still counts.
+            # `_drive` lets a `BaseException` pass if a scope is cancelled, but that may just be the scope of the call.
+            # For example, a handler may raise `SystemExit` after its deadline. So the error is examined again here,
+            # outside of the call's scope, where only a cancellation from outside still counts.
             if self._running is None or _ends_the_task(error):
                 raise
             self._calls.fail(self._let_go(self._running), error)

@@ -3,6 +3,13 @@
 The codecs see annotations without their metadata, but JSON depends on it: aliases, serializers, excluded fields. So
 this file works with *written* annotations, as they are in the source code. An *adapter* is pydantic's ``TypeAdapter``.
 
+The other files of ``_json`` use these functions to decide who converts a value. If pydantic can convert a whole
+annotation, :func:`whole_adapter` returns its adapter. Otherwise rpcnet walks through the value itself, and asks here
+about each part: its written annotation, its aliases, and whether it has a serializer.
+
+``has_validator(cls)`` says that pydantic has built the class, as a model or as a pydantic dataclass. In contrast,
+:func:`has_validator_methods` is about the decorated methods that the application has written.
+
 The rules of this file:
 
 * The three libraries are optional. Their classes are recognized by the names of their modules, and a library is only
@@ -44,6 +51,9 @@ _SERIALIZER_MARKS = ("PlainSerializer", "WrapSerializer", "GetPydanticSchema")
 """The names of pydantic's classes with which the metadata of an annotation can define a serializer."""
 
 
+# --- recognizing the classes of the libraries
+
+
 def pydantic() -> Any:
     """Return the module ``pydantic``, which is imported on first use."""
     return importlib.import_module("pydantic")
@@ -63,6 +73,7 @@ def is_pydantic_class(cls: Any) -> bool:
     members = (member for base in cls.__mro__ for member in vars(base).values())
     # A decorated method is a PydanticDescriptorProxy. Once pydantic has seen the class, it moves to a DecoratorInfos.
     is_decorated = any(type(member).__name__ in ("PydanticDescriptorProxy", "DecoratorInfos") for member in members)
+    # An attrs class never counts, whatever it is decorated with, because pydantic cannot create it.
     return not attrs.has(cls) and (is_configured or is_decorated)
 
 
@@ -78,6 +89,9 @@ def _is_validator(member: Any) -> bool:
     if class_name == "PydanticDescriptorProxy":
         return "Validator" in type(member.decorator_info).__name__
     return class_name == "DecoratorInfos" and bool(member.field_validators or member.model_validators)
+
+
+# --- reading written annotations
 
 
 def outermost(written: Any) -> tuple[Any, tuple[Any, ...]]:
@@ -154,6 +168,9 @@ def input_names(alias: Any) -> tuple[str, ...]:
     return tuple(path[0] for path in paths if len(path) == 1 and isinstance(path[0], str))
 
 
+# --- adapters
+
+
 def adapter_of(written: Any) -> Any:
     """Return pydantic's ``TypeAdapter`` for an annotation. It raises an error if pydantic does not support it."""
     library = pydantic()
@@ -163,7 +180,8 @@ def adapter_of(written: Any) -> Any:
         if not is_field_info(mark):
             marks.append(mark)
         else:
-            # Outside a class, pydantic warns about a Field with a default or an alias. Keep only what validates.
+            # Outside a class, pydantic warns about a Field with a default or an alias. So replace the Field by its own
+            # metadata, such as its constraints, and by its discriminator.
             marks += mark.metadata
             if mark.discriminator is not None:
                 marks.append(library.Field(discriminator=mark.discriminator))
@@ -204,7 +222,7 @@ def _whole_adapter(annotation: Any, written: Any) -> Any | None:
         return None
     if any(map(_is_beyond_pydantic, all_parts)) or any(comes_from(piece, "msgspec") for piece in pieces):
         return None
-    if not validates_by_name():  # This version of pydantic is too old.
+    if not validates_by_name():  # Before 2.11, pydantic cannot be told to accept both names and aliases.
         return None
     try:
         return adapter_of(written)
@@ -214,11 +232,12 @@ def _whole_adapter(annotation: Any, written: Any) -> Any | None:
 
 def _is_beyond_pydantic(part: Annotation) -> bool:
     """Return whether pydantic cannot convert a type, or could not do so within rpcnet's limits."""
-    if part.form is Form.CUSTOM:  # A class with a converter that is registered in rpcnet.
+    if part.form is Form.CUSTOM:  # The class has a converter in rpcnet. pydantic only knows it if it is its own class.
         return not comes_from(part.type, "pydantic")
     if part.form is Form.CLASS:
-        # pydantic may build a set or a dict from a *delegated* field (`_types/delegation.py`), which takes quadratic
-        # time for colliding numbers. So rpcnet must limit the length of such a field before pydantic sees it.
+        # A field for which rpcnet has no converter is *delegated*: pydantic reads its JSON data. `hashes` says that
+        # pydantic may build a set or a dict from that data, which takes quadratic time for colliding numbers. So rpcnet
+        # must limit the length of such a field before pydantic sees it.
         is_limited = any(field.delegate and field.delegate.hashes for field in fields_of(part).values())
         return is_limited or is_beyond_pydantic_class(part.type)
     return part.form in (Form.ARRAY, Form.BUFFER) or (part.form is Form.LEAF and comes_from(part.type, *_GUARDED))
@@ -230,9 +249,10 @@ def is_beyond_pydantic_class(cls: type) -> bool:
 
 
 def needs_objects(written: Any) -> bool:
-    """Return whether pydantic would not convert the JSON data of a field, or not check all of its constraints.
+    """Return whether pydantic must be given finished Python objects for a field, instead of JSON data.
 
-    Such a field must be converted by rpcnet first. ``Meta`` is the class of msgspec's constraints. ``SkipValidation``
+    rpcnet then converts the field first. With ``InstanceOf`` or ``SkipValidation``, pydantic would not convert the
+    data. With ``Meta``, the class of msgspec's constraints, it would not check these constraints. ``SkipValidation``
     is tested twice, because metadata may contain either an instance of it or the class itself.
     """
     return any(
@@ -247,13 +267,15 @@ def customising_adapter(written: Any) -> Any | None:
 
     An example is ``list[Annotated[int, PlainSerializer(hex)]]``.
     """
-    # First look for anything that could define a serializer. That needs neither pydantic nor a new adapter.
+    # First look for anything that could define a serializer. That needs neither pydantic nor a new adapter. A hook is
+    # *foreign* if it comes from the application, and not from pydantic itself.
     hooks = (getattr(piece, "__get_pydantic_core_schema__", None) for piece in _pieces(written, []))
     has_hook = any(is_foreign_hook(hook) for hook in hooks if hook is not None)
     class_names = (base.__name__ for piece in _pieces(written, []) for base in type(piece).__mro__)
     if not has_hook and not any(name in _SERIALIZER_MARKS for name in class_names):
         return None
     adapter = adapter_of(written)
+    # The empty dict stands for the settings of the surrounding class, because there is no such class here.
     return adapter if CoreSchema(adapter.core_schema).is_customised(adapter.core_schema, {}) else None
 
 
@@ -273,7 +295,8 @@ def serializer_of(adapter: Any) -> Any:
         )
     except TypeError:  # This version of pydantic always reuses the original serializers of inner models.
         if CoreSchema(schema).may_hide(schema):
-            raise TypeError(HIDES_NOTHING) from None  # Refuse the type, instead of revealing hidden fields.
+            # This version would write the hidden fields inside an Iterable. So refuse the type, and say why.
+            raise TypeError(HIDES_NOTHING) from None
         return adapter.serializer
 
 
@@ -288,7 +311,8 @@ def _with_list_schemas(schema: Any) -> Any:
     changed = {key: inner if key in untouched else _with_list_schemas(inner) for key, inner in schema.items()}
     if changed.get("type") != "generator":
         return changed
-    # "generator" is pydantic's name for an Iterable. `_as_list` is only used if the schema has no serializer.
+    # "generator" is pydantic's name for an Iterable. The order of the keys matters: the schema's own serializer, if it
+    # has one, overrides `_as_list`, and "list" overrides the schema's type.
     return {"serialization": {"type": "function-wrap", "function": _as_list}, **changed, "type": "list"}
 
 
@@ -314,7 +338,7 @@ def unknown_value(value: Any) -> Any:
         if custom.is_secret:
             return str(value)  # The text of a secret is a mask.
         return custom.json.write(value) if custom.json else custom.encode(value)
-    if is_array(value) or python_number(value) is not value:
+    if is_array(value) or python_number(value) is not value:  # The second test is true for a number of numpy.
         return nested_lists(value)
     if isinstance(value, memoryview):
         return bytes(value)

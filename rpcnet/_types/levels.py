@@ -55,7 +55,8 @@ class Annotation:
     _order: tuple[Any, ...] = attrs.field(init=False, repr=False)
     """The members of all inner unions, in order, so that ``list[A | B]`` does not equal ``list[B | A]`` here.
 
-    Python considers the two equal, but they may select different members for a value.
+    Python considers the two equal, but they may select different members for a value. This is empty for a class with
+    fields, so the order of a union in its type arguments does not count.
     """
 
     @_order.default
@@ -98,7 +99,10 @@ _CONTAINERS: dict[Any, tuple[Form, type, int]] = {
     collections.defaultdict: (Form.DICT, collections.defaultdict, 2),
     collections.Counter: (Form.DICT, collections.Counter, 1),
 }
-"""For each container class: its form, the class of its values, and the number of its type arguments."""
+"""For each container class: its form, the class of the container at run time, and the number of its type arguments.
+
+``Iterable`` is also in ``_PLAIN_STREAMS``. It is a stream as a whole parameter or result, and a list inside a value.
+"""
 COLLECTIONS = (collections.deque, collections.OrderedDict, collections.defaultdict, collections.Counter)
 """The classes that are sent as a plain list or dict, from which the receiver creates them again."""
 _FACTORIES = (bool, int, float, str, bytes, list, set, dict, collections.deque, collections.Counter)
@@ -139,7 +143,7 @@ def strip(annotation: Any) -> Any:
             except Unsupported:
                 return annotation  # describe() reports the reason
         else:
-            return without_pydantic(annotation)
+            return without_pydantic(annotation)  # This replaces one of pydantic's own types by its builtin type.
 
 
 _ASYNC_STREAMS = (collections.abc.AsyncIterator, collections.abc.AsyncIterable, collections.abc.AsyncGenerator)
@@ -206,8 +210,10 @@ def _describe_class(cls: type) -> Annotation:
     if has_fields(cls):
         parameters = getattr(cls, "__parameters__", ())
         if parameters:
-            # A generic class without type arguments, such as `Page` for `Page[T]`. Each parameter gets what it stands
-            # for by default. rpcnet only prepares the constraints in that type if pydantic does not check the class.
+            # A generic class without type arguments, such as `Page` for `Page[T]`. `unspecified` returns what `T` then
+            # stands for: its default, its constraints, its bound, or `Any`. That type may restrict its values, as
+            # `Annotated[int, Field(gt=0)]` does. If pydantic has built the class, pydantic checks this restriction.
+            # Otherwise rpcnet must check it, which `_unspecified` prepares.
             default_argument = unspecified if has_validator(cls) else _unspecified
             return _describe_generic(cls, tuple(map(default_argument, parameters)))
         return Annotation(Form.CLASS, cls)
@@ -222,7 +228,8 @@ def _describe_class(cls: type) -> Annotation:
 def _unspecified(parameter: Any) -> Any:
     """Return what a type variable stands for if no type is given, with its constraints ready for use."""
     annotation = unspecified(parameter)
-    # `with_constraints` returns None if there are no constraints. With `converts=False`, they only check values.
+    # `with_constraints` returns None if there are no constraints. With `converts=False`, they only check values. Its
+    # `default` would be a value that is exempt from them, and a type variable has no such value.
     return with_constraints(annotation, str(parameter), converts=False, default=attrs.NOTHING) or annotation
 
 
@@ -300,7 +307,7 @@ def sent_literal(value: Any) -> Any:
 
 def _describe_tuple(annotation: Any) -> Annotation:
     arguments = (Any, ...) if annotation in (tuple, typing.Tuple) else typing.get_args(annotation)  # noqa: UP006
-    if len(arguments) == 2 and arguments[1] is Ellipsis:
+    if len(arguments) == 2 and arguments[1] is Ellipsis:  # A *run* is a tuple of any length: `tuple[int, ...]`.
         return Annotation(Form.RUN, tuple, arguments[:1])
     return Annotation(Form.TUPLE, tuple, arguments)
 
@@ -323,6 +330,7 @@ def long_tag(annotation: Any) -> str:
     name = "..." if cls is Ellipsis else getattr(cls, "__name__", "NoneType")
     if origin is None and isinstance(cls, type) and has_fields(cls):  # The module tells it apart, as in `shop.Item`.
         return f"{cls.__module__.rpartition('.')[2]}.{name}"
+    # A class among the arguments appears without its module, as in `list[Item]`. Tags are sent, so this must stay so.
     inner = ", ".join(part.__name__ if isinstance(part, type) else long_tag(part) for part in arguments)
     if len(inner) > _MAX_TAG:
         inner = f"{zlib.crc32(inner.encode()):08x}"

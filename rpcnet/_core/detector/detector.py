@@ -17,7 +17,8 @@ Other words of this file:
 * A *refusal* is the report of a member's host that the member's port is closed, which is strong evidence of a death.
 * A member's *boot id* grows whenever it starts, and its *incarnation* whenever it refutes a suspicion.
 * A *stall* is a time in which a node's event loop does not run. A regular timer, the *tick*, measures stalls.
-* A *mass join* is many nodes starting at once. They probably share a busy machine (``overload.py``).
+* A *mass join* is many nodes starting at once. They probably share a busy machine (``overload.py``). So for a while,
+  until ``lenient_until``, the detector is *lenient*: silence means nothing.
 
 The main rules:
 
@@ -213,7 +214,8 @@ class DetectorMachine:
         """Process one event; irrelevant events change nothing."""
         self._notice_lag(now)
         if isinstance(event, (ProbeAnswered, PeerHeard, SuspectHeard)):
-            # A suspect that gives any sign of life may get more time. For other members, this does nothing.
+            # Stalls of this node normally postpone a verdict only up to a limit. Any sign of life of a suspect removes
+            # that limit. For other members, this does nothing.
             self._suspicions.hear(event.node_id, max(now, self._judge_from))
         match event:
             case ProbeAnswered():
@@ -277,7 +279,8 @@ class DetectorMachine:
                 return self._probe_soon(node_id, now)
             case PeerUnreachable(node_id=node_id) if (node := self._peers.get(node_id)) is not None:
                 # A call could not connect to the member. If the member answers probes, this may be reported as a
-                # fault of the link. Otherwise, probe the member. `latest` is 0 if its latest cycle had an answer.
+                # fault of the link. Otherwise, probe the member. `latest` is the phi of the member's latest cycle,
+                # which is 0 if that cycle had an answer.
                 is_answering = node_id not in self._suspicions and not self._evidence.latest(node_id)
                 events = self._links.call_failed(node, event.reason, now, is_answering=is_answering)
                 return events or self._probe_soon(node_id, now)
@@ -296,10 +299,10 @@ class DetectorMachine:
         return []
 
     def _is_beyond_refusals(self, node_id: str) -> bool:
-        """Return whether a member proved to be alive although no process listens at its advertised address.
+        """Return whether a member's refusals are ignored, because it is alive although its advertised port is closed.
 
-        That is the case if it was suspected because of refusals, and has then recovered. From then on its refusals are
-        ignored: they neither start a suspicion nor hasten a verdict.
+        That is the case if it was suspected because of refusals, and has then recovered. From then on its refusals
+        neither start a suspicion nor hasten a verdict.
         """
         member = self._peers.get(node_id)
         return member is not None and self._refused.get(node_id) == (member.boot_id, True)
@@ -336,13 +339,14 @@ class DetectorMachine:
         """Start a suspicion of a member's present incarnation; return False if there is one already.
 
         The clock starts when the first accuser spoke, ``age`` seconds ago, so that all nodes reach their verdicts at
-        the same time.
+        the same time. But however old the news is, the suspect loses no more time than gossip needs to spread.
         """
         suspicion = self._suspicions.get(node.id)
         if suspicion is not None and (suspicion.boot_id, suspicion.incarnation) == (node.boot_id, node.incarnation):
             return False
         # `pause` is for how long a live suspect may be silent: the configured tolerance, plus the stalls that the
         # suspect has announced. `node.stall` is rounded to a class, so the longest stall of that class is assumed.
+        # `_LONGEST_PAUSE` limits that sum, but never shortens the configured tolerance itself.
         tolerance = self._config.pause_tolerance
         suspicion = open_suspicion(
             boot_id=node.boot_id,
@@ -439,7 +443,7 @@ class DetectorMachine:
         """End a cycle that only a helper got an answer to: the member is alive, but the direct link may be broken."""
         events = self._links.answered_through_others(node, cycle.started_at, now)
         if self._links.should_probe_again(node.id):
-            self._prober.begin(node.id, cycle.started_at + self._period)
+            self._prober.begin(node.id, cycle.started_at + self._period)  # The cycle starts one period after this one.
         return events
 
     def _fail(self, cycle: Cycle, node: NodeInfo, now: float) -> list[ClusterEvent]:
@@ -459,13 +463,13 @@ class DetectorMachine:
             suspicion.missed_at = now
         earlier_phi = None if suspicion is None else suspicion.accusers.get(self._local_id)
         if earlier_phi is not None:
-            # This node has accused the member before, and the new failure strengthens its accusation.
+            # This node has accused the member before. The new failure adds at least a fixed step to that phi.
             phi = max(phi, earlier_phi + REPEATED_FAILURE)
         elif suspicion is None and phi < self._config.suspicion_phi and not cycle.is_refused:
             # The evidence is too weak to accuse. The phi of a cycle is `-log10(silence + doubt)`, where `doubt` is the
-            # probability that this node itself is at fault. So that sum is above `threshold`, and at least one of its
-            # two terms is above half of it. If `silence` is, packet loss may be the cause, and another cycle makes that
-            # less probable. Another cycle would not reduce the doubt.
+            # probability that this node itself is at fault. To accuse, that sum must fall to `threshold`. Another cycle
+            # reduces only `silence`, and not the doubt. So the cycle is repeated if `silence` uses up more than half of
+            # the threshold, which means that packet loss may be the cause.
             threshold = 10.0**-self._config.suspicion_phi
             may_be_loss = silence > threshold / 2
             if may_be_loss and cycle.repeats < _MAX_REPEATS:
@@ -535,16 +539,17 @@ class DetectorMachine:
             return []
         suspicion.is_postponed = False
         if not suspicion.is_refused() and self._suspicions.slow_down(node_id, self._overload.slowness(now), now):
-            return []  # The machine has become more overloaded, so the suspect has got more time.
+            return []  # The machine has become more overloaded, so `slow_down` has scheduled a later look.
         if not suspicion.is_rechecked and now < suspicion.verdict_at:
             # The verdict is near, and accusers probe the suspect once more.
             suspicion.is_rechecked = True
             self._suspicions.reschedule(node_id, suspicion.verdict_at)
             return self._probe(node_id, now) if self._local_id in suspicion.accusers else []
 
-        # No node convicts on reports alone: it must have just failed to reach the suspect itself. A node that stalls
-        # probes less often. So once stalls may not postpone the verdict any further (``latest_at``), its last failed
-        # probe may be older by the same factor.
+        # No node convicts on reports alone: it must have just failed to reach the suspect itself, or it probes again.
+        # On a node that keeps stalling, each failed probe may be too old by the time that this code runs. Before
+        # `latest_at`, that only causes a delay which stalls are allowed to cause. From then on, the failed probe may be
+        # older by `slowdown`, the factor by which stalls have lengthened this node's periods.
         slowdown = self._prober.slowdown if now >= suspicion.latest_at else 1
         is_own_failure_stale = now - suspicion.missed_at > _FRESH_PERIODS * self._period * slowdown
         if self._isolation.is_on or is_own_failure_stale:
@@ -582,7 +587,8 @@ class DetectorMachine:
     def _next_period(self, now: float) -> list[ClusterEvent]:
         """Begin a period: probe the next member in turn, and the members that wait for a probe out of turn."""
         self._period_at = max(self._period_at + self._period * self._prober.slowdown, now)
-        # Partition detection must know when this detector is too slow to notice a cut in time.
+        # Partition detection must know when this detector is too slow to notice a cut in time. That is so if its
+        # periods are more than twice as long as usual, and during a mass join.
         slowed = [ProbesSlowed(at=now)] if self._prober.slowdown > _MAX_SLOWDOWN // 2 else []
         if now < self._overload.lenient_until:
             slowed.append(ProbesSlowed(by_mass_join=True, at=now))
@@ -630,7 +636,11 @@ class DetectorMachine:
         return self._period / 8
 
     def _is_late(self, due: float, now: float) -> bool:
-        """Return whether this timer or the tick is so late that unread datagrams may wait in the socket."""
+        """Return whether this timer or the tick is so late that unread datagrams may wait in the socket.
+
+        There are two degrees of lateness. Above a twentieth of a period, a single decision waits for ``_grace``. Above
+        a quarter of a period, :meth:`_notice_lag` sees a stall, and pauses all clocks.
+        """
         return now - min(due, self._tick_at) > self._period / 20
 
     def _notice_lag(self, now: float) -> None:
@@ -664,8 +674,8 @@ class DetectorMachine:
         """Return the longest recent stall of this node or a member, which limits how long stalls may delay a verdict.
 
         The result is infinite, for no limit, if the member has announced long stalls (it is *degraded*), or if this
-        machine is severely overloaded. The member may then have minutes of datagrams in its socket. That cannot be the
-        case if its port is closed.
+        machine is severely overloaded, because the member may run on the same machine. In both cases, the member may
+        be alive with minutes of unread datagrams in its socket. That cannot be the case if its port is closed.
         """
         own_stall = max(lag, self._overload.stalls.longest)
         node = self._peers[node_id]

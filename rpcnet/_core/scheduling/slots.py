@@ -17,6 +17,7 @@ A slot would be idle while an offer and its call travel. So there are three kind
    finish in two round trips. Its slots and its prefetched calls together are its *room*.
 3. An *early* offer for a slot that is still busy, so that large arguments can travel meanwhile (``transfers.py``).
 
+Two things limit the slots: the ``concurrency`` that a method declares, and the node's threads, which methods share.
 A call that waits at the node is *held*. Whether a call is held depends on its kind:
 
 * A *loose* call could go to another node. Without an offer, it is returned if there is no room, or if other callers
@@ -134,7 +135,8 @@ class Capacity(NamedTuple):
         for claimant, count in counts.items():
             own_limit = self.of_method(claimant).allowed if is_bound else self.of_method(claimant).free
             # The calls beyond a method's own limit cannot start anyway, so they take no shared slot. If that limit is
-            # not below the shared one, it restricts nothing, and all calls count.
+            # not below the shared one, it restricts nothing, and all calls count. The result may then be negative,
+            # which tells how many calls were taken in advance.
             shared_left -= min(count, max(own_limit, 0)) if own_limit < shared_limit else count
             if claimant == method:
                 own_left = own_limit - count
@@ -175,7 +177,11 @@ class _Consent(enum.Enum):
     NEEDED = enum.auto()
     """The call is tentative, and has no slot yet."""
     REQUESTED = enum.auto()
-    """The call has a slot, and its caller has been asked. Meanwhile the call counts as starting, not as held."""
+    """The call has a slot, and its caller has been asked.
+
+    The call stays in the dict ``held``, so that it is returned if no confirmation comes. But its claim on a slot has
+    moved from the counter ``_held`` to ``_starting``.
+    """
 
 
 class _Held(NamedTuple):
@@ -239,7 +245,7 @@ class Actions(Generic[C, P]):
     start: list[C] = attrs.field(factory=list)
     """The held calls to start. Each keeps its slot reserved until :meth:`SlotScheduler.on_started`."""
     ask: list[C] = attrs.field(factory=list)
-    """The tentative calls whose callers must be asked to confirm them. These calls are still held."""
+    """The tentative calls whose callers must be asked to confirm them. These calls must not start yet."""
     give_back: list[C] = attrs.field(factory=list)
     """The held calls to return to their callers."""
     offers: list[tuple[P, int, Offer]] = attrs.field(factory=list)
@@ -276,13 +282,17 @@ class SlotScheduler(Generic[C, P]):
         self._held = Counter[int]()
         self._starting = Counter[int]()
         self._promised = (self._offered, self._held, self._starting)
-        """All claims together."""
+        """All claims together, including every kind of offer, and not only the offers that promise a slot."""
         self.durations: defaultdict[int, Durations] = defaultdict(Durations)
         """The durations of the calls that had a result, by method."""
         self._ended_at = -math.inf
         """When the latest of these calls ended."""
         self.awaits_transfers: bool = False
-        """Whether an offer may soon be due although no call arrives or ends, because it depends on a transfer."""
+        """Whether an offer may soon be due although no call arrives or ends, because it depends on a transfer.
+
+        ``_make_offer`` clears this, and its helpers ``_is_link_busy`` and ``_early_slots`` set it. While it is set, the
+        owner (``slot_keeper.py``) uses a timer to look again.
+        """
         self._overtaken_by: int | None = None
         """The method of a bound call that has overtaken the waiting callers; None once they have had their turn.
 
@@ -312,7 +322,7 @@ class SlotScheduler(Generic[C, P]):
                 return Verdict.RETURN  # The call must not overtake the callers that wait.
             if capacity.spare(method, *self._promised) + self._prefetch(caller, method, capacity, now) <= 0:
                 return Verdict.RETURN  # There is no room.
-        # The call may wait for twice the time of the longest short call.
+        # A short call takes less than `_SHORT` horizons. This call may wait for twice that time.
         return self._on_prefetched(call, method, capacity, now + 2 * _SHORT * _horizon(caller))
 
     def on_large_call(self, call: C, caller: P, method: int, capacity: Capacity, now: float) -> Verdict | None:
@@ -362,6 +372,9 @@ class SlotScheduler(Generic[C, P]):
         """Start a call that was promised a slot. If the slot is taken after all, hold the call until the next is free.
 
         That can happen after a decline or an expiry, because calls and declines do not say which offer they belong to.
+
+        The call cannot be returned any more, so only ``concurrency`` limits it, as for a bound call. But its slot was
+        kept for it, so it goes ahead of the held calls, unlike in :meth:`_on_prefetched` and :meth:`on_bound_call`.
         """
         if capacity.spare(method, self._starting, is_bound=True) > 0:
             return Verdict.START
@@ -409,9 +422,9 @@ class SlotScheduler(Generic[C, P]):
 
         Args:
             method: the method of the bound call.
-            capacity: None if the call is held here. If it waits elsewhere, for something that these slots need too,
-                such as a thread, this is the capacity of these slots. The call then only overtakes a caller if
-                ``concurrency`` would have allowed another offer.
+            capacity: None if this scheduler holds the call. Otherwise the capacity of these slots. For example, a bound
+                call of the method g queues for a thread, while callers wait here for the method f, which needs a thread
+                too. The call of g only overtakes these callers if the ``concurrency`` of f would allow another offer.
         """
         if self._turns and (capacity is None or capacity.allowed > sum(map(Counter.total, self._promised))):
             self._overtaken_by = method
@@ -519,10 +532,10 @@ class SlotScheduler(Generic[C, P]):
         for waiter, count in counts.items():
             slots = capacity.slots_of(waiter.method)
             room = slots + self._prefetch(waiter.caller, waiter.method, capacity, now)
-            # The message says how many of the new offers are early, except to an old caller, whose `upload` is None.
-            # The new offers are the last `count` entries of `waiter.offers`.
-            n_marked = 0 if waiter.demand.upload is None else count
-            early = sum([reservation.is_early for reservation in islice(reversed(waiter.offers), n_marked)])
+            # The message says how many of the new offers are early. The new offers are the last `count` entries of
+            # `waiter.offers`. An old caller, whose `upload` is None, is not told, so no entry is inspected for it.
+            n_inspected = 0 if waiter.demand.upload is None else count
+            early = sum([reservation.is_early for reservation in islice(reversed(waiter.offers), n_inspected)])
             offer = Offer(count, slots, room, self.durations[waiter.method].usual or 0.0, early)
             actions.offers.append((waiter.caller, waiter.method, offer))
         return actions
@@ -598,13 +611,14 @@ class SlotScheduler(Generic[C, P]):
         caller = waiter.caller
         upload = waiter.upload
         cost = self.durations[waiter.method].mean or 0.0
+        # Predicting a free slot needs calls that still end regularly. So the time since the last end counts too.
         if not is_worth_hiding(upload, cost, now - self._ended_at):
             return 0
         self.awaits_transfers = True
-        # For its first moments, a waiter gets no early offer, unless it already has as many calls and offers here as
-        # there are slots.
+        # A caller that has only just learned that this node is full may still find an idle node, so it gets no early
+        # offer yet. The exception is a caller whose own calls and offers are enough to fill all slots of this node.
         if caller.calls_in_flight + len(waiter.offers) < capacity.slots and now < waiter.since + 2 * _horizon(caller):
-            return 0  # The caller has only just learned that this node is full, and may still find an idle node.
+            return 0
         return early_offers(upload, capacity.slots_of(waiter.method), cost, now - self._ended_at)
 
     def _was_overtaken(self, method: int, capacity: Capacity) -> bool:
@@ -635,13 +649,15 @@ class SlotScheduler(Generic[C, P]):
         cost = self.durations[method].usual  # The seconds that a call takes.
         if cost is None or max(cost, now - self._ended_at) >= _SHORT * horizon:
             return 0  # Calls are not known to be short, or none has ended for a long time.
-        # The horizon comes from the latest round trip. Repeat the test with `distance`, which ignores stalls.
+        # The horizon is twice the latest round trip. Repeat the test with twice the `distance`, which ignores stalls.
         if cost >= 2 * _SHORT * max(caller.distance.seconds, _DISTANT):
             return 0  # Calls only seem short, because a stall has inflated the round-trip time.
         # The seconds of work that the slots finish within the horizon.
         work = capacity.slots_of(method) * horizon
         if cost / 2 < work < cost and caller.round_trip > _DISTANT:
-            return 1  # Rounding down to no call would leave the slot idle for more than a fifth of the time.
+            # Round up. With one slot, for example, a round trip takes more than a quarter of `cost` here. Without a
+            # prefetched call, the slot would be idle for that long after each call: over a fifth of the time.
+            return 1
         if work > cost * MAX_OFFERS:
             return MAX_OFFERS
         return int(work / cost) if work else 0

@@ -115,10 +115,11 @@ class _Canonicalizer:
                     return ["class", self._numbers[schema.name]]
                 self._numbers[schema.name] = len(self._numbers)
                 named = self._side.named(schema)
+                # `extra` is the type of the undeclared fields, if the class keeps such fields.
                 return ["class", self._fields(named.fields), *([self._type(named.extra)] if named.extra else [])]
             case "enum":
                 named = self._side.named(schema)
-                return [named.kind, named.values, named.open]
+                return [named.kind, named.values, named.open]  # `open` is true for flags that accept any number.
             case "literal":
                 values = self._side.finite(schema) or ()
                 return ["one of", sorted({f"{VALUE_KINDS[type(value)]} {value!r}" for value in values})]
@@ -161,7 +162,10 @@ class Contract:
     _described: Mapping[str, Mapping[str, Any]] | None = None
     """The descriptions of the methods, if a server has provided them; otherwise they come from ``definition``."""
     asks_for_json: ClassVar[bool] = False
-    """Whether its calls ask the server to answer with JSON, which older servers cannot; see ``_json/bodies.py``."""
+    """Whether its calls ask the server to answer with JSON, which older servers cannot; see ``_json/bodies.py``.
+
+    Only the subclass in ``_json/gateway_codec.py`` sets this.
+    """
 
     def codecs(self, max_depth: int, max_bytes: int, engine: Engine | None = None) -> Mapping[str, MethodCodec]:
         """Return the codec of each method, by name. ``engine`` is the native codec, from ``native_codec()``."""

@@ -9,9 +9,10 @@ A :class:`QuicEndpoint` has no task, and never waits. The *pump*, which reads th
     flush()             sends the packets of the dirty links
 
 A *link* is one connection (``link.py``), and its *handler* is the session that gets its events. An *engine* is an
-implementation of QUIC. Each engine has a subclass, which knows how datagrams find their connection and how events
-arrive. A peer is *verified* when its certificate has been checked; ``link.proof`` is None until then. A link is
-*dialled* if this side has opened it, and *accepted* otherwise.
+implementation of QUIC: the native engine, or the Python engine on aioquic. Each engine has a subclass, which knows how
+datagrams find their connection and how events arrive. A peer is *verified* when its certificate has been checked;
+``link.proof`` is None until then. A link is *dialled* if this side has opened it, and *accepted* otherwise. Only an
+accepted link has a *slot*, with which ``admission.py`` counts it towards the limits on connections.
 
 A link ends in these steps, each of which sets an attribute of the link:
 
@@ -21,6 +22,13 @@ A link ends in these steps, each of which sets an attribute of the link:
 2. ``engine.ended``: the engine says that the connection is over, for whatever cause.
 3. ``closed``: ``_finish`` has removed the link, and tells its handler.
 
+The datagram that closes a link may be lost. A peer that keeps sending is then answered in three stages:
+
+1. During the *closing period* (RFC 9000, 10.2.1), the link keeps its connection ids, and ``_repeat_close`` answers.
+2. Afterwards the link is forgotten. If it was verified, ``_closed_connections`` keeps its ids and its close for a
+   while, and ``_answer_unknown`` sends that close. A link that has been idle for too long begins at this stage.
+3. Finally, ``_answer_unknown`` can only send a stateless reset.
+
 The rules of this file:
 
 * Nothing happens between the three steps, so the pump decides how much work shares one flush.
@@ -28,8 +36,7 @@ The rules of this file:
   until then the handler of a dialled connection can only hear of its end. The one exception is *early data* (0-RTT),
   for which a session ticket of an earlier connection identifies the peer; see ``_begin_early``.
 * An error in the engine or in a handler ends only the link that caused it.
-* Every link ends with exactly one ``link_closed``. The datagram that closes a link may be lost, so this side repeats it
-  to a peer that keeps sending (RFC 9000, 10.2.1); see ``_finish``.
+* Every link ends with exactly one ``link_closed``.
 """
 
 from __future__ import annotations
@@ -148,7 +155,7 @@ class QuicEndpoint(ABC):
         self.on_dirty: Callable[[], None] | None = None
         """Called when the first link has something to send, so that the pump flushes."""
         self.held: deque[tuple[bytes, Address]] = deque()
-        """Datagrams that :meth:`read_open` has read but not processed. :meth:`reader` returns them first."""
+        """Datagrams that a subclass's :meth:`read_open` has read but not processed. Its :meth:`reader` returns them."""
         self.read_directly: int = 0
         """Datagrams that :meth:`read_open` has processed."""
         self.next_due: float = NEVER
@@ -232,7 +239,7 @@ class QuicEndpoint(ABC):
     def read_open(self, now: float) -> bool:
         """Begin a turn: process waiting datagrams of open connections, if the engine can read the port itself.
 
-        Returns whether there may be more to read, with :meth:`reader`.
+        Returns whether there may be more to read, with :meth:`reader`. The default is for an engine that cannot.
         """
         return True
 
@@ -403,8 +410,9 @@ class QuicEndpoint(ABC):
         peer's ticket is valid, the link gets its handler now. Otherwise this event and all later events are held until
         the handshake is complete, which an attacker cannot achieve with replayed packets.
         """
-        # The ticket is not examined for a handshake that has lost its *slot*, its share of the limits on connections.
-        # Nor is it examined once an event is held, because this event must not overtake the held ones.
+        # The ticket is not examined if the limits on connections are reached (`has_slot` is false), because the link
+        # would then be refused after its handshake. Nor is it examined once an event is held in `link.held`, because
+        # this event must not overtake the held ones.
         has_slot = link.slot is None or self._admission.has_slot(link.slot)
         name = self._early_name(link) if has_slot and not link.held else None
         if self._accept_early is None or name is None:
@@ -456,7 +464,10 @@ class QuicEndpoint(ABC):
         self._finish_early_data(link)
 
     def _finish_early_data(self, link: QuicLink) -> None:
-        """Tell the handler of a verified link that it is ready, and deliver the events that were held until now."""
+        """Tell the handler of a verified link that it is ready, and deliver the events that were held until now.
+
+        This is the last step of every successful handshake, with or without early data.
+        """
         if link.early_handler is not None and link.engine.lost_early:  # The peer has not taken this side's early data.
             self._count.early_lost += 1
             link.early_handler.link_early_lost(link)
@@ -509,8 +520,8 @@ class QuicEndpoint(ABC):
         sent = 0
         try:
             if engine.ended is None:
-                # Send the pending data. A link that closes has one last chance to send its data, and then sends the
-                # close. A link whose handshake was given up (`reason`) sends only the close.
+                # An open link sends its pending data. A closing link sends data only if some is unacknowledged, and
+                # then sends the close. A link whose handshake was given up (`reason`) sends only the close.
                 if link.reason is None and (link.closing is None or engine.unacknowledged_bytes):
                     sent = self._send_paced(engine, now)
                 if link.closing is not None and engine.ended is None:
@@ -522,7 +533,7 @@ class QuicEndpoint(ABC):
             self._break(link)
         if engine.ended is not None:
             self._finish(link, engine.ended)
-        elif link.wake_at > now + SOON:
+        elif link.wake_at > now + SOON:  # A timer that is about to fire anyway is left as it is.
             self._arm(link, now)
         return sent
 
@@ -616,6 +627,8 @@ class QuicEndpoint(ABC):
     def _finish(self, link: QuicLink, ended: Ended) -> None:
         """Remove a link whose connection has ended, and tell its handler why."""
         was_verified = link.proof is not None
+        # Without `was_ready`, the end is described as a failed handshake. A deliberate close by this side (`closing`)
+        # is no such failure, even if the peer was never verified.
         reason = link.reason or describe_end(
             ended,
             format_address(link.address),
@@ -629,7 +642,8 @@ class QuicEndpoint(ABC):
             else:
                 self._count.handshakes_failed += 1
         if link.close_packets:
-            # Keep the link's ids for the closing period (RFC 9000, 10.2), to repeat the close; see `on_timer`.
+            # Keep the link's ids for the closing period, to repeat the close; see `on_timer`. The engine's timer marks
+            # the end of that period. Without such a timer, the handshake's deadline stands in, even if it is past.
             link.close_repeats_left = _MAX_CLOSE_REPEATS
             at = link.engine.get_timer() or link.deadline
             self._set_timer(link, math.ceil(at / _CLOSE_TIMER_STEP) * _CLOSE_TIMER_STEP)

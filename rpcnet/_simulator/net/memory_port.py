@@ -8,7 +8,8 @@ The rules of this file:
   EMSGSIZE. A link of the network may have a smaller limit.
 * If the receive queue is full, the newest datagram is dropped.
 * If the port has sent a datagram to a closed port, the network may answer with a *refusal*, which stands for ICMP "port
-  unreachable". :meth:`MemoryPort.refused` returns the addresses that have refused.
+  unreachable". :meth:`MemoryPort.refused` returns the addresses that have refused. This is unrelated to the datagrams
+  that the port itself refuses to send, which ``_refused`` counts and ``note_refused`` reports.
 * An arrival wakes the reader once. The reader must then read until the queue is empty.
 """
 
@@ -63,7 +64,7 @@ class MemoryPort:
         self._refused_at: dict[Address, None] = {}
         """The addresses from which refusals have arrived since the last call of :meth:`refused`."""
         self._has_errors = False
-        """Whether a refusal has arrived. Like a socket's error queue, it keeps the port readable until it is read."""
+        """Whether a refusal has arrived. It keeps the port readable until :meth:`receive` finds the queue empty."""
 
     @property
     def local_address(self) -> str:

@@ -9,7 +9,8 @@ has a quota of lines, so that a flood of one kind does not hide the others. The 
 
 Most functions refer to an entry by its index in the list ``entries``. An entry of a call is recognized by its first
 word: the caller "calls", and then "gets" a result or "fails"; the server "serves", and then "returns" a result or
-"answers" with an error.
+"answers" with an error. A periodic method "runs" instead of being served, a caller that has to wait "finds" no free
+worker, and "raises" reports an exception.
 """
 
 from __future__ import annotations
@@ -126,7 +127,8 @@ def _races(entries: Sequence[TraceEntry], calls: Iterable[list[int]], message: s
         handler_starts += [(start, sorted({*steps[:2], start})) for start in starts]
 
     # Go through the handlers in the order in which they started. `newest` has the steps of the most recently sent call
-    # that was served so far, by identifier and then by method.
+    # that was served so far, by identifier and then by method. A call of any method can overtake, as `delete('k1')` may
+    # overtake `put('k1', 1)`.
     newest: dict[str, dict[str, list[int]]] = {identifier: {} for identifier in identifiers}
     races = []  # Pairs of a sort key and a group.
     # Indices follow the order of time, so `steps[0]`, the entry "calls", says when a call was sent.
@@ -143,7 +145,8 @@ def _races(entries: Sequence[TraceEntry], calls: Iterable[list[int]], message: s
             if sent_later:
                 n_shared = len(identifiers.intersection(words))
                 races.append((-n_shared, [*steps, *chain(*sent_later[:2])]))  # The minus sorts the best race first.
-            newest[key][method] = max(steps, newest[key].get(method, steps))  # Keep the call that was sent last.
+            # Keep the call that was sent last. `max` compares the lists by their first step.
+            newest[key][method] = max(steps, newest[key].get(method, steps))
     return [group for _, group in sorted(races)]
 
 

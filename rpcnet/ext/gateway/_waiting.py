@@ -46,13 +46,17 @@ class WaitingRoom:
         self.scraped_at = -math.inf
         """When the gateway's metrics were last read."""
         self._count: Callable[[], Mapping[str, int]] = dict
-        """Returns the number of waiting requests, by service. Like ``_demand``, it is replaced in :meth:`following`."""
+        """Returns the number of waiting requests, by service.
+
+        This and ``_demand`` are empty placeholders until :meth:`following` replaces them.
+        """
         self._demand = UnseenDemand()
 
     def unseen_calls(self) -> Mapping[str, int]:
         """Return for each service how many waiting requests a node should count. ``UnseenDemand`` calls this."""
         waiting = +Counter(self._count())  # The unary plus drops the services with a count of 0.
-        # While the gateway's own metrics show the requests, a node must not count them again.
+        # While the gateway's own metrics show the requests, a node must not count them again. The services are still
+        # listed, with 0, because an entry tells `UnseenDemand` that some requests are waiting.
         return dict.fromkeys(waiting, 0) if time.monotonic() < self.scraped_at + _SCRAPED_FOR else waiting
 
     async def wait(self, arrival: asyncio.Event, seconds: float) -> None:

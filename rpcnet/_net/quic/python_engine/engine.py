@@ -275,13 +275,14 @@ class Engine(FastConnection):
     @property
     def has_output(self) -> bool:
         """Whether a flush could send more than an acknowledgement."""
-        return self._table.has_data or self.has_other_output
+        return self._table.has_data or self.has_other_output  # Stream data, or any other frames that are waiting.
 
     # --- changes to aioquic's behaviour
 
     def _initialize(self, peer_cid: bytes) -> None:
         """Set up TLS for a handshake, with rpcnet's changes to aioquic's defaults."""
-        # A client comes here a second time after a Retry packet. The packets of its first attempt are then lost.
+        # A client comes here a second time after a Retry packet. The server has discarded the packets of the first
+        # attempt, so they are declared lost.
         for space in self._spaces.values():
             self._lose(space)
         super()._initialize(peer_cid)
