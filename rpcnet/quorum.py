@@ -12,8 +12,9 @@ The rules of this file:
 * Every node of a cluster must use the same strategy. Each node evaluates it from its own view of the cluster.
 * ``KeepMajority`` and ``KeepOldest`` are best effort, because they rely on the failure detector, which may be late.
 * ``StaticQuorum`` and ``LeaseQuorum`` give a guarantee, because a node is only writable while a quorum has answered it
-  recently. Two sides are writable together for at most four times ``pause_tolerance``, or for 8 s if that is more.
-  ``docs/reference/failures.md`` lists the assumptions.
+  recently. An answer counts for four times ``DetectorConfig.pause_tolerance``, and at least for 8 s; by default that is
+  20 s. Two sides are writable together for at most that time. ``docs/reference/failures.md`` lists the assumptions.
+* The timing that the strategies share, such as ``stable_after``, is set in ``PartitionConfig``.
 * No strategy is a lock: a process can pause between reading ``writable`` and writing.
 * No strategy ends a process. A strategy decides ``writable``, and the application decides what follows from that.
 
@@ -23,6 +24,9 @@ members that are *voters*:
 * On a writable side, a new member becomes a voter within about a minute, and a failed member stops being one.
 * On any other side, a new member gets no vote. It is not writable until it meets a writable side, even if all older
   nodes of its side are gone. The only other remedy is to stop all nodes of the side together.
+
+For example, five nodes split into three and two, and the operator starts four more nodes beside the two. That side now
+has six members, but still only two of the five voters, so it does not become writable.
 
 ``StaticQuorum`` is different: it counts a new node towards the quorum on any side.
 """

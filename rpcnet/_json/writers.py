@@ -1,7 +1,9 @@
 """Converts the objects of an application to the data of their JSON, in the process that has their classes.
 
 A *writer* is a function that does this for one annotation. pydantic itself writes each part that is *customised*, that
-is, for which the application has defined a serializer. A *style* is rpcnet's own JSON or FastAPI's; see ``styles.py``.
+is, for which the application has defined a serializer. It does so through an *adapter*, pydantic's object for one type.
+A *style* is rpcnet's own JSON or FastAPI's; see ``styles.py``. The *layout* of a class (``layouts.py``) says how its
+fields appear in a style, and has an adapter only if the class is one of pydantic's.
 
 The rules of this file:
 
@@ -94,7 +96,10 @@ class Writers:
         """The codec's converters, here without a limit on depth. Only :meth:`_overlapping` needs them."""
 
     def of(self, annotation: Any, written: Any) -> Write:
-        """Return a writer. ``annotation`` is what the codecs see, and ``written`` still has all its metadata."""
+        """Return a writer. ``annotation`` is what the codecs see.
+
+        ``written`` is the same annotation as the application has declared it, with all metadata, such as serializers.
+        """
         adapter = customising_adapter(written)
         return self._of(annotation) if adapter is None else dumping(adapter, by_alias=self._style is Style.FASTAPI)
 
@@ -168,7 +173,7 @@ class Writers:
         writers = {tag: self._of(member) for member, tag in union_tags(described.arguments).items()}
 
         def write(value: Any) -> Any:
-            if value is None:
+            if value is None:  # None needs no tag.
                 return None
             try:
                 tag = pack(value)[0]
@@ -186,6 +191,7 @@ class Writers:
         if layout.is_customised or (is_root and layout.fields["root"].is_customised):
             return dumping(layout.adapter, by_alias=is_fastapi)
         shown = [(name, field) for name, field in layout.fields.items() if not field.is_excluded]
+        # One step for each field: its name, its key in JSON, its writer, and the test whether a value is left out.
         steps = [
             (name, field.key, self._field(field, layout), _omission(field, layout, self._style))
             for name, field in shown
@@ -215,8 +221,8 @@ class Writers:
         if field.is_customised:
             return None
         annotation = field.field.annotation
-        # If the class is one of pydantic's, `is_customised` has already covered the serializers in the field's
-        # metadata. For any other class, `of` still has to look for them.
+        # A serializer in the metadata of a field makes the field `is_customised` only in a class of pydantic. In any
+        # other class, which has no adapter, `of` must look for such a serializer.
         write = self.of(annotation, field.written) if layout.adapter is None else self._of(annotation)
         if field.field.argument is not None:
             return write
@@ -235,6 +241,7 @@ def _unvalidated(union: Annotation, value: Any) -> Any:
     """Write a default, or a value that only equals a member of its union, such as ``2.0`` for an int."""
     if type(value) not in (bool, int, float, str):
         raise TypeError(f"no member of its union is {type(value).__name__}")
+    # The `type` of a union is its whole annotation. If a secret occurs anywhere in it, the value may be that secret.
     return MASK if any(map(is_secret, parts(union.type))) else value
 
 

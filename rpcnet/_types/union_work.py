@@ -85,7 +85,7 @@ def with_work_limit(validate: Callable[..., Any], parts: Sequence[Schema]) -> Ca
         # Count exactly if the estimate exceeds the limit, or if there may be JSON text, into which it does not look.
         if parses_text or not _spend(*estimate(value)):
             counter = _StepCounter(branches.named)
-            # The first part is the schema of the whole value.
+            # The first part is the schema of the whole value. `steps` runs first, and also counts `distinct`.
             if not _spend(counter.steps(parts[0], _Place(value)), counter.distinct):
                 raise ValueError(TOO_DEEP)
         return validate(data, **options)
@@ -147,7 +147,9 @@ class _Branches:
     def estimate(self, value: Any) -> tuple[int, int]:
         """Return the number of all steps for a value, and the number of distinct steps.
 
-        The estimate does not find out which schema applies where. It assumes the most readers for every key.
+        The estimate does not find out which schema applies where. It assumes the most readers for every key. In the
+        example at the top, each dict has three steps of its own (itself and two keys) for each of two readers. So a
+        dict adds 6 distinct steps, and takes 6 steps plus twice the steps of its ``"arg"``.
         """
         counts = self._readers_of(type(value))
         if counts is None:
@@ -162,12 +164,12 @@ class _Branches:
             kind = type(inner)
             if kind is str or kind is bytes:
                 own_steps += len(inner) // _STEP_CHARACTERS
-            elif kind not in _SCALARS and self._readers_of(kind):  # pydantic looks inside this value.
+            elif kind not in _SCALARS and self._readers_of(kind):  # None would mean that pydantic does not look inside.
                 inner_steps, inner_distinct = self.estimate(inner)
                 # Each reader of the key validates the whole inner value again.
                 steps += inner_steps * readers_by_key.get(key, other_readers)
                 distinct += inner_distinct
-        # Each reader also repeats the steps of this level. The estimate counts those repeats as distinct steps.
+        # Each reader also repeats the steps of this level. The readers are different schemas, so these are distinct.
         return steps + own_steps * most_readers, distinct + own_steps * most_readers
 
     def _items_of(self, value: Any) -> Iterable[tuple[Any, Any]]:
@@ -189,11 +191,11 @@ class _Branches:
         The result has the number for each key that a field names, the number for all other keys, and the maximum of
         these numbers. It is None if pydantic does not look inside values of this type.
         """
-        # Every schema that validates a field or an item is a place at which such a value can occur.
-        places = [inner for part in self._parts for inner in (*field_schemas(part).values(), *_elements(part))]
+        # Such a value can occur in any field or item, so look at the schemas of all of them.
+        candidates = [inner for part in self._parts for inner in (*field_schemas(part).values(), *_elements(part))]
         most = collections.Counter[Any]()
-        for place in places:
-            most |= self._readers(place, kind, self.refs)  # `|` keeps the maximum for each key.
+        for candidate in candidates:
+            most |= self._readers(candidate, kind, self.refs)  # `|` keeps the maximum for each key.
         if not most and not issubclass(kind, _CONTAINERS):
             return None
         others = most.pop(_EVERY_KEY, 0)  # These readers also read the keys that fields name.
@@ -221,7 +223,8 @@ class _Branches:
         if id(schema) in above or not _enters(schema, kind):
             return readers
 
-        # A wrapper or a union passes the whole value on. A tagged union tries only one member, so the maximum counts.
+        # A wrapper or a union passes the whole value on, and the readers of its members add up. But a tagged union
+        # tries only one member, so `or_` takes the maximum for each key.
         wrapped = wrapped_schema(schema, self.named)
         receivers = [wrapped] if wrapped else list(_tried(schema, kind, self.named))
         if receivers:
@@ -237,7 +240,7 @@ class _Branches:
                 if self._leads_to(refs, field):
                     readers.update({path[0] for path in input_paths(name, field)})
         if self._leads_to(refs, others):
-            readers[_EVERY_KEY] = 1
+            readers[_EVERY_KEY] = 1  # Each item or extra key is validated by only one of `others`.
         return readers
 
     def _leads_to(self, refs: set[str], schema: Any) -> bool:
@@ -256,7 +259,7 @@ def _refs(parts: Sequence[Schema]) -> set[str]:
 
 
 def _tried(schema: Schema, kind: type, named: Mapping[str, Schema]) -> Iterator[Schema]:
-    """Yield the members of a union that pydantic tries for a type of value.
+    """Yield the members of a union that pydantic tries for a type of value; nothing for a schema without members.
 
     If the value is an object of a member's class, and that member accepts it unchecked, no later member is tried.
     """

@@ -8,7 +8,8 @@ The rules of this file:
 * A node is ejected after a number of failures in a row, or when too large a share of its calls fails within a window.
 * Only errors that concern the node count as failures: it is gone, full, or too slow. Errors from handlers do not count,
   not even ``Internal``: otherwise one call that crashes every handler would eject all nodes.
-* A successful trial brings the node back; a failed one ejects it for twice as long.
+* When the pause is over, the node gets ``probes`` trial calls. A successful trial brings the node back; a failed one
+  ejects it for twice as long. A success does not reset the doubling, which lasts as long as the node is tracked.
 * Only nodes that failed recently are tracked. A record belongs to a *boot id*, which changes whenever the node starts,
   so a restarted process has a clean record.
 """
@@ -77,12 +78,12 @@ class Verdict(enum.Enum):
     FAILED = "failed"
     """The node is unreachable, full or too slow."""
     UNKNOWN = "unknown"
-    """Nothing, because the caller gave up."""
+    """Nothing, because the caller gave up, or the error arose in the caller's own process."""
 
 
 def verdict_on(error: StatusError | None) -> Verdict:
     """Return what the outcome of an attempt says about the node; ``error`` is None if the attempt had a result."""
-    if isinstance(error, (Unavailable, DeadlineExceeded)):
+    if isinstance(error, (Unavailable, DeadlineExceeded)):  # These count even if the client has raised them itself.
         return Verdict.FAILED
     if isinstance(error, CallCancelled) or (error is not None and error.is_local):
         return Verdict.UNKNOWN
@@ -136,7 +137,8 @@ class Breakers:
 
         # Count the outcome. For an ejected node, only a trial counts, and that trial alone decides.
         ejection = self._ejections.get(node, ALL_METHODS)
-        # ``restored_at`` is infinite until the first trial of an ejected node has begun.
+        # The first trial starts a *probation*, after which the node is restored unless a trial has failed.
+        # ``restored_at`` is the end of the probation, so it is infinite as long as no trial has begun.
         if ejection is not None and (begun < ejection.since or ejection.restored_at == math.inf):
             return  # The call is no trial: it began before the ejection, or had no other worker to go to.
         self._count(record, verdict, now)
@@ -149,6 +151,7 @@ class Breakers:
             record.in_a_row = record.calls = record.failures = record.earlier_calls = record.earlier_failures = 0
             pause = self._time_of(record)
             # ``Tie.STRICT_KEY`` makes all calls avoid the node, even the calls whose key belongs to it.
+            # ``fails_after`` makes the probation longer for a node that takes long to fail.
             self._ejections.add(
                 Ejection(node, ALL_METHODS, Reason.BREAKER, now, pause, fails_after=now - begun, breaks=Tie.STRICT_KEY)
             )

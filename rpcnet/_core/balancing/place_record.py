@@ -8,8 +8,9 @@ inputs. :class:`PlaceRecord` keeps the evidence about one place. ``places.py`` c
 A place moves between these states, and returns to ``HEALTHY`` from any of them as soon as it works::
 
     HEALTHY --(a job fails)--> SUSPECT --(it is to blame)--> PAUSED --(the pause is over)--> ON_TRIAL
-                                                               ^                                |
-                                                               +-----(its one job fails)--------+
+                                  ^                            |  ^                             |
+                                  |                            |  +-----(its one job fails)-----+
+                                  +--(it is not to blame)------+--------------------------------+
 
 The rules of this file:
 
@@ -20,6 +21,10 @@ The rules of this file:
   for as long as it runs.
 * A place is *proven broken* if a job that has failed there has succeeded elsewhere, since the place's failures began.
   That success is the *proof*. A job that fails elsewhere too is a *bad input*.
+* A *pause* keeps all jobs from a place that is to blame. A *rest* is for retries, which avoid any failing place: once
+  the place has had no failure for a while, a retry may test whether it has been repaired.
+* A retry normally avoids the places where its job has failed. A *trusted* place may get the job again, because its
+  other failures were bad inputs. Without trust, all bad inputs could queue for one untried place with few slots.
 """
 
 from __future__ import annotations
@@ -78,7 +83,7 @@ TRANSITIONS = {
     (State.PAUSED, Finding.PAUSE_IS_OVER): State.ON_TRIAL,
     (State.ON_TRIAL, Finding.WORKS): State.HEALTHY,
     (State.ON_TRIAL, Finding.NOT_TO_BLAME): State.SUSPECT,
-    (State.ON_TRIAL, Finding.PAUSE_RUNS): State.PAUSED,
+    (State.ON_TRIAL, Finding.PAUSE_RUNS): State.PAUSED,  # The trial has failed, which has begun a new pause.
 }
 """Any other finding leaves the state as it is."""
 
@@ -90,13 +95,24 @@ class FailureRun:
     since: float
     """When the first failed job began."""
     tried_at: float = -inf
-    """When the latest failed job ended. Retries that seem to be bad inputs do not count."""
+    """When the latest failed job ended, which is when the rest begins.
+
+    A retry that seems to be a bad input says little about the place, so its failure does not restart the rest.
+    """
     length: int = 0
     """The number of failures."""
     tolerated_length: int = 1
-    """Up to this length, the run costs no pause. ``places.py`` raises it for the processes of a pool."""
+    """Up to this length, the run costs no pause.
+
+    The processes of a pool are alike. So if one of them recovers after ten failures, ``places.py`` lets the others fail
+    ten jobs too.
+    """
     length_at_extra_trials: int = 0
-    """The length of this run when it last made ``places.py`` test the paused places before the end of their pauses."""
+    """The length of this run when it last caused extra trials.
+
+    If even the best place keeps failing, it may have broken too. So every few failures of its run, ``places.py`` tests
+    the paused places before their pauses end.
+    """
     hangs: bool = False
     """Whether the latest failure was a timeout."""
     fails_after: float = 0.0
@@ -110,8 +126,9 @@ class FailureRun:
     lacks_proof: bool = False
     """Whether a proof is awaited. Until it comes, the place is not blamed, unless it hangs.
 
-    ``places.py`` sets this when a job that has failed in this run is retried elsewhere, or fails there too. It clears
-    the flag when such a job succeeds elsewhere.
+    Only a retry can bring a proof. So ``places.py`` sets this when a job that has failed in this run is retried, or
+    fails elsewhere too, and clears it when such a job succeeds elsewhere. If jobs are never retried, the flag stays
+    false, and a place can be blamed without a proof.
     """
 
     def cancel_pause(self) -> None:
@@ -124,8 +141,8 @@ class FailureRun:
 class PlaceRecord:
     """What is known about one place.
 
-    All floats are times, and ``-inf`` means never. Call :meth:`check_health` after changing ``succeeded``,
-    ``outlasting`` or ``run``.
+    The float attributes are points in time, and ``-inf`` means never. Call :meth:`check_health` after changing
+    ``succeeded``, ``outlasting`` or ``run``.
     """
 
     state: State = State.HEALTHY
@@ -134,8 +151,8 @@ class PlaceRecord:
     outlasting: float = -inf
     """The start of the latest running job that has outlasted the failures, even allowing for network delays."""
     barely_outlasting: float = -inf
-    """Like ``outlasting``, but with no allowance for delays. It is known sooner, which matters because a broken place
-    can fail hundreds of jobs in that short time."""
+    """Like ``outlasting``, but with no allowance for delays. It does not make the place healthy, and only counts when
+    places are compared. It is known sooner, and a broken place can fail hundreds of jobs in that short time."""
     ended_at: float = -inf
     """When the latest job has ended here."""
     run: FailureRun = attrs.Factory(lambda: FailureRun(-inf))

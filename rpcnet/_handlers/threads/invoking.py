@@ -12,7 +12,12 @@ The rules of this file:
 * A streaming handler runs in one thread until its last value. It gets requests as a plain iterator, and may be a
   generator. The thread counts towards ``max_threads`` all that time, and the stream only opens once it has the thread.
 * The service's ``@around_calls``, such as a transaction, runs in the same thread, around the function and its streams.
-* The outcome is *captured*, which means encoded or copied, in the handler's thread; see ``../capture.py``.
+  For a single result, the capture enters it. For a stream of results, ``send_from_thread`` enters it, because it must
+  stay open until the last value.
+* The outcome is *captured*, which means encoded or copied, in the handler's thread; see ``../capture.py``. A capture
+  takes a result as the only item of a list.
+* Trio raises ``RuntimeError`` if it cannot start a thread, but so may a handler. With a single result, the handler's
+  errors are captured and never raised here. With a stream they are raised too, so that code must tell the two apart.
 """
 
 from __future__ import annotations
@@ -41,7 +46,7 @@ T = TypeVar("T")
 
 
 def _calling(capture: Capture[T], around: Around | None) -> Callable[..., Captured[T]]:
-    """Return the function that the thread runs: it calls a handler with its arguments, and captures the outcome."""
+    """Return what the thread runs: ``called(function, call, arguments)`` calls a function and captures its outcome."""
     return capture.called if around is None else partial(capture.called_inside, around)
 
 
@@ -67,7 +72,7 @@ def in_thread(
     method: MethodDefinition = codec.definition
     index = method.requests_index  # the position of the stream of requests; None if the method has none
     called = _calling(capture, around)
-    noting = None if around is None else partial(_noting_failure, around)
+    around_stream = None if around is None else partial(_noting_failure, around)
 
     async def invoke(call: IncomingCall, arguments: list[object]) -> Captured[T]:
         call.started_at = None  # the handler only starts when it has its thread
@@ -87,7 +92,7 @@ def in_thread(
         source = threads.source_for(call)  # where the thread comes from: Trio's cache, or the service's own thread
 
         def start(portal: Portal) -> object:
-            # This runs in the thread, which reaches Trio through the portal to fetch the requests.
+            # This runs in the thread, which fetches the requests through the portal, several with each `chunk`.
             nonlocal has_started
             has_started = True
             if index is not None:
@@ -100,11 +105,11 @@ def in_thread(
             except RuntimeError as error:  # no thread could be started; the handler's own errors are captured
                 raise no_thread(call, error) from error
 
-        # The results are a stream. An error of the handler is captured in its thread, and put into this list.
+        # The results are a stream. The thread captures the handler's error into this list, but not an error of sending.
         failures: list[Captured[T]] = []
         on_error = partial(_add_failure, failures, capture)
         try:
-            await send_from_thread(stream, start, codec.encode_result, source, on_error, around=noting)
+            await send_from_thread(stream, start, codec.encode_result, source, on_error, around=around_stream)
         except Exception as error:
             if isinstance(error, RuntimeError) and not (failures or has_started):  # no thread could be started
                 raise no_thread(call, error) from error

@@ -9,7 +9,9 @@ These attributes of a link (``link.py``) appear throughout:
 * ``engine`` is the link's :class:`NativeConnection`. ``proof`` is None until the peer has been verified.
 * ``closing`` is a close that has not been sent yet, and ``closed`` is set once the link has ended.
 * ``touched`` means that the link has input and waits to be settled, and ``dirty`` that it waits for a flush.
-* ``acked`` means that the count of its unacknowledged bytes may be out of date. ``count`` updates it.
+* ``acked`` means that the count of its unacknowledged bytes may be out of date. ``count`` updates it, and sets
+  ``has_shrunk`` if the count has fallen.
+* ``carries_data`` means that the link is open, and that its peer is verified or its early (0-RTT) data is accepted.
 * ``wake_at`` is the time of its earliest timer.
 
 The rules of this file:
@@ -94,7 +96,8 @@ def configure_native(
 class NativeTicket:
     """A ticket that the native engine has received.
 
-    The other two fields only complete the interface of ``SessionTicket``, because the engine checks the expiry itself.
+    It is stored as the ``session`` of a :class:`Ticket`, and its own ``session`` is the engine's object. The other two
+    fields only complete the interface of ``SessionTicket``, because the engine checks the expiry itself.
     """
 
     session: native.Ticket
@@ -114,7 +117,7 @@ class NativeConnection(native.Connection):
     route: Callable[[bytes], None]
     """Registers a connection id with the endpoint; see :meth:`keep_routes`."""
     paced_until: None = None
-    """The engine sends what the pacer allows, and sets its timer for the rest."""
+    """Always None, so a flush never waits for the pacer: the engine sets its timer for what the pacer holds back."""
 
     def get_peer_address(self) -> Address:
         """Return the copy that Python keeps, which other threads may read too."""
@@ -227,6 +230,7 @@ class NativeEndpoint(QuicEndpoint):
             settings = self._use(configuration, address)
             return self._attach(link, self._native.connect(address, settings, session, early, now, wall_now), address)
         except RuntimeError:  # a panic: the link ends with the next flush
+            # The link normally stores the result of this method as its engine, but `_break` needs the engine now.
             link.engine = connection = self._attach(link, _NO_CONNECTION, address)
             self._break(link)
             return connection
@@ -240,6 +244,10 @@ class NativeEndpoint(QuicEndpoint):
         return connection
 
     # --- input
+
+    # A turn begins with `read_open`, in which the engine processes the datagrams of open connections. It leaves all
+    # other datagrams in `held`. The caller then takes these from the function that `reader` returns, and passes each to
+    # `receive`. Whenever `held` is empty, that function lets the engine read again, until the turn is over.
 
     def read_open(self, now: float) -> bool:
         """Let the engine read the lent socket once; return whether Python should go on with :meth:`reader`."""
@@ -326,7 +334,7 @@ class NativeEndpoint(QuicEndpoint):
         elif answer is not None and is_long and not has_our_version:  # The answer is a version negotiation.
             self._count.unknown_version += 1
             self._port.send([(answer, source)])
-        elif is_long and data[0] & PACKET_TYPE and has_our_version:  # A later packet of an unknown handshake.
+        elif is_long and data[0] & PACKET_TYPE and has_our_version:  # Not an Initial, so it cannot begin a handshake.
             self._count.unknown_connection += 1
         else:
             self._count.garbage += 1
@@ -475,7 +483,7 @@ class NativeEndpoint(QuicEndpoint):
         except RuntimeError:
             self._mark_dirty(link)  # the next flush ends the link
             return True
-        if written.is_accepted:
+        if written.is_accepted:  # Otherwise the stream was reset, stopped or finished, and the data is dropped.
             link.count_written(len(data))
         timer = written.timer
         if timer is not None and timer < link.wake_at and link.wake_at > now + SOON:  # as in `_settle`

@@ -81,9 +81,9 @@ class SimulatedThreads:
     @contextmanager
     def installed(self) -> Iterator[None]:
         """Inside the block, let sleeps, locks and ``trio.from_thread`` end the turn of a simulated thread."""
+        # `replaced` calls its last argument if `current_turn()` finds that the caller is a simulated thread, and passes
+        # that thread's `_Turns` first. All other callers get the real function. Locks are replaced later, in `suspend`.
         with (
-            # `replaced` calls its last argument if `current_turn()` finds that the caller is a simulated thread, and
-            # passes that thread's `_Turns` first. All other callers get the real function.
             self._patches,
             replaced(time, "sleep", current_turn, lambda turn, seconds: turn.sleep(seconds)),
             replaced(trio.from_thread, "run", current_turn, _run_from_thread),
@@ -119,19 +119,18 @@ class SimulatedThreads:
         The caller is whichever code has failed to get the lock. ``memory_locks.py`` then tries the lock again if this
         returns True. False means that giving way cannot help, so that the caller should really wait.
         """
-        if (turn := current_turn()) is not None:
+        if (caller := current_turn()) is not None:
             # The caller is a simulated thread. Sleeping only helps if the lock may be released by another simulated
-            # thread, or by an asyncio loop to which the caller has given work.
-            # In the condition, `turn` is the caller, and `turns` is any unfinished function, including the caller.
-            if not any(turns is not turn or turns.waits_for_loop for turns in self.unfinished):
+            # thread, or by an asyncio loop to which the caller has given work. `unfinished` may include the caller.
+            if not any(thread is not caller or thread.waits_for_loop for thread in self.unfinished):
                 return False
-            turn.sleep(seconds)
+            caller.sleep(seconds)
             return True
         if self._is_starting or threading.get_ident() != self._loop_thread:
             return False  # The event loop is starting a thread, or the caller is a thread outside of the simulation.
         # The caller is the event loop. While it blocks, virtual time stands still, so a sleeping holder of the lock
         # would never wake up by itself. Wake all sleeping threads early.
-        were_woken = [turns.wake() for turns in list(self.unfinished)]
+        were_woken = [thread.wake() for thread in list(self.unfinished)]
         return any(were_woken)
 
 
@@ -180,7 +179,7 @@ def no_threads(seconds: Callable[[], float | None], takes_turns: Callable[[], bo
     Args:
         seconds: returns the delay in virtual time if the current task is in a simulation. Otherwise it returns None,
             and an ordinary thread is started.
-        takes_turns: returns whether the function gets a simulated thread. The default always returns False.
+        takes_turns: returns whether the function gets a simulated thread. The default, ``bool()``, is always False.
     """
 
     def start(function: Callable[[], T], deliver: Callable[[Outcome[T]], object], name: str | None = None) -> None:
@@ -190,7 +189,7 @@ def no_threads(seconds: Callable[[], float | None], takes_turns: Callable[[], bo
         if delay is None or nursery is None:
             trio.lowlevel.start_thread_soon(function, deliver, name)
         else:
-            # The function must still run if its caller abandons it. So it gets a task in the nursery of the caller.
+            # The function must still run if its caller abandons it. So it gets a task beside the caller's own task.
             run = _run_in_simulated_thread if takes_turns() else _run_inline
             nursery.start_soon(run, delay, function, deliver, name=name)
 
@@ -202,7 +201,7 @@ async def _run_in_simulated_thread(
     seconds: float, function: Callable[[], T], deliver: Callable[[Outcome[T]], object]
 ) -> None:
     """Run a function of ``trio.to_thread`` in turns, and deliver its outcome."""
-    # `finish` draws a delay before each turn. Here all turns get the one delay that `no_threads` has drawn.
+    # `finish` asks for a delay at the start and after each use of Trio. It always gets the one that `no_threads` drew.
     deliver(await acapture(_Turns(function, sets_state=False).finish, lambda: seconds))
 
 
@@ -325,7 +324,8 @@ class _Turns:
                     answer = Error(killed)  # This is raised in the thread, so that its function unwinds.
                 self._sleep = None
 
-                # Give the thread its next turn, unless `wake` has already done so.
+                # Give the thread its next turn, with the state that `trio.from_thread` needs there. If `wake` has cut
+                # the sleep short, it has given that turn already, and the loop goes on with the thread's new request.
                 if not scope.cancel_called:
                     self._state = thread_state(await _cancellation_check(), _NoToken())
                     self._give_turn(answer)

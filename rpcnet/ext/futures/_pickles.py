@@ -41,7 +41,11 @@ _File: TypeAlias = BufferFile | FileRange
 
 
 class Pickle(NamedTuple):
-    """A pickled value. Its parts are memory; in the script, those of a task may also be files or blocks."""
+    """A pickled value. Its parts are memory, except in the pickle of a task in the script.
+
+    There, :meth:`captured` may turn pieces into blocks, and buffers into files. After :meth:`for_sending`, no blocks
+    are left, and a piece may be a file too. The buffer of a large memmap is a ``FileRange`` from the start.
+    """
 
     pieces: Sequence[Any]
     """The stream, as the pickler has written it: frames of about 64 KiB, and each long string by itself."""
@@ -72,7 +76,7 @@ class Pickle(NamedTuple):
 
     @property
     def has_long_stream(self) -> bool:
-        """Whether the stream has several frames, so that it may share blocks with another stream."""
+        """Whether the stream has at least three pieces, so that it may share blocks with another stream."""
         return len(self.pieces) > 2
 
 
@@ -83,7 +87,8 @@ def _captured(memory: memoryview | FileRange, *, in_file: bool) -> Buffer | _Fil
     # Read-only memory may be a mapped file that is larger than the RAM. So it is only copied when its task is sent.
     if in_file and not memory.readonly and (file := file_of(memory)):
         return file
-    return unchanging(memory, SHARED_BYTES - 1)  # This copies writable memory. Equal long buffers share one copy.
+    # This copies writable memory. Equal buffers share one copy if they are longer than the second argument.
+    return unchanging(memory, SHARED_BYTES - 1)
 
 
 def _in_file(buffer: Buffer | _File) -> Buffer | _File:
@@ -116,6 +121,7 @@ def digest_of(pickled: Pickle, earlier: bytes = b"") -> bytes:
     digest = hashlib.sha256(earlier)
     for part in (*pickled.pieces, *pickled.buffers):
         digest.update(b"%d:" % len(part))
+        # A range of a file is not read. Its `version` stands for the content, and changes whenever the file is written.
         digest.update(part.version() if isinstance(part, FileRange) else part)
     return digest.digest()
 
@@ -131,8 +137,9 @@ def check_size(size: int) -> None:
 def pack(pickles: Iterable[Pickle], header: object = None) -> list[memoryview]:
     """Return the parts of a message with some pickles and a header, which may be any simple value.
 
-    Part 0 is a pickle of ``(entries, header)``, with one entry for each pickle. Each further part is one long buffer.
-    For example, a small pickle and a pickle with one large array give::
+    Part 0 is a pickle of ``(entries, header)``, with one entry for each pickle. Each further part is one piece or
+    buffer that is long, or is a view instead of ``bytes``. For example, a small pickle and a pickle with one large
+    array give::
 
         part 0   ([bytes of the small pickle, ([bytes of the stream], [1], size)], header)
         part 1   the data of the array
@@ -189,7 +196,8 @@ def unpack(
             pieces = [*map(_memory_of, resolved(places_of_pieces))]
             buffers = [*map(buffer_from, resolved(places_of_buffers))]
             pickles.append(Pickle(pieces, buffers, size))
-    # On a host that has its copy of the script's files in another directory, paths in strings may need translating.
+    # A worker on another host may have its copy of the script's files in another directory, `paths.tree`. Then
+    # `arriving` may have to translate the script's paths in the strings of each pickle.
     if paths.tree:
         pickles = [pickled._replace(pieces=texts.arriving(pickled.pieces)) for pickled in pickles]
     return pickles, header

@@ -7,10 +7,14 @@ own state, so either code can build the next packet. The packets are standard QU
 The terms are those of RFC 9000. A packet is *ack-eliciting* if the peer has to acknowledge it, and a *space* holds the
 state of the sent and received packets. A *flush* is one call of ``datagrams_to_send``.
 
+``_table`` is the ``StreamTable`` of ``fast_streams.py``. It knows which streams have data to send (``has_data``), a
+reset or a request to stop (``controls``), or more credit for the peer (``limits``). ``GRANTS_BY_DELIVERY`` is true from
+aioquic 1.8 on, which grants credit for the bytes that it has delivered, and not by the highest offset that it has seen.
+
 The rules of this file:
 
-* The fast path is used only on the one validated network path of an established connection. If anything else has to be
-  sent, or keys have to change, the inherited code writes the whole flush, including its stream data.
+* The fast path is used only on the one validated network path of an established connection. If there is more to send
+  than acknowledgements and stream data, or keys have to change, the inherited code writes the whole flush.
 * A flush visits only the streams that have output, in the order that ``fast_streams.py`` describes.
 * Every packet is registered for loss detection when it is encrypted. The congestion window and the pacer apply as in
   the inherited code.
@@ -218,6 +222,9 @@ class FastConnection(ReceivingConnection):
 
         After a change, the previous keys are kept for late packets, until three probe timeouts after the peer has
         acknowledged a packet with the current keys. Only then may the next change start (RFC 9001, 6.5).
+
+        ``keys.former`` holds the previous keys, which only decrypt packets with numbers below ``keys.former_stop``.
+        ``keys.update_key`` only sets ``_update_key_requested``; the inherited code then makes the change when it sends.
         """
         keys = self._keys
         space = self._spaces[tls.Epoch.ONE_RTT]
@@ -280,7 +287,8 @@ class FastConnection(ReceivingConnection):
             is_ack_due = space.ack_at is not None and space.ack_at <= now
             if not is_ack_due and not self._table.has_data:
                 break
-            if space.ack_at is None or space.ack_at >= now:  # An overdue acknowledgement does not wait for the pacer.
+            # As in aioquic, an acknowledgement only bypasses the pacer if it is overdue, and not if it is due just now.
+            if space.ack_at is None or space.ack_at >= now:
                 self._pacing_at = pacer.next_send_time(now)
                 if self._pacing_at is not None:
                     break
@@ -305,8 +313,8 @@ class FastConnection(ReceivingConnection):
         # Collect the frames. The congestion window limits stream data, but not the acknowledgement.
         if is_ack_due:
             parts.append(self._acknowledge(established, handlers, room, now))
-        taken = len(parts[0]) if parts else 0
-        is_eliciting = self._fill(parts, handlers, min(room, self._room_of(window) - overhead) - taken)
+        ack_bytes = len(parts[0]) if parts else 0
+        is_eliciting = self._fill(parts, handlers, min(room, self._room_of(window) - overhead) - ack_bytes)
         if not parts:
             return None
         if not is_eliciting and self._wants_answer(established):
@@ -369,17 +377,17 @@ class FastConnection(ReceivingConnection):
 
     def _add_frame(self, parts: list[bytes | bytearray], handlers: Handlers, stream: Stream, room: int) -> int:
         """Add a stream's output to a packet; return the number of bytes used."""
-        if stream.is_blocked:
+        if stream.is_blocked:  # The peer does not allow this many streams yet.
             return 0
         sender = stream.sender
         highest = sender.highest_offset
         # The offset in this stream up to which the connection's flow control allows data.
-        credit = highest + self._remote_max_data - self._remote_max_data_used
+        stop_offset = highest + self._remote_max_data - self._remote_max_data_used
         offset = sender.next_offset
         encoded_offset = write_varint(offset) if offset else b""
         # `prefix` is the encoded id of the stream. The type takes one byte, and the length two.
         header = 3 + len(stream.prefix) + len(encoded_offset)
-        taken = sender.take(room - header, min(credit, stream.max_stream_data_remote))
+        taken = sender.take(room - header, min(stop_offset, stream.max_stream_data_remote))
         if taken is None:
             return 0
         start, data, ends = taken
@@ -404,7 +412,7 @@ class FastConnection(ReceivingConnection):
     def _on_max_stream_data_delivery(self, delivery: QuicDeliveryState, stream: QuicStream) -> None:
         super()._on_max_stream_data_delivery(delivery, stream)
         if isinstance(stream, Stream):
-            self._table.has_received(stream)
+            self._table.has_received(stream)  # If the frame was lost, this queues the stream to grant its credit again.
 
 
 def _is_probed(path: QuicNetworkPath) -> bool:

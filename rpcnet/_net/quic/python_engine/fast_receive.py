@@ -139,7 +139,11 @@ class ReceivingConnection(QuicConnection):
         return self._state is QuicConnectionState.CONNECTED and not self._close_pending
 
     def _establish(self) -> Established | None:
-        """Return the state for the fast paths; None until the handshake is confirmed and all its keys are gone."""
+        """Return the state for the fast paths; None until the handshake is confirmed and all its keys are gone.
+
+        This drops the keys for early data if aioquic has kept them. A connection with a QUIC log never gets the fast
+        paths, which do not write that log.
+        """
         if not self._handshake_confirmed or self._quic_logger is not None:
             return None
         pair = self._cryptos[_ONE_RTT]
@@ -170,7 +174,8 @@ class ReceivingConnection(QuicConnection):
     def _discard_finished(self) -> None:
         """Remove streams that have ended; each allows the peer to open another (RFC 9000, 4.6)."""
         for stream_id in self._table.remove_finished():
-            is_opened_by_peer = (stream_id & 1) == self._is_client  # The lowest bit is set if the server opened it.
+            # The lowest bit is 1 if the server opened the stream, and the server is the peer if this side is a client.
+            is_opened_by_peer = (stream_id & 1) == self._is_client
             if is_opened_by_peer:
                 self._stream_limit(stream_id).value += 1
 
@@ -202,7 +207,7 @@ class ReceivingConnection(QuicConnection):
             return True  # a duplicate (RFC 9000, 12.3)
 
         # Update the counters as aioquic does, handle the frames, and schedule the acknowledgement.
-        if number > space.expected_packet_number:
+        if number > space.expected_packet_number:  # aioquic also uses `>` here, and not `>=`.
             space.expected_packet_number = number + 1
         if number > self._spin_highest_pn:
             self._spin_bit = bool(first & _SPIN_BIT) != self._is_client  # A server echoes the bit; a client flips it.
@@ -310,7 +315,7 @@ class ReceivingConnection(QuicConnection):
     def _take_stream_frame(self, frames: bytes, position: int, kind: int) -> int | None:
         """Process a STREAM frame that simply continues its stream, and return the position after the frame.
 
-        For any other STREAM frame, return None without taking its data.
+        For any other STREAM frame, return None without taking its data. Its stream may have been opened by then.
         """
         # Read the header of the frame: the stream id, and optionally the offset and the length.
         try:
@@ -360,8 +365,8 @@ class ReceivingConnection(QuicConnection):
             if stream.sender.is_finished:  # Both directions have ended, so `_discard_finished` can remove the stream.
                 self._table.finished.append(stream)
             return
-        # The peer gets more credit on this stream once it has used half of it, and `has_received` notes that. This
-        # repeats `Stream.is_half_used`, to save a call for each frame.
+        # The peer gets more credit on this stream once it has used half of it. `has_received` queues the stream for
+        # that, so that a flush sends the credit. The test repeats `Stream.is_half_used`, to save a call for each frame.
         if GRANTS_BY_DELIVERY:
             is_half_used = (stream.max_stream_data_local - stop) * 2 < stream.max_stream_data_local_window
         else:
@@ -373,7 +378,7 @@ class ReceivingConnection(QuicConnection):
         """Return the stream of a frame, opening it if allowed; None if the inherited code has to report an error."""
         stream = self._streams.get(stream_id)
         if stream is None:
-            if (stream_id & 1) != self._is_client:  # Only this side may open a stream with this id.
+            if (stream_id & 1) != self._is_client:  # The lowest bit says that only this side may open this stream.
                 return None
             try:
                 stream = self._get_or_create_stream(kind, stream_id)
