@@ -11,13 +11,14 @@ Terms:
 * A *cooldown* holds all retries back briefly while every node fails, as during an outage of a shared database.
 * A node that a client avoids is *ejected*. The client keeps these nodes in its table of ``Ejections``.
 * An *attempt* is one try of a job on one node. A ``Request`` has what all attempts of a job share.
+* ``Watch`` (``watch.py``) is the part of a client that observes its workers, and drives this class.
 
 The rules of this file:
 
 * A node that pauses is put into the table of ejections. Other ejections end at a fixed time (they are *timed*). But the
   trials of a pausing node, and the end of its pause, come from the judge.
-* Deadlines come first. A job that would miss its deadline ends the pauses, and a cooldown only applies while all
-  retries have plenty of time.
+* Deadlines come first. If :meth:`JobPlaces.cannot_wait` says that a job would miss its deadline, ``Watch`` ends the
+  pauses. A cooldown only applies while all retries have plenty of time.
 * If a retry has to wait, its error is logged, because the caller will only see that error much later, or never.
 """
 
@@ -84,7 +85,8 @@ class JobPlaces:
         self._resting = trio.lowlevel.ParkingLot()
         """The failed jobs that rest after their backoff. Each result may change how long, and so wakes them."""
         self.retrying = 0
-        """How many jobs are between two attempts."""
+        """How many jobs are between two attempts. Such a job first backs off, and then waits for a slot. Once its next
+        attempt is in flight, :meth:`count_retries` counts it instead."""
         self.backing_off = 0
         """How many of the retrying jobs are still in their backoff, and do not wait for a slot yet."""
         self._first_deadline = self._last_deadline = inf
@@ -134,13 +136,15 @@ class JobPlaces:
         cooldown = self._cooldown
         before = self._cooldown.until  # The end of the current cooldown; None if there is none.
         if before is not None:
-            # A cooldown ends when its time is up, when a place works again, or when no job is left that began before
-            # the failures did.
+            # A cooldown ends when its time is up, or when a place works again. It also ends with the last job that
+            # began before the failures did. Until then the batch could not have finished anyway, so the wait was free.
+            # From then on, it would delay a batch whose failures may only be bad inputs.
             has_earlier_job = any(attempt.begun < cooldown.failing_since for attempt in self._running)
             if now >= before or not has_earlier_job or any(map(self.judge.works, places)):
                 cooldown.end()
         elif (since := self.judge.all_fail_since(places)) is not None:
-            # All places have been failing since `since`. A cooldown begins if enough jobs are being retried.
+            # All places have been failing since `since`. `consider` begins a cooldown of a few job durations, if enough
+            # jobs are being retried and these failures have not had a cooldown yet.
             cooldown.consider(since, self.retrying + self.count_retries(), self.judge.job_seconds or 0.0, now)
         if cooldown.until != before:
             self._ejections.has_changed = True  # makes the queues look at their workers again
@@ -150,8 +154,8 @@ class JobPlaces:
         """Return whether retries must not go to a node now, because all nodes fail."""
         if (until := self._cooldown.until) is None or place_of(node) not in self._failing:
             return False
-        # Retries only wait if the most urgent one would still have plenty of time after the cooldown: `PATIENT_AFTER`
-        # seconds more than all retries need.
+        # A cooldown must not cost any job its deadline, so the earliest deadline decides. After the cooldown, it must
+        # leave `PATIENT_AFTER` seconds more than all retries need. All nodes fail now, so `_failing` counts the nodes.
         return self._first_deadline - until > PATIENT_AFTER + self._seconds_for_retries(len(self._failing))
 
     def _seconds_for_retries(self, nodes: int) -> float:
@@ -161,8 +165,9 @@ class JobPlaces:
     async def back_off(self, request: Request, seconds: float) -> None:
         """Let a failed job wait for the ``seconds`` of its retry policy, and then *rest* as long as the judge demands.
 
-        A job rests if it has failed on a broken place, and then on a place that used to work. More places may have
-        broken at the same moment, and other jobs find that out during the rest. A checkpoint.
+        For example, a job fails on the broken node A, and then on B, which used to work. Perhaps B and C have broken at
+        the same moment as A, and a third attempt on C would be wasted. So the job rests for the usual duration of a
+        job, in which other jobs find out which nodes still work. A checkpoint.
         """
         # `retrying` already counts this job. If it is the only one, the deadlines of earlier jobs are dropped.
         self._first_deadline = min(request.deadline, self._first_deadline if self.retrying > 1 else inf)
@@ -217,6 +222,8 @@ class JobPlaces:
             is_last=is_last,
             is_busy=is_busy,
             slots_of=lambda place: slots_of(node_at[place]),
+            # If even the latest deadline is too near, waiting for the safest places may cost all retries their
+            # deadlines. The judge then also offers doubtful places.
             are_urgent=self._last_deadline < now + self._seconds_for_retries(len(node_at) or 1),
         )
         return tuple([node_at[place] for place in chosen])
@@ -226,7 +233,10 @@ class JobPlaces:
         return sum(map(_is_retry, self._running))
 
     def jobs_in_time(self, timeout: float) -> float:
-        """Return how many jobs a single slot can run in a quarter of the timeout; 0 if their duration is unknown."""
+        """Return how many jobs a single slot can run in a quarter of the timeout; 0 if their duration is unknown.
+
+        A ``scatter`` with a timeout takes at most this many further items in place of jobs that are being retried.
+        """
         usual = self.judge.job_seconds
         return timeout / 4 / usual if usual else 0
 
@@ -242,6 +252,7 @@ class JobPlaces:
         usual = self.judge.job_seconds
         if usual is None:
             return time_left < waited  # without a known duration, the job may wait for half of its time
+        # Waiting jobs are only reviewed every `REVIEW_INTERVAL` seconds, so the answer must be yes a little early.
         return time_left < _RESERVE_IN_JOBS * usual + 2 * REVIEW_INTERVAL
 
     @contextmanager

@@ -162,10 +162,10 @@ def _arrivals(
 
     Not every call records its arrival, so the earliest time that is known of it is used.
     """
-    # The calls whose handlers have started, each with the time of that start. A handler's *first step* is the code
-    # before its first wait, so the handler began `first_step_seconds` before it was suspended.
+    # `table.suspended` has the calls whose handlers have started and now wait for something. A handler's *first step*
+    # is the code before its first wait, so the handler began `first_step_seconds` before it was suspended.
     begun = {running.call: (running.suspended_at or now) - running.first_step_seconds for running in table.suspended}
-    # The other calls either are *held*, which means that they wait for a slot, or are still in the port's queue.
+    # The other calls either are *held*, which means that they wait for a slot, or are queued and have not been started.
     for call in (*begun, *table.held_calls(), *(waiter for waiter in queued if not waiter.is_cancelled)):
         handler = table.get(call.number)
         if handler is not None and not handler.is_builtin:

@@ -2,7 +2,13 @@
 
 A *host* is another machine on which the user's *script* starts workers. A *distribution* is an installed package, and a
 *pin* is a requirement for one exact version. A distribution is *private* if it has not come from an index such as PyPI.
-Anyone could publish a package with its name, so a host must never ask an index for it.
+Anyone could publish a package with its name, so a host must never ask an index for it. How a host gets a distribution
+depends on its ``Source``, which says where the script's copy came from:
+
+* ``INDEX``: the host installs ``name==version``.
+* ``URL``, an archive or a repository: the host installs ``name @ URL``.
+* ``COPIED``, such as an editable install: the host gets the files with the script's code, without pip.
+* ``LOCAL``, a file of this machine or an unknown place: the host does not get it, and the script logs a warning.
 
 Suppose that the script uses ``requests[socks]``. :class:`Closure` follows the installed metadata from there, and finds
 ``requests==2.32.3``, ``urllib3==2.2.1``, ``pysocks==1.7.1`` and so on. The host installs exactly these pins, and tells
@@ -10,7 +16,8 @@ pip not to follow their dependencies. So it reproduces the script's environment,
 
 The rules of this file:
 
-* Only a distribution from an index is requested by its name.
+* Only a distribution from an index is requested by its name. The user can make an exception for a ``LOCAL``
+  distribution, by listing its exact version in ``install=[...]``.
 * Environment markers, such as ``sys_platform == "darwin"``, stay with their pins and are evaluated on the host, which
   may have another platform.
 * pip only resolves dependencies where the script's environment cannot tell them: for the entries of ``install=[...]``,
@@ -44,6 +51,10 @@ _Markers = frozenset[str]
 class Closure:
     """The transitive closure of some distributions: these distributions and all that they require.
 
+    The results fill the fields of an ``Installation``, which is sent to the hosts. :meth:`pins` is the main list, which
+    pip installs without dependencies. ``added``, ``foreign`` and ``compiled`` are the requirements whose dependencies
+    pip resolves: ``added`` on every host, and the other two only for other platforms.
+
     Args:
         installed: all distributions of the script, by name.
         used: the names of the distributions that the script uses directly.
@@ -62,7 +73,7 @@ class Closure:
         self._broken: set[str] = set()
         """The *broken* distributions, which have a requirement that the script's environment does not meet."""
         self.added: list[str] = []
-        """The requirements that pip must resolve."""
+        """The requirements that pip must resolve: entries of ``install=[...]``, and pins from Debian or conda."""
         self.replaced: set[str] = set()
         """The names for which an entry of ``install=[...]`` takes the place of the script's version."""
         self.foreign: set[str] = set()
@@ -73,17 +84,19 @@ class Closure:
             if name in installed and name != "pip":  # pip is often imported, but only installed if it is required
                 self._reach(name, "", frozenset())
 
-        # Choose the packages whose requirements pip must resolve, because the script's metadata may be incomplete.
-        # Leave out the broken packages and all that depend on them: pip would change a version, or ask an index for a
-        # private project that has no metadata. Packages of the operating system are exempt, since they are public.
+        # Some metadata may not list all that a host needs: Debian and conda omit requirements (`hides_requirements`),
+        # and the wheel for another platform may have more (`is_compiled`). pip resolves such pins, unless they are
+        # broken or depend on a broken package. To meet the missing requirement, pip would change a version, or ask an
+        # index for what may be a private project. A package of the operating system is public, so it is resolved even
+        # then.
         unresolvable = {name for name in self._with_requirers(self._broken) if not installed[name].is_of_system}
-        pins = {
+        resolvable = {
             installed[name]: _with_markers(_pin(installed[name]), markers)
             for (name, extra), markers in sorted(self._reached.items())
             if not extra and name not in ("rpcnet", *self.replaced, *unresolvable)
         }
-        self.added += [pin for distribution, pin in pins.items() if distribution.hides_requirements]
-        self.compiled = [pin for distribution, pin in pins.items() if distribution.is_compiled]
+        self.added += [pin for distribution, pin in resolvable.items() if distribution.hides_requirements]
+        self.compiled = [pin for distribution, pin in resolvable.items() if distribution.is_compiled]
         """The pins that pip only resolves on a host with another system, where their wheels may require more."""
 
     def _add(self, requirement: Requirement) -> None:
@@ -95,6 +108,9 @@ class Closure:
           distribution that the script lacks goes to pip as it is too.
         * ``"torch"`` only makes the script's own version a part of the closure.
         * ``"torch[extra]"`` does the same, and also lets pip resolve ``torch[extra]==2.9.0``.
+
+        If the script has ``torch`` from a URL, an entry with a version never replaces it. The script's version must
+        match that entry, and the host still installs from the URL.
         """
         name = canonical(requirement.name)
         installed = self._installed.get(name)  # the script's own distribution of that name
@@ -108,6 +124,7 @@ class Closure:
             if not requirement.marker:
                 self.replaced.add(name)
             self.added.append(str(requirement))
+        # From here on, the script's own version is kept. Only a distribution from a URL can still have a specifier.
         elif not requirement.specifier.contains(_normalized(installed.version), prereleases=True):
             raise ConfigError(f"install: the script has {name} from a URL, so give another version as '{name} @ URL'")
         elif requirement.extras:  # the script may lack what these require
@@ -137,6 +154,8 @@ class Closure:
                     self._reach(required, required_extra, needed)
             elif distribution.source is Source.INDEX and name not in self.replaced and needed:
                 # The script lacks this requirement. If that is because of its markers, another platform may need it.
+                # But a private package may require private names, and the metadata of a replaced package describes a
+                # version that the host does not get.
                 requirement.marker = None
                 line = _with_markers(str(requirement), [needed])
                 if not _applies_here(Requirement(line)):
@@ -171,11 +190,14 @@ class Closure:
                 yield _with_markers(_pin(distribution), self._reached[name, ""])
 
     def builds(self) -> Iterator[str]:
-        """Yield a digest of each distribution that a host fetches, and whose content can change within a version."""
+        """Yield a digest of each distribution that a host fetches, and whose content can change within a version.
+
+        If a digest changes, the host creates a new environment, although the pins are the same.
+        """
         for name in sorted({name for name, _ in self._reached} - {"rpcnet"}):
             distribution = self._installed[name]
-            is_listed_local = distribution.source is Source.LOCAL and name in self.replaced
-            if distribution.source is Source.URL or is_listed_local:
+            is_local_and_replaced = distribution.source is Source.LOCAL and name in self.replaced
+            if distribution.source is Source.URL or is_local_and_replaced:
                 yield distribution.build
 
     def private(self) -> list[tuple[str, str, str]]:
@@ -199,6 +221,7 @@ def _check_private(requirement: Requirement, installed: Distribution) -> None:
             f"install: the script has {name} from a path, and an index may have another package of that name; "
             f"write '{name} @ URL', or '{name}=={installed.version}' if the hosts' index has this very package"
         )
+    # With a marker, the entry would not count as `replaced`, so `Closure.private` would still list the old origin.
     if requirement.marker and (is_local or requirement.url):
         raise ConfigError(
             f"install: {name} is not from an index, so its entry must hold for all hosts; remove its marker"

@@ -293,7 +293,7 @@ class Session:
             owner = f"{socket.gethostname()} {self._name}"  # Each owner has its own cache directories on the host.
             slot = plan.mirror.slot_of(self._name)  # the cache directory that the previous keeper has used, if any
             mirror = tuple(MirrorSettings(tuple(plan.project), places, owner, slot, self._host.workers))
-        # All settings are pickled as plain tuples, and not as their classes.
+        # All settings are pickled as plain tuples, because the modules of their classes have other names on the host.
         settings = Settings(
             version=__version__,
             code=plan.code.archive,

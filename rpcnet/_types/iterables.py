@@ -44,9 +44,9 @@ _DATA: tuple[type, ...] = (*_SCALARS, enum.Enum, bytearray, list, tuple, set, fr
 def has_raw_iterator(value: Any, *, has_serializer: bool = True) -> bool:
     """Return whether a value contains a raw iterator, at any depth.
 
-    ``has_serializer`` says whether a serializer of the application may apply to the value. In that case, only Python's
-    own iterators count, such as generators. A file or a database cursor is an iterator too, but the serializer may
-    represent it in some way that does not iterate.
+    Python's own iterators, such as generators, always count. A file or a database cursor is an iterator too, but a
+    serializer of the application may represent it without iterating. So such an object only counts if no serializer may
+    apply to it. ``has_serializer`` says whether the caller knows of a serializer, such as one on the value's field.
     """
     waiting = [value]
     # The containers and objects that have been searched, by id. Cycles are legal, as a serializer may not follow them.
@@ -60,7 +60,8 @@ def has_raw_iterator(value: Any, *, has_serializer: bool = True) -> bool:
             if cls.__module__ in ("builtins", "itertools"):
                 return True
             if not has_serializer and cls.__name__ != "ValidatorIterator":
-                # The iterator may be inside an object whose class has a serializer.
+                # The iterator may be inside an object whose class has a serializer. The search does not know which
+                # objects enclose it, so any object seen so far counts, and the answer holds for the rest of the search.
                 has_serializer = any(map(_has_serializer, {type(container) for container in seen.values()}))
                 if not has_serializer:
                     return True
@@ -79,7 +80,7 @@ def _is_data(cls: type) -> bool:
 
 
 def _has_serializer(cls: type) -> bool:
-    """Return whether pydantic may not write all data of a class, for example because it has a serializer."""
+    """Return whether pydantic may not write all data of a class: it has a serializer, a secret or an excluded field."""
     schema = getattr(cls, "__pydantic_core_schema__", {})
     return CoreSchema(schema).may_hide(schema)
 
@@ -135,7 +136,8 @@ class _Lister:
 
     bytes_left: float
     _errors: list[Exception] = attrs.field(factory=list, init=False)
-    """The error of the iterator that has failed, if any. It is raised last, once ``_Unreadable`` has been stored."""
+    """Empty, or the error of the one iterator that has failed. :meth:`whole` raises it at the end, because the caller
+    of ``_read`` must first store ``_Unreadable`` in place of that iterator."""
 
     def whole(self, value: Any) -> Any:
         """Return a value without iterators, or raise the error of the first iterator that fails."""
@@ -185,13 +187,14 @@ class _Lister:
                 if (listed := self.listed(inner, name or str(step), is_item=is_item)) is not inner:
                     value[step] = listed
             if is_item and isinstance(value, dict):
-                # Short keys are not counted, because the items share them.
+                # Short keys are not counted. Items such as the rows of a table all share the same key objects.
                 self.bytes_left -= sum(size for size in map(_bytes_of, value) if size > _LEAST_BYTES)
         elif is_pydantic_model(type(value)):
             for fields in (vars(value), value.__pydantic_extra__):
                 self._replace_inside(fields, name, is_item=is_item)  # Both are dicts, but the extra fields may be None.
         elif dataclasses.is_dataclass(type(value)):
             for field in dataclasses.fields(value):
+                # Only the fields that the constructor takes are searched.
                 inner = getattr(value, field.name, None) if field.init else None
                 if (listed := self.listed(inner, name or field.name, is_item=is_item)) is not inner:
                     object.__setattr__(value, field.name, listed)

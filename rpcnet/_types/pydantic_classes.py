@@ -10,9 +10,10 @@ validation. These rules make the receiver's object equal to the sender's anyway:
 
 * Some types take other input than they store (``Base64Bytes``, ``Json``), so the receiver encodes their values again
   before it validates them.
-* A validator that sees the raw input may look for names or for aliases; see ``spellings.py``.
-* pydantic does not validate defaults, so they may be invalid. A field that has its default is therefore not given to
-  the validator.
+* rpcnet sends fields by name, but a validator that sees the raw input may look for an alias, and would then skip its
+  check. So such a class may be validated twice, with names and with aliases; see ``spellings.py``.
+* pydantic does not validate defaults, so they may be invalid. The validator therefore does not get a dataclass's field
+  that has its default, or a model's field that has its default and was never set.
 * A model remembers which fields were *set*. A field that was never set is also unset at the receiver; see ``_Models``.
 * pydantic stores an ``Iterable`` as an iterator that can be read once. Both sides replace it by a list, in place; see
   ``iterables.py``.
@@ -87,7 +88,8 @@ def read_pydantic_model(cls: Any, as_json: Sequence[str] = ()) -> Model:
         models.content,
         has_code=models.has_code,
         is_validated=True,
-        knows_unset=True,
+        knows_unset=True,  # `content` may add `UNSET_KEY`.
+        # Private attributes are not sent. The sender uses this function to check that none of them would be lost.
         private=(lambda value: value.__pydantic_private__ or {}) if cls.__private_attributes__ else None,
         extra=_extra_annotation(cls) if cls.model_config.get("extra") == "allow" else None,
     )
@@ -166,7 +168,8 @@ def read_pydantic_dataclass(cls: Any, plain: Model, as_json: Sequence[str] = ())
     validate = _named_validator(cls, construct, by_alias=by_alias) if by_name else construct
 
     def build(values: _Fields) -> Any:
-        # Pass the fields that the constructor takes, except for defaults. Before 2.11, pydantic needs their aliases.
+        # Pass the fields that the constructor takes, except for defaults. `argument` is the constructor's parameter for
+        # a field, which may be an alias, or None if there is no such parameter. Before 2.11, pydantic needs that key.
         arguments = {
             name if by_name else argument: value
             for name, value in _adapted(values, encoders).items()
@@ -182,6 +185,7 @@ def read_pydantic_dataclass(cls: Any, plain: Model, as_json: Sequence[str] = ())
     def content(value: Any) -> _Fields:
         return _adapted(plain.content(with_limited_lists(value) if is_lazy else value), enum_members)
 
+    # `can_restore` lets the receiver undo a change that the class repeats on every run, such as `self.price *= 100`.
     model = Model(fields, build, content, has_code=has_code, can_restore=True, is_validated=True)
     if cls.__pydantic_config__.get("extra") == "allow":
         # Extra attributes are not sent, so the sender must check that an object has none. Only the Python codec does
@@ -224,6 +228,7 @@ class _Models:
         self._is_root = cls.__pydantic_root_model__
         self.fields = {name: _field(name, info, is_root=self._is_root) for name, info in infos.items()}
         self._optional = frozenset(name for name, field in self.fields.items() if field.is_optional)
+        """The fields that have a default or a default factory."""
         self._empty = {name: info.default_factory for name, info in infos.items() if info.default_factory in _EMPTY}
         """The fields whose default is an empty container. Other factories may count or read a clock, so rpcnet does
         not call them to find out their result."""
@@ -237,7 +242,8 @@ class _Models:
         self._alias_keys = frozenset(key for info in infos.values() for key in _alias_keys(info))
         """The keys with which the aliases of all fields begin."""
         self._read_aliases = self._alias_keys if self._by_alias or cls.__pydantic_custom_init__ else frozenset()
-        """The aliases that pydantic would read as fields if they were in the input."""
+        """The aliases that pydantic would read as fields if they were in the input. Usually it is told to read only
+        names, but that option does not reach the validation inside a class's own ``__init__``."""
         self._names_by_alias = {
             alias: name
             for name, info in infos.items()
@@ -276,11 +282,12 @@ class _Models:
             if name in stored:
                 if name in set_names or name not in self._optional:
                     values[name] = stored[name]
+                # The test with `is` only saves a call. If the field has a factory, no value equals `field.default`.
                 elif stored[name] is not field.default and not is_default(stored[name], field.default):
                     # The field was never set, but the receiver cannot know its value.
                     values[name] = stored[name]
                     unset.append(name)
-            elif field.may_be_absent:  # The object lacks the field, as after `del`, and its absence means the default.
+            elif field.may_be_absent:  # The object lacks the field, as after `del`, but the field has a fixed default.
                 raise ValueError(f"its field {name!r} has no value, and would arrive as its default; set it")
         if extra := value.__pydantic_extra__:
             if not self._is_open:
@@ -308,14 +315,15 @@ class _Models:
         try:
             instance = self._validated(inputs)
         except ValueError:
-            # An unset field may have an invalid default. That is accepted if the class creates the same value itself.
+            # The cause may be an invalid default in an unset field, so try again without the unset fields. That object
+            # is only accepted if the class has filled in the very values that were sent.
             instance = self._without(unset, inputs)
             if instance is None or not all(is_default(value, vars(instance)[name]) for name, value in unset.items()):
                 raise
         else:
-            # To validators, the listed fields have looked set, because they were in the input. They are only marked
-            # as unset if the validators also accept the model without them. Otherwise a peer could pass a check that
-            # demands a field, and the handler would still see that field as unset.
+            # The object is valid, but its validators have seen the unset fields as set. Suppose that a validator
+            # demands that `id` is set. A peer could send `id` and list it as unset, and the handler would get an object
+            # that breaks this rule. So the fields are only unmarked if the model is also valid without them.
             if self._sees_unset and not inputs.keys().isdisjoint(unset) and self._without(unset, inputs) is None:
                 return instance  # The validators demand these fields, so they stay marked as set.
         instance.__pydantic_fields_set__.difference_update(unset)
@@ -337,24 +345,31 @@ class _Models:
         return with_lists(instance) if self._is_lazy else instance
 
     def _with_extra(self, values: _Fields) -> Any:
-        """Validate fields among which there are extra fields. The key of an extra field may clash with an alias."""
+        """Validate fields among which there are extra fields. The key of an extra field may clash with an alias.
+
+        Suppose that the field ``user_id`` has the alias ``userId``, and that an extra field ``userId`` arrives. That is
+        allowed in general, because SDKs repeat fields in this way. It is refused in these cases:
+
+        1. pydantic would read it as the declared field, because it reads the aliases of this class.
+        2. ``user_id`` is missing, so the extra field would stand in for it without being validated or hidden.
+        3. ``user_id`` hides data, which the extra field would show.
+        4. The extra field would have to bypass the validation, although the class declares a type for extra fields.
+        """
         inputs = values.copy()
         extra = inputs.pop(EXTRA_KEY)
         inputs.update(extra)
 
-        # An extra field must not have the alias of a missing field. It would stand in for that field, without being
-        # validated or hidden. The alias of a field that is present is allowed, because SDKs repeat fields in this way.
+        # Cases 1 and 2.
         aliases_of_missing = (alias for alias, name in self._names_by_alias.items() if name not in values)
         if taken := self._read_aliases.union(aliases_of_missing).intersection(extra):
             raise ValueError(f"its extra field {min(taken)!r} is the alias of a field; use the name of that field")
-        reject_repeated(self._hidden_aliases, extra)
+        reject_repeated(self._hidden_aliases, extra)  # Case 3.
         # `_keys_of` is None if no validator sees the keys. The input is then never translated to aliases.
         if self._alias_keys.isdisjoint(extra) or _keys_of(self._cls) is None:
             return self._validate(inputs)
 
         # Some extra fields have the key of an alias, and `spellings.py` needs those keys for the declared fields. So
-        # these extra fields bypass the validation, and are added afterwards. If they have a type, it would not be
-        # checked, so they are refused.
+        # these extra fields bypass the validation, and are added afterwards, except in case 4.
         if _extra_annotation(self._cls) is not Any:
             reject_repeated(self._alias_keys, extra)
         repeated = {key: inputs.pop(key) for key in extra if key in self._alias_keys}
@@ -388,9 +403,10 @@ def _named_validator(cls: Any, validate: Callable[..., Any], *, by_alias: bool) 
         # The input may be validated several times. If validators can modify the objects in it, each run needs copies.
         run = isolated(validate, inputs) if works_on_objects else validate
         if takes_names:
-            # The class accepts names, so its validators should know them. One run is enough if it keeps every value,
-            # that is, if the result only differs from the input by additional fields.
-            result = outcome(run, copied_data(inputs), by_name=True)  # This returns an error instead of raising it.
+            # The class accepts names, so its validators should know them. One run is enough if the result has every
+            # value of the input. It may have further fields, such as defaults, which are `ABSENT` in the input.
+            # If the run fails, `outcome` returns the error. An error differs from the input, so the code below decides.
+            result = outcome(run, copied_data(inputs), by_name=True)
             if all(difference.first is ABSENT for difference in differences(inputs, result)):
                 return result
         # Validate with names and with aliases, and take the result in which the validators have seen each field.

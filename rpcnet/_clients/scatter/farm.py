@@ -53,7 +53,7 @@ _SHORT_BYTES = 32 << 10
 _FIRST_RATE = 1e6
 """The upload rate that is assumed at least, in bytes per second. It is low, because an untaken item loses no time."""
 _SUSPECTED_FOR = 10.0
-"""Seconds after a late answer to a probe in which a worker is taken to be behind the slow link."""
+"""Seconds after a late answer to a probe in which a worker is taken to share its link with the slow uploads."""
 _TIME_TO_CONNECT = 3.0
 """Seconds after which a method whose workers have not answered is taken to have no slots."""
 
@@ -70,7 +70,8 @@ class Supply(NamedTuple):
     in_flight: int = 0
     """The calls that count against ``room`` now."""
     retries: int = 0
-    """The jobs that have failed, and wait for a slot or for their next outcome. With a timeout, only a few count."""
+    """The jobs that have failed, and wait for a slot or for their next outcome. The window takes one more item for
+    each. With a timeout, only a few count, because a broken node would otherwise start the timeouts of all items."""
     request_bytes: int = 0
     """The size of a request that has recently waited for a slot."""
     unsent_bytes: int = 0
@@ -101,7 +102,10 @@ class Farm:
     on_change: Callable[[], object] | None = None
     """Called in the thread of a caller when ``supply`` may have changed; None once the ``scatter`` has ended."""
     supply: Supply | None = attrs.field(factory=Supply)
-    """The sum over all stages; None until the first worker of a scattered method has answered."""
+    """The sum over all stages; None until the first worker of a scattered method has answered.
+
+    ``sending_for`` is summed too. But it only matters with a timeout, which means a scattered method and one stage.
+    """
     # The window writes the next four fields, and the stages read them.
     request_bytes: int = 0
     """The size of the latest item's request; 0 if it is not known."""
@@ -151,11 +155,12 @@ class Farm:
         rate = max(supply.recent_bytes, _FIRST_RATE)
         more = (rate * timeout / 4 - unsent) / size  # how many further requests can be uploaded in time
         if unsent < rate * _FIRST_INTERVAL:
-            # The link is almost idle, so the calls may double. A repeated argument may not need an upload at all.
+            # The link is almost idle: it needs only a few milliseconds for the rest. So the calls may at least double,
+            # whatever `size` says. For example, a large argument that all calls share may be uploaded only once.
             more = max(more, supply.in_flight)
         if more > 0 and not is_slow:
             return math.ceil(min(supply.sure_slots, supply.in_flight + more))
-        return 1  # The link is full, so take no further item until the calls in progress have ended.
+        return 1  # The link is full. With a limit of one call, no item is taken until the calls in progress have ended.
 
     def close(self) -> None:
         """End the polling. Each stage removes itself from its caller at its next poll."""
@@ -180,7 +185,10 @@ class Stage:
     age: float = 0.0
     """The seconds since the first poll, as the sum of the intervals."""
     stands_at: tuple[int, float] = (0, STALL)
-    """For noticing a stall: how many items had been taken, and the ``age`` at which to log if that is unchanged."""
+    """For noticing a stall: how many items had been taken, and the ``age`` at which to log if that is unchanged.
+
+    That age is ``STALL`` seconds after the last poll that has seen no stall.
+    """
     is_busy: bool = False
     """Whether its calls occupy all slots, or wait for a slot."""
 
@@ -201,19 +209,22 @@ class Stage:
         return round(max(farm.total - farm.taken, 0) * self.share / max(shares, 1))
 
     def _measure(self) -> Supply | None:
-        """Return the supply of this stage; None if no worker is connected."""
+        """Return the supply of this stage; None if no worker is connected.
+
+        The workers fall into three groups. Those without a connection are assumed to be like the connected workers.
+        Those in ``slow_alone`` have a slow link of their own, so they get no more items, but do not hold back the farm.
+        For the rest, in ``others``, unfinished uploads mean that further items must wait.
+        """
         workers = self.caller.connections(self.target)  # has None for each worker without a connection
         if workers is None:
-            return Supply()  # the calls have no choice of workers
+            return Supply()  # The calls have no choice of workers, for example because they name a node or have keys.
         connected = self._slots_by_connection(workers)
         if not connected:
             # If a worker is connected, then the method has no `concurrency`, and so no slots. Otherwise, it is too
             # early to tell.
             return Supply() if any(workers) else None
 
-        # Find the connections that are uploading, and among them the slow ones that do not delay any other connection.
-        # `others` are all connections except those slow ones. Only their uploads hold back further items. Without a
-        # timeout, the speed of uploads does not matter, so no connection is probed or set apart.
+        # Without a timeout, the speed of uploads does not matter, so no connection is probed or set apart.
         now = self.caller.pump.clock.current_time()
         links = {session: session.throughput for session in connected}
         uploading_since = {session: link.busy_since for session, link in links.items() if link.queued > _SHORT_BYTES}
@@ -234,7 +245,7 @@ class Stage:
                 reachable = session.calls_that_fit(self.target.name, size)
             sure_slots += min(reachable, slots.slots or 1)
 
-        # Extrapolate slots and room from the connected workers to all workers.
+        # Extrapolate slots and room from the connected workers to all workers; each worker counts with at least one.
         return Supply(
             slots=sum([slots.slots or 1 for slots in connected.values()]) * len(workers) // len(connected),
             room=sum([slots.room or 1 for slots in connected.values()]) * len(workers) // len(connected),
@@ -275,6 +286,7 @@ class Stage:
         slow = {session for session in connected if uploading_since.get(session, now) <= now - _LONGEST_INTERVAL}
         latest_start = max([uploading_since[session] for session in slow], default=now)
         # The proof is a quick answer to a probe that was sent after the slow uploads had had time to fill a link.
+        # `path.passes` says whether the connection has had such an answer, and no late answer since.
         unproved = [session for session in idle if not session.path.passes(latest_start)]
         for session in unproved[:_MAX_PROBES]:
             # Probe during uploads, to get the proof. Also probe before large uploads begin, if the usual delay is still

@@ -17,8 +17,8 @@ Terms:
 
 The rules of this file:
 
-* If the application passes ``concurrency``, at most that many items are held. If the method has no slots, the limit is
-  ``MIN_WINDOW``.
+* The limit is *fixed* in two cases. If the application passes ``concurrency``, at most that many items are held. If the
+  method turns out to have no slots, the limit is ``MIN_WINDOW``. Memory and time do not count then.
 * Otherwise the limit follows the farm, and :attr:`ScatterWindow.room` is the smallest of three limits:
 
   1. *Number.* The window holds twice as many items as the farm can take, so a call is ready for each slot that becomes
@@ -94,8 +94,8 @@ class Slot:
     is_ahead: bool = False
     """Whether it has finished before an earlier item, which is read first."""
     begun: float = -math.inf
-    """When its call began. It is only set if the call has a timeout and has not failed. So a failed call never counts
-    as having ended early."""
+    """When its call began, if the call has a timeout. ``finish`` lets more calls wait if this time is recent. A quick
+    failure must not have that effect, so ``fail`` resets the time."""
 
     def watch(self, target: Target, peer: Peer) -> tuple[Target, Callable[[BaseException | None], None]]:
         """Note the peer if an attempt on it succeeds.
@@ -167,7 +167,10 @@ class ScatterWindow:
 
     @property
     def room(self) -> int:
-        """How many more items may be added. If none may, the reason is stored in ``farm.held_by``."""
+        """How many more items may be added. If none may, the reason is stored in ``farm.held_by``.
+
+        This is the room in the window, whereas ``supply.room`` is how many calls the workers accept.
+        """
         farm = self.farm
         supply = farm.supply
         if not self._follows_farm or (supply is not None and not supply.slots):  # the limit is fixed
@@ -175,7 +178,7 @@ class ScatterWindow:
             return self._limit - self._held
         supply = supply or Supply(slots=1, sure_slots=1)  # be careful until the first worker has answered
 
-        # The limit on the number of items.
+        # 1. The limit on the number of items. `supply.room` is 0 until a worker has answered.
         held = self._held
         held_bytes = self._bytes
         if supply.room and self._ahead_bytes < MAX_AHEAD_BYTES and not self.is_ready:
@@ -189,18 +192,18 @@ class ScatterWindow:
         retries = min(supply.retries, self._running)
         room = min(max(self._limit, 2 * supply.room) + retries, self.max_limit) - held
 
-        # The limit on memory. The window does not see the request of a function, or of a call with middleware, so it
+        # 2. The limit on memory. The window does not see the request of a function, or of a call with middleware, so it
         # also uses the size of the requests that have waited for a slot.
         size = max(self._usual_size, supply.request_bytes)
         held_bytes = max(held_bytes, self._running * supply.request_bytes)
         # Twice the slots may always be held, and beyond that as many items as fit into `MAX_BYTES`.
         fitting = max(2 * supply.slots - held, (MAX_BYTES - held_bytes) // size)
-        # If there is no room, this decides which reason is reported. While a result is ready, the reader is the cause.
+        # `lacks_memory` only chooses the reason that is reported. While a result is ready, the reader is the cause.
         lacks_memory = (fitting < room or self._ahead_bytes >= MAX_AHEAD_BYTES) and not self.is_ready
         room = min(room, fitting)
         reason = WaitReason.MEMORY if lacks_memory else _WINDOW
 
-        # The limit that a timeout sets. `slots_in_time` is how many calls can have a slot and be uploaded in time.
+        # 3. The limit that a timeout sets. `slots_in_time` is how many calls can have a slot and be uploaded in time.
         if self._timeout is not None:
             in_time = farm.slots_in_time(supply, size, self._timeout) + self._may_wait + retries - self._running
             room, reason = min((room, reason), (in_time, WaitReason.TIMEOUT))  # the smaller limit, with its reason
@@ -219,6 +222,7 @@ class ScatterWindow:
 
     def is_large(self, slot: Slot) -> bool:
         """Return whether an item is so large that it may reduce ``room`` by more than 1. This works in any thread."""
+        # Bytes only count if the limit is not fixed.
         counts_bytes = self._follows_farm and ((supply := self.farm.supply) is None or supply.slots > 0)
         return counts_bytes and _running_bytes(slot) > _LARGE_BYTES
 
@@ -234,7 +238,7 @@ class ScatterWindow:
         self.farm.taken += 1
         self._held += 1
         self._running += 1
-        # Memory and time are only tracked if the limit follows the farm, and the method has slots or may have them.
+        # Memory and time are only tracked if the limit is not fixed.
         if self._follows_farm and ((supply := self.farm.supply) is None or supply.slots):
             self._resize(slot, _running_bytes(slot))
             if self._timeout is not None:
@@ -259,13 +263,13 @@ class ScatterWindow:
             return self._slots[0] is slot  # only `take` makes room then, so only the next result matters
         if self._timeout is not None and supply is not None:
             # Adapt how many calls may wait for a slot: one more after a call that has ended early, else one fewer.
-            # While fewer calls may wait than there are slots, waiting at most doubles the time of a call, so "early" is
-            # within a quarter of the timeout. Beyond that, waiting only pays for very short calls, so it is a
-            # twentieth.
+            # While fewer calls may wait than there are slots, a call waits for at most one other call. That doubles its
+            # time, which is safe if calls end within a quarter of the timeout. Letting even more calls wait only pays
+            # for very short calls, so "early" then means within a twentieth of the timeout.
             early_within = self._timeout / (4 if self._may_wait < supply.slots else 20)
             step = 1 if self._now() - slot.begun < early_within else -1
             self._may_wait = min(max(self._may_wait + step, 0), max(MIN_WINDOW, 2 * supply.room))
-        if self._slots[0] is not slot:  # the result has to wait for the reader, so count its memory
+        if self._slots[0] is not slot:  # The result has to wait behind other results, so count its memory.
             # The items of a list stay in memory anyway. Skipping their estimate saves up to a millisecond.
             is_kept_anyway = type(self.sized) in (list, tuple)
             self._resize(slot, (0 if is_kept_anyway else estimated_bytes(slot.item)) + estimated_bytes(result))

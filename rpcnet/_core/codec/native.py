@@ -10,9 +10,10 @@ The rules of this file:
   ``NotImplemented``. The Python codec then converts the same value, and reports any error.
 * So the native codec declines whatever is invalid or near a limit, and whatever is unusual: subclasses, classes with
   code of their own, buffers, long arrays, integers beyond 64 bits, and fields that are unknown or in another order.
-* The annotations of a message may show that it has unusual parts, such as a class with a validator. The two codecs then
-  split the work. The Python codec converts the unusual parts to plain data and back (it *packs* and *unpacks* them),
-  and the native codec converts the ordinary parts inside them, which are called *pieces*; see ``split.py``.
+* The annotations of a message may show that it has unusual parts, and the two codecs then *split* the work; see
+  ``split.py``. Take an ``Order`` that has a validator, and a list of thousands of plain ``Line`` objects. The Python
+  codec *packs* the order into plain data, here a dict, and *unpacks* it at the receiver. The native codec converts the
+  list, which is called a *piece*.
 * A *bulky* value has too many elements for the event loop. The native codec treats such values as the Python codec
   does, and calls ``checkpoint`` at intervals; see ``bulky.py``.
 """
@@ -125,7 +126,11 @@ DECLINING: Codec = _Declining()
 
 @attrs.frozen
 class Native:
-    """The native codecs for one kind of message. ``NativeCodecs._of`` chooses them; by default, all decline."""
+    """The native codecs for one kind of message. ``NativeCodecs._of`` chooses them; by default, all decline.
+
+    A sender tries ``writer``. If that declines, the Python codec packs the value, and the sender tries ``packed``.
+    A receiver tries ``reader``, and then applies ``finishing``. The Python codec does whatever is declined.
+    """
 
     writer: Codec = DECLINING
     """Encodes whole values."""
@@ -160,7 +165,8 @@ class NativeCodecs:
         self._limits = Limits(max_depth=depth, max_bytes=sizer.max_bytes, bulky_elements=sizer.max_count)
         if engine is not None:
             # The next three attributes are only used for messages on which the two codecs split the work. `AnyData` is
-            # the plan for plain data of any shape, which is what the Python codec has packed.
+            # the plan for plain data of any shape, which is what the Python codec has packed. Pieces have a lower size
+            # limit, because each is a copy in memory, which is wasted if the message turns out to be too large.
             limits = attrs.evolve(self._limits, max_bytes=min(sizer.max_bytes, PIECES_BYTES))
             self._packed = engine(AnyData(), limits)
             self._split_planner = SplitPlanner(self._planner)
@@ -193,14 +199,17 @@ class NativeCodecs:
         plan = join(list(map(self._planner.of, annotations)))
         codec = self.engine(plan, limits)
 
-        # In the usual case, the native codec converts whole messages in both directions.
+        # In the usual case, the native codec converts whole messages in both directions. `cannot_decode` finds parts
+        # that it always declines to receive. `may_not_encode` also finds parts that it only declines to send for some
+        # values, such as an array, which may be long.
         decodes_everything = not self._planner.cannot_decode(plan)
         if decodes_everything and not self._planner.may_not_encode(plan):
             return Native(codec, codec), conversions
 
         # Some parts can only be sent by the Python codec. It gets conversions that hand the pieces to the native codec.
         split = self._split.of_each(annotations)
-        # Only `pack` is taken from the split conversions. The Python codec still unpacks whole values by itself.
+        # Only `pack` is taken from the split conversions. The `unpack` of `conversions` is for a message that the
+        # native reader has declined, which has no decoded pieces.
         conversions = [attrs.evolve(whole, pack=shared.pack) for whole, shared in zip(conversions, split, strict=True)]
         if decodes_everything:
             return Native(codec, codec, self._packed), conversions
@@ -226,7 +235,7 @@ def decode_long(codec: Codec, body: bytes | bytearray | ReceivedParts | Parts, m
         if body.is_one_string:
             return NotImplemented
         body = body.joined()
-    # A body that `is_cut` has been decoded in place before, and only the Python codec can read it again.
+    # If a body `is_cut`, an earlier decoding has changed its bytes, and only the Python codec can read it again.
     if (isinstance(body, LongBody) and body.is_cut) or has_more_values(body, max_values):
         return NotImplemented
     return codec.decode(bytes(body))

@@ -286,7 +286,9 @@ class GossipQueue(TransmitQueue[str, tuple[bytes, float]]):
 
 
 class RefreshQueue:
-    """Encoded refreshes or load reports that wait to be piggybacked; only the newest of each node is kept.
+    """Encoded refreshes that wait to be piggybacked; only the newest of each node is kept.
+
+    ``load_gossip.py`` has a second such queue, for the reports of each node's load.
 
     Args:
         size: encoded size of one entry in bytes, including its age.
@@ -347,7 +349,8 @@ def time_constant(interval: float, fanout: int, one_way_loss: float) -> float:
 def dissemination_time(interval: float, fanout: int, n_members: int, one_way_loss: float) -> float:
     """Return the seconds until news has reached 99.99 % of the cluster, by the formula alone.
 
-    This time is for judging whether gossip is fresh. :class:`DisseminationTime` explains the formula.
+    A node uses this time to tell fresh gossip from old gossip, by its age. :class:`DisseminationTime` explains the
+    formula.
     """
     return time_constant(interval, fanout, one_way_loss) * (math.log(n_members + 1) + _NEARLY_ALL)
 

@@ -4,12 +4,17 @@ The *script* is the user's program, and a *host* runs its tasks on copies of its
 script has sent, and an *output* is a file that a task has written. A file that differs from its record has been changed
 by a task. The records are in the file ``index``, and recent additions are in a journal, the file ``arriving``.
 
+A version of a file passes through these methods of :class:`Index`::
+
+    input:   announce -> the file appears on the host -> add_input
+    output:  the script takes the file -> add_output -> the script flushes its copy -> commit
+
 The rules of this file:
 
 * The records on disk may be out of date, since the process can die at any time. A file without a record counts as an
   output and goes to the script, which is the safe mistake.
 * But then an input without a record would come back after the script has deleted it. So each input is noted in the
-  journal before it gets its name.
+  journal before the file appears on the host.
 * A power cut could leave the script with an empty copy of an output. That would count as a change, and would replace
   the host's good copy. So an output is only stored as delivered once the script has *committed* it, which means that
   the script has flushed its copy to the disk.
@@ -40,11 +45,15 @@ class Record(NamedTuple):
     stamp: Stamp
     """The stamp of the host's copy."""
     mode: int
-    """The permissions on the host. They are stored after the stamp, so rpcnet 0.7.0 only sees a harmless change."""
+    """The permissions on the host. The index stores them as ``STAMP/MODE``. If rpcnet 0.7.0 reads that, it takes the
+    whole text for the stamp, and merely concludes that the file may have changed."""
 
 
 class Index:
-    """The records of one tree. A full disk must not keep outputs from leaving it, so only :meth:`announce` raises."""
+    """The records of one tree.
+
+    A full disk must not keep outputs from leaving the host, so a failed write only raises in :meth:`announce`.
+    """
 
     def __init__(self, directory: Path, tree: Tree) -> None:
         self._directory = directory
@@ -61,7 +70,7 @@ class Index:
     def _load(self, tree: Tree) -> None:
         for name, (digest, script_stamp, stored) in json.loads((self._directory / "index").read_bytes()).items():
             stamp, _, mode = stored.partition("/")
-            if not mode:  # rpcnet 0.7.0 has written this index, and did not bring modes back.
+            if not mode:  # rpcnet 0.7.0 has written this index, without modes. Take the mode that the file has now.
                 self._unsaved += 1
                 with contextlib.suppress(OSError):
                     mode = tree.mode(name)
@@ -79,16 +88,18 @@ class Index:
         self.save()
 
     def announce(self, name: str, script_stamp: Stamp, digest: str) -> None:
-        """Note in the journal that the script has a version."""
+        """Note in the journal that the script has a version: an input that is arriving, or a committed output."""
         if self._journal is None:
             self._journal = os.open(self._directory / "arriving", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
         os.write(self._journal, f'\n[{json.dumps(name)},"{digest}","{script_stamp}"]'.encode())
 
     def add_input(self, name: str, record: Record) -> None:
+        """Record an input that has arrived. :meth:`announce` has already put it into the journal."""
         self.records[name] = record
         self._unsaved += 1
 
     def add_output(self, name: str, record: Record) -> None:
+        """Record an output that the script has taken. On disk, it does not count as delivered until :meth:`commit`."""
         self.records[name] = record
         self._uncommitted.add(name)
 
@@ -120,7 +131,7 @@ class Index:
         if self._journal is not None:
             os.close(self._journal)
             self._journal = None
-        if not (self._unsaved or self._uncommitted):
+        if not (self._unsaved or self._uncommitted):  # Uncommitted outputs are stored too; see `_stored`.
             return
         stored = {name: self._stored(name, record) for name, record in self.records.items()}
         with contextlib.suppress(OSError):
@@ -133,7 +144,8 @@ class Index:
         """Return a record in the form of the file ``index``: the digest, the script's stamp, and ``STAMP/MODE``."""
         stamp = record.stamp
         if name in self._uncommitted and not stamp.is_directory:
-            # `NEVER` matches no file, so the next run reports the file again. The rest of the record stays, so that a
-            # newer version may still replace the script's copy.
+            # The script's copy may not survive a power cut. `NEVER` matches no file, so the next run reports the file
+            # again. `script_stamp` is kept, because it identifies the script's copy as the one that came from this
+            # host, which a newer version may replace. A directory has no content that could be lost.
             stamp = NEVER
         return record.digest, record.script_stamp, f"{stamp}/{record.mode}"

@@ -81,8 +81,9 @@ class UnequalHosts:
     def avoided_by(self, group: Group, task: Task) -> frozenset[str] | None:
         """Return the hosts that must not get a task; None if there is no host for its second run.
 
-        ``refused_by`` of the group and of the task lists the hosts that could not load them, and the host on which the
-        task's first run has failed. ``task.first_run`` describes that failure, and is None unless this is a second run.
+        ``group`` has all tasks with the same function. ``group.refused_by`` lists the hosts that could not load that
+        function. ``task.refused_by`` lists the hosts that could not load the task, and the host on which its first run
+        has failed. ``task.first_run`` describes that failure, and is None unless this is a second run.
         """
         if not (self._uninitialized or self.left_out or group.refused_by or task.refused_by):
             return frozenset()
@@ -102,9 +103,9 @@ class UnequalHosts:
             # There is no third run, so also avoid the hosts that keep failing, unless all candidates do.
             failing = {name for name in candidates if self._records[name].failures >= _AVOIDED_AFTER}
             return avoided if failing == candidates else avoided | failing
-        # No other host runs. If the first host is trusted, the task's input is probably at fault, and the task must not
-        # wait for the queue of a batch system. Otherwise it waits, so that a broken host that is alone for a while does
-        # not fail all tasks.
+        # No other host runs. If the first host is trusted, the task's input is probably at fault, so the task does not
+        # wait for a host that a batch system such as Slurm may start much later. Otherwise it waits, so that a broken
+        # host that is alone for a while does not fail all tasks.
         if not is_other_expected or self._records[task.first_run.host].is_trusted:
             return None
         text = "a task has failed on %s, and waits for another host to start: %s"
