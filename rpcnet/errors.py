@@ -122,7 +122,8 @@ class StatusError(RpcNetError):
     is_passed_on: bool = False
     """Whether the handler has only passed this error on: a call that it made was rejected before it could run.
 
-    Such a rejected call has no entry in ``hops``, so the error would otherwise look like the handler's own.
+    For example, a handler calls another service with an invalid argument, and does not catch the error. That rejected
+    call has no entry in ``hops``, so the error would otherwise look like the handler's own.
     """
 
     def __init__(
@@ -263,7 +264,7 @@ class Unauthenticated(StatusError):
 
 
 _RESERVED = frozenset({"args", "status", "call_id", "never_ran", "hops", "remote_traceback", "wire_fields"})
-"""The attributes of every error, which a field must not hide. But a field may be called ``message``."""
+"""The attributes of ``StatusError`` that a field must not hide. A field may be called ``message``, though."""
 _TEXT = "_text"
 """The attribute that stores the text which a custom ``__init__`` has passed to ``super().__init__``."""
 _MAX_SHOWN_PARTS = 10_000
@@ -280,6 +281,8 @@ class _Message:
     """A descriptor for the ``message`` of an :class:`ApplicationError` that has not stored one.
 
     The message is the text that a subclass's own ``__init__`` has passed to ``super().__init__``, or else the repr.
+    The descriptor has no ``__set__``, so a ``message`` in the error's ``__dict__`` takes precedence. An error has one
+    there if ``message`` is a field, or if its class has no custom ``__init__``.
     """
 
     def __get__(self, error: Any, kind: type) -> Any:
@@ -334,6 +337,9 @@ class ApplicationError(StatusError):
 
         For example, a class with the field ``tray`` may call ``super().__init__(tray)``. Or it may set ``self.tray``
         itself, and call ``super().__init__(f"tray {tray} is empty")``. So the arguments are first tried as fields.
+
+        ``StatusError.__init__`` is not called here: ``_Message`` provides the message, and ``args`` keeps the arguments
+        with which the error was created.
         """
         text = args[0] if args and isinstance(args[0], str) else None
         set_by_subclass = dict(self.__dict__)
@@ -343,9 +349,10 @@ class ApplicationError(StatusError):
             # The arguments are not the fields. That is fine if there are no arguments, or if they are a message.
             if kwargs or (args and text is None):
                 raise
-        # Attributes that the custom __init__ has already set take precedence.
+        # A message may have been mistaken for the first field above. So the attributes that the custom __init__ has
+        # already set take precedence.
         self.__dict__.update(set_by_subclass)
-        # Fields that are still missing get their default, if that is a plain value.
+        # Fields that are still missing get their default, unless that is a factory, or `NOTHING` for no default.
         for field in _fields(type(self)):
             if field.name not in self.__dict__ and not isinstance(field.default, (attrs.Factory, type(attrs.NOTHING))):  # type: ignore[arg-type]
                 self.__dict__[field.name] = field.default

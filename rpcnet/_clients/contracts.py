@@ -2,13 +2,16 @@
 
 A *contract* describes the parameters and results of a service's methods. During a rolling upgrade, callers and servers
 have different contracts. A server lists a hash of each method in its HELLO, the first message of a connection.
-``Caller`` uses this file before it sends a call.
+``Caller`` uses this file before it sends a call. Its ``target`` describes the method: ``target.name`` is the pair of
+the service's name and the method's name. ``target.contract`` is None for a *call by name*, whose caller has no
+contract. Such a call is sent unchecked, and only examined if the server rejects it; see :func:`explain_refusal`.
 
 The rules of this file:
 
-* Equal hashes mean that the versions are compatible, which costs one comparison per call. If the hashes differ, the
-  caller fetches the server's description of the method, once per connection. It stores the verdict as a ``Limit``,
-  which says how many arguments the server accepts, if it accepts any call, and why.
+* Equal hashes mean that the versions are compatible. ``Caller`` compares them itself, and then needs nothing from here.
+  If the hashes differ, it fetches the server's description of the method, once per connection. It stores the verdict
+  as ``Limit(most_arguments, version, reason, status)``: how many arguments the server accepts, its version of the
+  service, and why and with which status it rejects other calls.
 * An incompatible call is rejected before anything is sent, and the error names the method and each difference. A
   caller that can choose another server does so; see :class:`Incompatible`.
 * A server whose method has fewer parameters still accepts the calls that do not use the additional parameters.
@@ -157,16 +160,11 @@ async def explain_refusal(
 
 
 async def _compare(session: ClientSession, target: Target, method: MethodEntry, timeout_ms: int) -> Limit:
-    """Compare the server's description of a method with the caller's, and return which calls the server accepts.
-
-    The arguments of a ``Limit`` are the most arguments that a call may have, the server's version of the service, the
-    reason for rejecting other calls, and optionally their status. ``target.name`` is the pair of the service's name
-    and the method's name.
-    """
+    """Compare the server's description of a method with the caller's, and return which calls the server accepts."""
     version = _version(session, target)
     if target.contract is not None and target.contract.asks_for_json:
-        # This caller wants results as JSON, which older servers cannot write. So it checks every server here, even one
-        # with an equal contract.
+        # This caller wants results as JSON, which older servers cannot write. Its `target.schema` has a suffix, so that
+        # it equals no server's hash, and even a server with an equal contract is checked here.
         if ("rpcnet.Reflection", "describe_json") not in session.methods:
             return Limit(_NO_CALL, version, "its version of rpcnet cannot answer with JSON")
         if method.schema == target.contract.hashes[target.name[1]]:

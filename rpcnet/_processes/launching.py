@@ -12,9 +12,9 @@ The rules of this file:
 * A deployment often switches a symbolic link from one release to the next. If the node was started in such a link,
   according to ``PWD``, each worker process starts in the directory to which the link points at that time, as in
   gunicorn. The process then stays with that release, even for later imports.
-* Only a script that starts its own pool uses a fork server. Even then, processes with environment variables of their
-  own are spawned, because a fork would get the variables too late for the dynamic loader, the interpreter and the
-  imports.
+* Only a script that starts its own pool, with ``start_workers`` or the executor, uses a fork server. Even then,
+  processes with environment variables of their own are spawned, because a fork would get the variables too late for
+  the dynamic loader, the interpreter and the imports.
 """
 
 from __future__ import annotations
@@ -70,7 +70,8 @@ class Launch:
     def turn(self) -> contextlib.AbstractAsyncContextManager[None]:
         """Return the context manager inside which the caller creates the descriptors of the process, and starts it.
 
-        With a fork server, it is a lock that lets only one process start at a time.
+        With a fork server, it is a lock that lets only one process start at a time, because a process needs twice as
+        many descriptors until it runs.
         """
         return contextlib.nullcontext() if self.forker is None else self.forker.turn
 
@@ -230,7 +231,8 @@ class EagerLauncher(Launcher):
         ]
         self._forker: forking.Forker | None = None
         if forking.is_available() and not any(map(variables, range(n_processes))):
-            # The fork server has the command line of a worker process, but runs another module.
+            # The fork server has the command line of a worker process, but runs another module. It also gets the file
+            # of the cloudpickle that a spawned process would import.
             first = self._launches[0]
             command = [_FORK_SERVER if word == _MAIN else word for word in first.command]
             self._forker = forking.Forker([*command, find_pickler(first.path)], first.environment)

@@ -80,14 +80,16 @@ class _Skip(enum.Enum):
 
     An alias that contains itself, such as ``type Tree = PositiveInt | list[Tree]``, cannot have constraints, because
     rewriting it would never end. If a rewrite fails for that reason, it is repeated without some constraints, in the
-    hope that the alias then has none.
+    hope that the alias then has none. The attempts are ``NONE``, ``BESIDE_ANY`` and ``WITH_MODE``, in this order. Each
+    attempt leaves out only its own kind of constraints.
     """
 
     NONE = enum.auto()
     WITH_MODE = enum.auto()
-    """Leaves out the constraints on the members of a union that has pydantic's ``union_mode``, and logs a warning.
+    """Leaves out the constraints on the members of a union with ``Field(union_mode=...)``, and logs a warning.
 
-    Released versions accept such an alias, so it must not become an error.
+    Released versions accept an alias that contains itself if all its constraints are in such a union, so that alias
+    must not become an error.
     """
     BESIDE_ANY = enum.auto()
     """Leaves out the constraints in a union with ``Any``. Nothing is lost, because ``Any`` accepts every value."""
@@ -144,8 +146,8 @@ def with_constraints(
         converts: whether a value is replaced by what its validators return.
         default: the default of the parameter or field. It is accepted even if it breaks the constraints, because
             senders cannot always leave it out.
-        beside_any: whether the constraints in a union with ``Any`` must be kept. Otherwise they are left out if that
-            makes an alias that contains itself acceptable; see ``_Skip``.
+        beside_any: whether to keep the constraints beside ``Any`` in a union, and so omit the attempt
+            ``_Skip.BESIDE_ANY``. ``field_hints.py`` passes True first, to learn whether a field needs that attempt.
 
     Raises:
         Unsupported: an alias is invalid, or has constraints and contains itself.
@@ -202,9 +204,11 @@ def _checks(metadata: Iterable[Any], skip: _Skip) -> Iterator[Any]:
         if is_field_info(item):
             yield from _checks(item.metadata, skip)
         elif "_PydanticGeneralMetadata" in names and "union_mode" in vars(item):  # from `Field(union_mode=...)`
-            # The mode itself has no effect here, because the sender chooses the member.
+            # The mode itself has no effect here, because the sender chooses the member. So it is normally removed.
             if skip is _Skip.WITH_MODE:
-                yield item  # pydantic cannot apply a mode to a member, so the member ends up without constraints.
+                # Keeping the mode is how this attempt drops the constraints: pydantic refuses a mode on a single
+                # member, so `_Rewriter._constraint` logs that error and leaves the member unchecked.
+                yield item
             elif others := {name: value for name, value in vars(item).items() if name != "union_mode"}:
                 yield from importlib.import_module("pydantic").Field(**others).metadata
         elif (names & _CHECKS and names.isdisjoint(("Strict", "Unit"))) or _is_meta(item):
@@ -254,8 +258,9 @@ class _Rewriter:
         rebuilt = origin[tuple(map(_or_plain, inner, arguments))] if any(inner) else None
         if annotation in (None, type(None)):
             return rebuilt  # The constraints on a union do not apply to its member None.
+        # `without_pydantic` returns another type only for a type that is itself a constraint, such as str for EmailStr.
         if not checks and without_pydantic(annotation) is annotation:
-            return rebuilt  # There is no metadata, and the type is not itself a constraint, as EmailStr would be.
+            return rebuilt
         constraint = self._constraint(origin or annotation, checks)
         return rebuilt if constraint is None else Annotated[_or_plain(rebuilt, annotation), constraint]
 
@@ -279,7 +284,7 @@ class _Rewriter:
             return None
         level = self._level
         if self._skip is _Skip.WITH_MODE and Any in members:
-            self._level = logging.DEBUG  # The union accepts everything, so no check is lost.
+            self._level = logging.DEBUG  # The union accepts everything, so a dropped check deserves no warning.
         rewritten = [self.rewrite(member, checks, aliases) for member in members]
         self._level = level
         if not any(rewritten):
@@ -290,12 +295,12 @@ class _Rewriter:
         for member in _members(_union(map(_or_plain, rewritten, members))):
             by_type.setdefault(_plain(member), []).append(member)
         for plain, alike in by_type.items():
-            # Joining keeps only the outermost constraints of the members. So the constraints of
-            # `list[PositiveInt] | list[NegativeInt]` are lost, which deserves a warning. Nothing is lost if one of the
-            # members has no constraints at all, because that member accepts every value anyway. `inside` has the
-            # members without their outermost constraints, so it differs from `{plain}` if they have inner constraints.
-            inside = {member.__origin__ if constraints_of(member) else member for member in alike}
-            if len(alike) > 1 and plain not in alike and inside != {plain}:
+            # Joining keeps only the outermost constraints of the members, so warn if inner constraints are lost:
+            #   PositiveInt | NegativeInt               no loss: without their outermost constraints, all are `plain`
+            #   list[PositiveInt] | list[int]           no loss: one member is `plain`, and accepts every value anyway
+            #   list[PositiveInt] | list[NegativeInt]   the constraints of the elements are lost
+            inner_types = {member.__origin__ if constraints_of(member) else member for member in alike}
+            if len(alike) > 1 and plain not in alike and inner_types != {plain}:
                 problem = "its union has members that only differ in the constraints inside them"
                 logger.warning("%s: its constraints are not checked: %s", self._where, problem)
         return _union(_either(plain, alike) for plain, alike in by_type.items())
@@ -303,7 +308,8 @@ class _Rewriter:
     def _constraint(self, kind: Any, checks: tuple[Any, ...]) -> Constraint | None:
         """Compile the checks for the values of a class; None, with a log message, if they cannot be applied."""
         is_known = getattr(kind, "__module__", "").partition(".")[0] in _MODULES
-        is_known = is_known and not getattr(kind, "__parameters__", ())  # pydantic cannot check a bare Secret
+        # pydantic cannot check a generic class without its type arguments, such as a bare `Secret`.
+        is_known = is_known and not getattr(kind, "__parameters__", ())
         checked_as = _CHECKED_AS.get(kind, kind if is_known else Any)
         # msgspec checks its own kind of metadata, and pydantic the rest. Validators that may only work on text are
         # wrapped so that they skip other values, except on `Any`.
@@ -395,8 +401,8 @@ def _for_parsed_values(check: Any) -> Any:
 
     if type(check).__name__ == "BeforeValidator":
         return dataclasses.replace(check, func=before)
-    # A PlainValidator replaces the checks before it, so those must run if it is skipped. It therefore becomes a
-    # WrapValidator, whose `handler` runs those checks.
+    # pydantic runs a PlainValidator instead of its own validation of the type and the earlier checks. If the validator
+    # is skipped, those must run after all. It therefore becomes a WrapValidator, whose `handler` runs them.
     wrap = importlib.import_module("pydantic").WrapValidator
     if _takes_info(check.func):
         return wrap(lambda value, handler, info: parse(value, handler, info))  # noqa: PLW0108 - for the signature

@@ -33,7 +33,7 @@ from .pydantic_kinds import is_pydantic_model, is_root_model
 from .rows import ROW_STATE
 
 LOOKUP_ERRORS = (KeyError, TypeError, AttributeError)
-"""What a validator may raise if it only knows another form of its input."""
+"""What a validator may raise if it only knows another form of its input. The callers test outcomes against this."""
 ABSENT = object()
 """Stands for a key or a field that one side of a comparison does not have."""
 _UNKNOWN = object()
@@ -82,17 +82,18 @@ def outcome(validate: Callable[..., Any], *data: Any, **options: Any) -> Any:
 def isolated(validate: Callable[..., Any], data: Any) -> Callable[..., Any]:
     """Wrap a validator so that each run after the first gets its own copies of the objects in ``data``.
 
-    Validators may modify the objects in their input, and a later run must not see those changes.
+    Validators may modify the objects in their input, and a later run must not see those changes. The input of a run may
+    be another form of ``data``, with other lists and dicts around the same objects.
     """
-    originals = dict[int, Any]()  # the saved copy of each object; see `_cloned`
+    saved_copies = dict[int, Any]()  # the untouched copy of each object; see `_cloned`
     runs = itertools.count()
-    _cloned(data, originals)  # This saves a copy of each object, before any validator has touched it.
+    _cloned(data, saved_copies)  # This saves a copy of each object, before any validator has touched it.
 
     def validate_copy(run_data: Any, **options: Any) -> Any:
         is_first_run = next(runs) == 0
-        if not is_first_run and originals:
+        if not is_first_run and saved_copies:
             # Replace the objects by their saved copies, and copy those again to keep them for further runs.
-            run_data = _cloned(_cloned(run_data, originals), {})
+            run_data = _cloned(_cloned(run_data, saved_copies), {})
         return validate(run_data, **options)
 
     return validate_copy
@@ -112,7 +113,8 @@ def _cloned(value: Any, copies: dict[int, Any]) -> Any:
     if kind in (list, tuple):
         return kind([_cloned(inner, copies) for inner in value])
     stored = getattr(value, "__dict__", {})
-    if id(value) not in copies and ROW_STATE not in stored:  # A copy of a database row would share its state.
+    # A row of SQLAlchemy is not copied, because the copy would share the state that ties the row to its session.
+    if id(value) not in copies and ROW_STATE not in stored:
         # `names` are the declared fields of a pydantic model, a dataclass or an attrs class; empty for other values.
         names = getattr(kind, "__pydantic_fields__", None) or getattr(kind, "__dataclass_fields__", None)
         names = names or (attrs.fields_dict(kind) if attrs.has(kind) else ())
@@ -161,9 +163,11 @@ def differing_paths(first: Any, second: Any) -> set[tuple[Any, ...]]:
 def _has_changed(value: Any, other: Any, sent: Any) -> bool:
     """Return whether a validator has changed the ``sent`` value in one run, whose result has ``value``.
 
-    It is not enough that ``value`` differs from ``sent``, because parsing changes a value too, as from text to a date.
-    So the change only counts if the value was removed, or if the other run shows that it can arrive intact. ``other``
-    is the value that the other run has at the same place.
+    ``other`` is the value that the other run has at the same place, and is known to differ from ``value``.
+
+    Comparing ``value`` with ``sent`` would prove nothing, because parsing changes a value too, as from text to a date.
+    So the change only counts if the value was removed, or if ``other`` equals ``sent``: the value can arrive intact,
+    and in this run it has not.
     """
     if type(value) is type(other) is type(sent) is str and _folded(value) != _folded(sent) == _folded(other):
         # This run has really changed the text, and the other run has at most normalized it. For example, " Admin" was
@@ -233,6 +237,7 @@ def _are_equal(first: Any, second: Any) -> bool:
         if is_array(first):
             packed_first = pack_array(first)
             packed_second = pack_array(second)
+            # The equality of packed arrays only covers their description, such as the shape, and not their data.
             return packed_first == packed_second and bytes(packed_first.data) == bytes(packed_second.data)
         kind: Any = type(first)
         if kind.__eq__ is object.__eq__ and kind is type(second) and first is not second:

@@ -15,7 +15,8 @@ Evidence against a member:
 Isolation:
 
 * This node is cut off if more than half of its latest cycles failed, each to a different member, and other nodes accuse
-  less than a quarter of those members. A refused cycle counts as answered here, because the host has answered.
+  less than a quarter of those members. For this decision, a refused cycle counts as answered, because the host has
+  answered. Its member is still unreachable, and is given up like a silent member.
 * That conclusion needs cycles to at least five members. In a smaller cluster it needs all members, and at least two.
 * A node that is cut off neither accuses members nor declares them failed for the cluster.
 * After four times the usual wait for a verdict, it *gives up* the unreachable members: it lists them as failed, but
@@ -96,9 +97,12 @@ class Isolation:
         return self._gives_up_at
 
     def take_end(self, now: float) -> list[ClusterEvent]:
-        """Return an event, once, when an isolation has ended or has led to giving up members."""
+        """Return ``IsolationEnded``, once per isolation: when it has ended, or when members were first given up.
+
+        In the second case, this node is still cut off. The event only says that the detector has reached a decision.
+        """
         since = self._unresolved_since
-        # There is nothing to report, or this node is still cut off and has given up nobody yet.
+        # The event has been returned already, or this node is still cut off and has given up nobody yet.
         if since is None or (self.is_on and self._planned_at < math.inf):
             return []
         self._unresolved_since = None
@@ -122,8 +126,10 @@ class Isolation:
         """Postpone giving up members because this node has stalled for ``lag`` seconds.
 
         A short stall pauses the clock, and a long stall restarts it. But a node that keeps stalling must give up the
-        members eventually, or it would never request the lease that decides a partition. So once the planned time has
-        passed, a long stall only leaves time for new probes, and short stalls only count for a limited time.
+        members eventually, or it would never ask for the external lease with which ``LeaseQuorum`` decides a partition.
+        So once the planned time has passed, a long stall only leaves time for new probes, and short stalls only count
+        for a limited time. These limits apply until members are first given up. From then on, ``_planned_at`` is
+        infinite, and every stall counts in full.
 
         ``judge_from`` is the time by which the datagrams that have waited during the stall will have been read.
         """
@@ -220,6 +226,8 @@ class Evidence:
             silence: how probable the cycle's silence is if the member is alive.
         """
         node_id = cycle.node_id
+        # A refusal shows that this node's network works, but the member itself has not been reached. If even the
+        # helpers that were asked to ping the member have not answered, the failure says more about this node.
         self._credibility.observe(node_id, failed=not cycle.is_refused, were_helpers_silent=cycle.were_helpers_silent)
         self.isolation.note(node_id, failed=True)
         streak = self._streaks.get(node_id, 0)
@@ -253,6 +261,6 @@ class Evidence:
         return []
 
     def expired_members(self, now: float) -> list[NodeInfo]:
-        """Return the members to give up, once this is due."""
+        """Return the members to give up, and schedule the next time. Only call this when ``gives_up_at`` has come."""
         nodes = [self._peers.get(node_id) for node_id in self.isolation.give_up(list(self._peers), now)]
         return [node for node in nodes if node is not None]

@@ -150,7 +150,8 @@ def _key(node_id: str) -> str:
 def short_check(record: MemberRecord) -> int:
     """Return a hash of what the sender of a short ping knows about its target, 32 bits.
 
-    Besides what :meth:`.MemberRecord.table_hash` covers, this includes whether a partition has halted the target.
+    Besides what :meth:`.MemberRecord.table_hash` covers, this includes whether a partition has halted the target, and
+    whether the target is halted only because other nodes are (``is_following``).
     """
     return (record.table_hash() + record.vitals.is_halted + 2 * record.vitals.is_following) & 0xFFFF_FFFF
 
@@ -177,7 +178,7 @@ class ProbeResponder:
         self._probed_incarnation = roster.local.incarnation
         """This node's incarnation when the last ping arrived. Each refutation since then has raised the incarnation."""
         self.was_pinged = False
-        """Whether a ping of another node has ever arrived."""
+        """Whether a ping of another node has ever arrived. The task that joins the cluster reads this."""
 
     # --- asking
 
@@ -192,6 +193,7 @@ class ProbeResponder:
         ping: Head = Ping(due.seq, local_id, record.id, known)
         if due.is_first and record.state is NodeState.ALIVE and self._may_be_short(record):
             ping = ShortPing(due.seq, _key(local_id), short_check(record))
+        # `reached_at` returns an address: the advertised one, or the source of the member's pings; see `refused`.
         effects: list[Effect] = [self._builder.send(target.reached_at(now), ping, now, about=record.id)]
         request = PingReq(due.seq, local_id, record.id, known, max(due.remaining, 0.0), record.address)
         for helper_id in due.helpers:
@@ -316,9 +318,11 @@ class ProbeResponder:
     def refused(self, address: str, now: float, cause: int) -> list[Effect]:
         """Handle a host's report that the port at ``address`` is closed, and tell the askers of targets there.
 
-        The report is no evidence of failure while the member's own pings come from another address: its port is not
-        published, or its advertised address is wrong. The member is then notified, and datagrams go to the source of
-        its pings instead.
+        The report is no evidence of failure while the member's own pings come from another IP address or port, its
+        ``source``: the member's port is not published, or its advertised address is wrong. The member is then notified,
+        and datagrams go to that source instead. This cannot be detected for a member that advertises a host name.
+
+        ``cause`` is the number of the input that has brought the report, and is only copied into the events.
         """
         effects: list[Effect] = []
         members = [member for member in self._roster.members() if address in (member.record.address, member.source)]

@@ -28,11 +28,12 @@ A halted side keeps an old generation while the writable side lets it expire. It
 * A restart erases that knowledge. Suppose that ``a b c`` have continued without ``d e``, and that c restarts on the
   side of d and e. ``c d e`` would be a quorum of the old five. So a halted node marks the voters that may have
   continued without it as *away*. If such a voter leaves, dies or restarts, it still counts as missing, until no other
-  voter is missing.
+  voter is missing (``voters.py``).
 
 A node that keeps stalling may not notice a cut within the overlap, so it needs evidence instead of time. A generation
 is *confirmed* when a quorum of its processes, or all that still run, have answered since the next generation began.
-Until then, all of its voters are away on such a node, and the generation does not expire.
+Until then, such a node marks the voters of that generation and of all later generations as away, and ``renewal.py``
+does not let the generation expire.
 """
 
 from __future__ import annotations
@@ -93,7 +94,10 @@ class Generation:
     """The original voters. Unlike ``boots``, the roll keeps the voters that have left or died."""
 
     def has_quorum(self, strategy: QuorumStrategy | None, missing: Collection[str]) -> bool:
-        """Return whether the voters without the ``missing`` ones are a quorum of this generation."""
+        """Return whether the voters without the ``missing`` ones are a quorum of this generation.
+
+        ``strategy`` is None if no strategy is configured. The result then only says whether this side is the majority.
+        """
         if isinstance(strategy, KeepMajority) and 2 * len(missing) < len(self.boots):
             # A fast path: even if all missing nodes are voters, a majority remains. During a partition, this method is
             # called for each generation at each of many events.
@@ -203,7 +207,8 @@ class Generations:
         """Return the generations that remain when the old ones expire.
 
         The oldest generation expires if its successor began at ``before`` or earlier, and if it has a quorum without
-        the ``missing`` voters. The same is then asked of the next generation.
+        the ``missing`` voters. The same is then asked of the next generation. To keep the unconfirmed generations, the
+        caller passes a ``before`` that is no later than :meth:`confirmed_until`.
         """
         live = self.live
         while len(live) > 1 and live[1].since <= before and live[0].has_quorum(strategy, missing):
@@ -215,10 +220,10 @@ class Generations:
         return attrs.evolve(self, away={**{node.id: node.boot_id for node in nodes}, **self.away})
 
     def with_unconfirmed_away(self, confirmed_until: float) -> Generations:
-        """Return the generations with the voters of every unconfirmed generation marked as away.
+        """Return the generations with the voters marked as away, from the oldest unconfirmed generation on.
 
-        ``confirmed_until`` is the result of :meth:`confirmed_until`. A voter that has restarted is marked with the boot
-        id of its earliest process.
+        ``confirmed_until`` is the result of :meth:`confirmed_until`. The newest generation is always included: only its
+        successor could have it confirmed. A voter that has restarted is marked with its earliest boot id.
         """
         away = self._voters_since(confirmed_until)
         if away is self.away or away.keys() <= self.away.keys():  # The first test is only a shortcut for the second.
@@ -232,8 +237,11 @@ class Generations:
     def reunited(self, nodes: Collection[str], until: float = math.inf) -> Generations:
         """Return the generations after the node has found that no voter continued without it before ``until``.
 
-        Only the voters of generations that began at ``until`` or later remain away. The other voters lose that mark. If
-        they are no longer among the known ``nodes``, they lose their vote too, because only the mark had kept it.
+        Afterwards, exactly the voters of the generations that began at ``until`` or later are away. By default that is
+        nobody. A node that keeps stalling passes :meth:`confirmed_until` instead.
+
+        For example, c has died while it was away, and has kept its vote only because of that mark. Now c loses the mark
+        and, since it is not among the known ``nodes``, its vote too.
         """
         away = self._voters_since(until)
         if away is self.away:

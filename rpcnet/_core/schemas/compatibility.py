@@ -124,8 +124,9 @@ def _is_plain_data(schema: TypeSchema) -> bool:
 def _types_of(written: FieldSchema, read: FieldSchema) -> tuple[TypeSchema, TypeSchema]:
     """Return the writer's and the reader's type of a field.
 
-    Release 0.4.0 describes some fields with another type, which later releases keep as ``older_type``. If one side
-    has exactly the other side's older type, the older types are compared.
+    Release 0.4.0 cannot send data frames, protobuf messages or arrays of text in some fields of classes, and expects
+    another type there. Later releases keep that type as ``older_type``, which parameters never have. If one side has
+    exactly the other side's older type, the older types are compared.
     """
     if written.older_type == read.type or read.older_type == written.type:
         return written.older_type or written.type, read.older_type or read.type
@@ -153,6 +154,10 @@ class _Comparison:
     In its methods, ``written`` is a type of the writer, ``read`` is the reader's type at the same place, and ``path``
     names that place for the messages, as in ``parameter 'order', field Order.items, each element``.
 
+    A type's ``type`` is a name such as ``"int"`` or ``"class"``. Some newer types are described as ``"str"`` with a
+    format, so ``exact_type`` has the real name. ``items`` are the types inside a container, and ``tags`` are the names
+    of a union whose members are sent as ``[name, value]``.
+
     The writer and the reader are ``Side`` objects, which answer questions about their own types:
 
     * ``named(type)`` returns the fields of a class, or the values of an enum.
@@ -169,7 +174,11 @@ class _Comparison:
         self._reader = reader
         self._name = name
         self._reads_keys = reader.reads_other_keys()
-        """Whether the reader accepts map keys other than text and bytes. If not, it cannot even skip such a map."""
+        """Whether the reader accepts map keys other than text and bytes.
+
+        A codec only accepts such keys if a type of its method needs them. Otherwise it rejects the whole message, even
+        if the map is in a field that the reader would ignore.
+        """
         self._classes_with_keys = writer.classes_with_other_keys()
         """The names of the writer's classes that may contain such maps."""
         self._ignores_extra = False
@@ -230,6 +239,7 @@ class _Comparison:
         if read.tags and kind == "list":  # Each member is a list [name, value], so the name selects one.
             members = [member for member in members if tag_of(member) == tag_of(written)]
         if not members or not self._same_kind(path, written, members[0]):
+            # Ordinary enums were handled by `_values`, so only a flag can have unknown members here.
             unknown = self._unknown_members(written, read) if self._writer.is_flag(written) else ""
             self._add_problem(f"{path}: {self._sides(written, read)}{unknown}")
 
@@ -262,7 +272,7 @@ class _Comparison:
             return self._lists(path, written, read)
         if kind == "map":
             return self._maps(path, written, read)
-        if kind == "array":
+        if kind == "array":  # a typed array, as of NumPy
             return _is_array_compatible(written, read)
         if written.message and read.message:  # Both are protobuf messages, and these are their full names.
             return written.message == read.message

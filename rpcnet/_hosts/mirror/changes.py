@@ -12,14 +12,21 @@ written ``out.csv``:
 3. :meth:`Changes.settle` updates the record when the script has taken the change. Until then the change is *pending*,
    and each report repeats it.
 
-Each change has an *origin*, which says how likely it is to be incomplete (``decisions.py``): ``FINISHED`` if nothing
-has failed, ``INHERITED`` if an earlier run has left it, and other values after the failure of a task.
+Each change has an *origin*, which says how likely it is to be incomplete. If several hosts have changed one file, the
+script prefers the version with the lowest origin (``decisions.py``). So ``max`` yields the worse of two origins::
+
+    FINISHED      nothing has failed
+    SUSPECT       a task on this host has raised `OSError`, or may have met a full disk
+    INTERRUPTED   a task on this host was lost, or has timed out
+    REPEATED      a task has begun or removed this very file, has failed, and gets a second run
+    INHERITED     no task of this run has made the change, so the script does not follow a deletion
+    ABANDONED     the change was there when a lost host returned, so the script does not use it
 
 The rules of this file:
 
-* An early look holds back the files that no result needs yet: a file that is open for writing, or that was created
-  after the last chunk ended. It also holds back special files, which may be a running task's pipes. Any other look
-  reports everything.
+* An early look holds back the files that no result needs yet: a file that is open for writing, and a *newborn* file,
+  which was created after the last chunk ended. It also holds back special files, which may be a running task's pipes.
+  Any other look reports everything.
 * To save reading it twice, a new file is reported with ``UNREAD`` instead of its *digest*, the hash of its content. It
   can then only be fetched while its stamp is unchanged. If it keeps changing, like a log, the next look does read it.
 * The failure of a task casts doubt on every change that is not settled yet, because nobody knows which task has made
@@ -105,18 +112,23 @@ class Changes:
     def expect(self, tree: Tree, entries: Iterable[Entry]) -> None:
         """Note the files that the script has just sent, so that the next look notices if a task has changed them."""
         for entry in entries:
-            self._expected.add(entry.name)  # A task may have replaced its directory, which is not watched yet.
+            # The next look examines this name even without an event. For example, a task may already have replaced the
+            # file's directory with a new directory, which the feed does not watch yet.
+            self._expected.add(entry.name)
             if entry.stamp.is_directory:
                 # Watch it now, or the feed could not tell which files the first tasks have created in it.
                 self.feed.watch(tree, entry.name)
 
     def look(self, *, is_early: bool) -> None:
         """Find and describe the changes, for the next :meth:`report`."""
-        if not is_early:  # No task runs, so forget what tasks have written and deleted.
+        if not is_early:
+            # No task runs. Forget which names tasks have written and deleted, which only matters while they run.
             self._replica.outputs.clear()
             self.feed.forget_deletions(list(self.feed.deletions()))
         with self._replica.tree() as tree:
             try:
+                # A scan examines every file, instead of following events. It fails if there are more than `MAX_FILES`,
+                # so even an early look reports a tree that has grown beyond that limit.
                 stamps = self._find(tree, scans=not is_early or len(self._records) > trees.MAX_FILES)
             except OSError as error:
                 self._problem = {tree.project.directory: Failure(Cause.OTHER, failure_of(error).text)}
@@ -142,14 +154,20 @@ class Changes:
             births = (path.removeprefix(self._replica.prefix) for path in self._marks.births())
             return _within(names, {name for name in births if name not in self._records})
 
-        # inotify shows most of them. For the other new names, ask the list of the worker processes (`births.py`).
+        # The feed recognizes most newborn files from inotify. For the other new names, ask the *births*: the list in
+        # which the worker processes note each file that a running chunk creates (`births.py`).
         newborn = set(filter(self.feed.is_newborn, stamps))
         others = [name for name in stamps if name not in self._records and name not in newborn]
-        # `find_scratch` calls `born`, and asks again for a file that has changed while the list was being read.
+        # `find_scratch` returns the names that `born` finds in that list, and the names that have vanished. A temporary
+        # file that each chunk creates again is not listed between two chunks, so `find_scratch` may ask repeatedly.
         return newborn | _within(others, find_scratch(others, self._replica.prefix, born))
 
     def used_by_tasks(self, tree: Tree, names: Collection[str]) -> Used:
-        """Return which of the names tasks have created here without delivering them, as with scratch files."""
+        """Answer the script's question which of these names the tasks here use for files that have not come back.
+
+        These are typically temporary files. The result lists first the names that exist now, and then the names that
+        tasks have deleted again.
+        """
         present = {name for name in names if name not in self._records and os.path.lexists(tree.path_of(name))}
         gone = {name for name in self.feed.deletions() if name not in self._records}
         return Used(list(present), list(_within(names, gone)))
@@ -175,7 +193,8 @@ class Changes:
 
     def _find(self, tree: Tree, *, scans: bool) -> dict[str, Stamp | None]:
         """Return the stamps that differ from their records; None for what is deleted."""
-        # Without a scan, the feed examines the names that have had events, and `also` these further names.
+        # Without a scan, the feed examines the names that have had events, and `also` these further names. It needs the
+        # digests to notice changes on a tmpfs, where a file can change without getting a new stamp.
         sight = self.feed.look(tree, self._digests, also=[*self._pending, *self._expected], scans=scans)
         changed: dict[str, Stamp | None] = {}
         for name, stamp in self._differing(sight.stamps).items():
@@ -188,7 +207,7 @@ class Changes:
             # because any `git status` writes it.
             if self._doubt >= Origin.INHERITED and stamp.is_file and not name.endswith("/index"):
                 with contextlib.suppress(OSError):
-                    self._replica.keep(name)
+                    self._replica.keep(name)  # This moves the file out of the tree, into the directory `kept`.
             if name in self._records:
                 changed[name] = None
 
@@ -212,6 +231,7 @@ class Changes:
 
     def _origin_of(self, name: str, stamp: Stamp | None) -> Origin:
         """Return the origin that a change keeps from earlier reports. :meth:`report` applies the new failures."""
+        # `_describe` has not run yet, so `_versions` and `_deleted` are still those of the previous look.
         is_rewritten = name in self._versions and self._versions[name].stamp != stamp
         if is_rewritten or (name in self._deleted and stamp is not None):
             return Origin.FINISHED  # The doubt was about an earlier version.
@@ -293,7 +313,8 @@ class Changes:
 
         Args:
             activity: what the tasks had done before that look.
-            discards: the names that their own tasks have created and deleted.
+            discards: the names that one task has both created and deleted. The script has such a *scratch* file only if
+                it came back in the meantime, with the result of another task.
         """
         self._doubt = max(self._doubt, activity.doubt)
         if self._problem:
@@ -301,6 +322,7 @@ class Changes:
         # Determine the origin of each change.
         self._pending = {name: max(origin, self._doubt) for name, origin in self._pending.items()}
         origins = self._pending  # This is the same dict, so the origins set below also stay for later reports.
+        # `repeated` names the files of failed tasks that get a second run. Only for these is the author known.
         for name in _within(origins, origins.keys() & activity.repeated):
             origins[name] = Origin.REPEATED
         if not self._have_tasks_run:
@@ -310,7 +332,8 @@ class Changes:
         self._have_tasks_run = False
         self._doubt = Origin.FINISHED
 
-        # Build the report. It is partial if tasks run, and some pending names are neither versions nor deletions.
+        # Build the report. It is partial if tasks run, and some pending names are neither versions nor deletions. The
+        # script then keeps copies of deleted scratch files: one may be a checkpoint whose successor is held back.
         versions = self._versions.copy()
         for name, version in versions.items():
             if origins[name] is not version.origin:
@@ -359,7 +382,8 @@ class Changes:
         until = time.monotonic() + _LAST_COMPARISON
         with self._replica.tree() as tree:
             stamps = tree.scan(tree.project.mirrored)
-            # `renew` reads only the files for which the function returns digests, so this stops reading at `until`.
+            # `renew` updates `stamps` for the files of a tmpfs whose contents have changed. It reads only the files for
+            # which the function returns digests, so this stops reading at `until`.
             tree.renew(stamps, lambda name, stamp: self._digests(name, stamp) if time.monotonic() < until else set())
         return [name for name in self._differing(stamps) if not tree.project.is_repository(name)]
 

@@ -30,13 +30,17 @@ _USUAL_DECIMALS = decimal.Context(28, decimal.ROUND_HALF_EVEN, -999_999, 999_999
 
 
 def pickled_initializer(initializer: object, args: Iterable[object], contents: Contents) -> list[bytes]:
-    """In the script: return the parts of the message from which a worker creates its :class:`Initializer`."""
+    """In the script: return the parts of the message from which a worker creates its :class:`Initializer`.
+
+    The pickler records in ``contents`` which of the script's classes and globals it has included.
+    """
     if initializer is not None and not callable(initializer):
         raise TypeError("initializer must be a callable")
     call = initializer, () if initializer is None else tuple(args)
     decimals = {name: getattr(decimal.getcontext(), name) for name in ("prec", "rounding", "Emin", "Emax")}
     changed = {name: value for name, value in decimals.items() if value != getattr(_USUAL_DECIMALS, name)}
     # `despite_annotations` calls the pickler. If that fails, it tries again with unpicklable annotations as text.
+    # Without `in_files`, even long parts travel inside the message.
     pickled = despite_annotations(TaskPickler(contents).pickled, call).for_sending(in_files=False)
     return list(map(bytes, pack([pickled], (changed, sys.getrecursionlimit()))))
 
@@ -52,7 +56,7 @@ class Initializer:
         # Unpickling puts the script's globals, classes and functions into the current *scope*. Keep this scope.
         scopes.current = scopes.initial = scopes.Scope()
         self._function: Callable[..., object] | None
-        self._function, self._args = pickled.load(copies=True)
+        self._function, self._args = pickled.load(copies=True)  # Arrays get their own memory, not that of `parts`.
 
     def run(self) -> None:
         """Call the initializer, and record the variables that it has changed."""
@@ -60,7 +64,7 @@ class Initializer:
             return
         before = {(owner, name): _Snapshot(owner, value) for owner, name, value in _variables()}
         self._function(*self._args)
-        changed: dict[str, dict[str, Any]] = {scopes.MAIN: {}}
+        changed: dict[str, dict[str, Any]] = {scopes.MAIN: {}}  # `scopes.py` expects this key, even without changes.
         for owner, name, value in _variables():
             earlier = before.get((owner, name))
             if earlier is None or earlier.differs_from(value):
