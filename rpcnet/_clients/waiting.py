@@ -16,10 +16,16 @@ Terms:
 * A node announces the *kind* of a method's slots. They come from its ``concurrency``, from ``method_limits``, or are
   *shared*: the threads and handlers that all methods of the node use.
 * A ``LoadLimit`` is the client's own limit on its calls in flight on each worker.
+* A group that asks workers for slots *reports* its number of calls to one of them, its backlog's ``reports_to``. That
+  worker then counts the calls as waiting.
 
-The route of a call that waits for a slot::
+A call that waits for a worker to appear, or for its ``LoadLimit``, sleeps in its own task, in ``WaitingCalls.wait``.
+Most of this file is about the calls that wait for a slot. For example, a job finds all of its workers busy::
 
-    add -> _queue -> Backlog ... an offer arrives ... -> wake -> _settle -> ClusterCaller.start_granted
+    `add`       puts the job into the backlog of its group, which asks workers for a slot
+    `_review`   runs regularly while the group waits, and notices if no worker can be reached any more
+    `wake`      is called by the backlog when a worker has made an offer
+    `_settle`   checks a moment later that the job may still use that worker, and lets ``ClusterCaller`` send it
 
 Between ``wake`` and ``_settle``, a call is *woken*: it has left its backlog, and may have been *granted* a worker, but
 it has not been sent. A call is an ``Attempt``. Its flag ``is_in_flight`` means that its owner is still to be resumed,
@@ -31,8 +37,8 @@ The rules of this file:
 * A call with a key or a fixed node cannot choose its worker, so it is never loose. Every other job is loose.
 * A call that only needs a shared slot is loose if it is patient, is not nested, and its client has no ``LoadLimit``.
   A call with little time is better off at its node, which sheds load best.
-* The retry of a job is only sent on an offer, so it never goes to a dead node. A job with large arguments needs an
-  offer too.
+* A new job only comes here if ``ClusterCaller`` sees no free slot for it. But a retry, or a job with large arguments,
+  always waits here for an offer. So a retry never goes to a dead node.
 * A retry normally waits for a node that it has not tried. For a job, ``job_places.py`` chooses these nodes, and may
   hold the retry back in a *cooldown* while all nodes fail.
 * If no worker can be reached any more, the waiting calls are handed back. Two cases differ: patient jobs wait through
@@ -96,8 +102,11 @@ class Need(enum.IntEnum):
     """What a call waits for."""
 
     WORKER = enum.auto()
+    """Any worker at all, because the method has none at the moment."""
     LIMIT = enum.auto()
+    """A worker on which the client is below its ``LoadLimit``."""
     SLOT = enum.auto()
+    """A worker's offer of a slot."""
 
 
 _Key: TypeAlias = tuple[Hashable, Need, int, tuple[str, ...], bool, bool]
@@ -117,7 +126,11 @@ class Client(Protocol):
     def start_granted(self, attempt: Attempt[NodeInfo], node: NodeInfo) -> None: ...
 
     def askable(self, target: Target, body: bytes, avoided: tuple[str, ...], *, degraded: bool, since: float) -> Nodes:
-        """Return the workers that a waiting call may ask. The ``avoided`` workers are only the last resort."""
+        """Return the workers that a waiting call may ask.
+
+        The ``avoided`` workers, which the call has tried, are only the last resort. With ``degraded``, degraded nodes
+        count like healthy nodes. ``since`` is when the call began to wait, and only matters for the retry of a job.
+        """
 
 
 @attrs.define(eq=False)
@@ -170,7 +183,7 @@ class _Group:
         self.asked: BoundedDict[str, NodeInfo] = BoundedDict(_MAX_ASKED)
         """The workers for whose slots the group has waited, by id."""
         self.stands_for = Explanation(WaitReason.BUSY), inf
-        """Why the calls have been waiting at the latest reviews, and since when that has been the reason."""
+        """The reason for waiting that the latest review has found, and since when the reviews have found it."""
 
     def postpone_report(self, now: float) -> None:
         """Do not log a stall of this method during the next ``STALL`` seconds."""
@@ -194,13 +207,19 @@ class _Group:
         return Reach.UNANNOUNCED if is_refusing else reach
 
     def is_at_limit(self, node: NodeInfo) -> bool:
-        """Return whether the calls must leave a worker alone for now, because of the ``LoadLimit`` or a cooldown."""
+        """Return whether the calls must leave a worker alone for now, because of the ``LoadLimit`` or a cooldown.
+
+        Only one of the two can apply, because a client with a ``LoadLimit`` has no cooldowns.
+        """
         if (limit := self._queue.limit) is None:
             return bool(self.avoided) and self._queue.cools_down(self, node)  # a cooldown only holds retries
         return self.need is not Need.WORKER and self.in_flight(node) >= limit.max_in_flight
 
     def slots_under_repair(self) -> int:
-        """For retries: return the number of slots on the workers that keep failing these jobs."""
+        """For retries: return the number of slots on the workers that keep failing these jobs.
+
+        The backlog counts these slots when it estimates the wait, so it refuses no retry that a repair could save.
+        """
         return self._queue.broken_slots(self.target) if self.avoided else 0
 
 
@@ -289,7 +308,8 @@ class WaitingCalls:
             # of the service's name and the method's name.
             counts[name[0]] += 0 if is_reported or self.is_exported else len(group.backlog)
             is_method_reported[name] = is_reported or is_method_reported.get(name, False)
-        # A report to a worker includes the items that a `scatter` has yet to send. Without a report, they count here.
+        # A report to a worker includes the items that a `scatter` has yet to send. So these items only count here if
+        # calls of their method are waiting, and no group of that method reports to a worker.
         for stage in self._client.stages:
             if not is_method_reported.get(stage.target.name, True):
                 counts[stage.target.name[0]] += stage.unsent()
@@ -326,8 +346,8 @@ class WaitingCalls:
         """
         # The reason is only worked out when a report is almost due. Until then, `BUSY` stands in for it.
         why = self._explain(group) if now >= method.report_at - LASTING else Explanation(WaitReason.BUSY)
-        before, since = group.stands_for
-        if (why.reason, why.node) != (before.reason, before.node):
+        earlier_why, since = group.stands_for
+        if (why.reason, why.node) != (earlier_why.reason, earlier_why.node):
             group.stands_for = why, now
         elif why.reason is not WaitReason.BUSY and now >= max(method.report_at, since + LASTING):
             # One message covers all groups of the method that wait for the same reason.
@@ -341,7 +361,7 @@ class WaitingCalls:
 
     @property
     def for_room(self) -> int:
-        """How many calls wait although they have workers."""
+        """How many calls wait for room on an existing worker: for a slot, or for the ``LoadLimit``."""
         return sum([len(group.backlog) for group in self.groups.values() if group.need is not Need.WORKER])
 
     # --- workers
@@ -357,11 +377,15 @@ class WaitingCalls:
         return tuple([node for node in nodes if self.in_flight(node) < limit.max_in_flight])
 
     def reach(self, target: Target, node: NodeInfo) -> RemoteSlots | Reach:
-        """Return the slots of a method on a node or, if there are none to ask for, a ``Reach`` that says why."""
+        """Return the slots of a method on a node or, if there are none to ask for, a ``Reach`` that says why.
+
+        This method never dials. ``DIALLING`` only means that there is no connection yet.
+        """
         session = self._endpoint.session(node.address, node.name)
         if session is None:
             return Reach.DIALLING
         entry = session.methods.get(target.name)
+        # `slots_of` creates the entry in `session.slots` on first use, if the node has announced slots.
         if entry is not None and (slots := session.slots.get(entry.number) or session.slots_of(entry)) is not None:
             return slots
         # The method has no slots there. A node that is new enough to announce slots therefore takes every call.
@@ -432,7 +456,8 @@ class WaitingCalls:
         """
         kind = rule.kind
         if kind is _SHARED:
-            # The two context variables show that a handler makes the call, so that the call is nested.
+            # A nested call is not loose. `served_call` is set in a handler, and `call_depth` is the number of plain
+            # handlers, on any node, that may be waiting for this call.
             waits = time_left > PATIENT_AFTER and self.limit is None and not (served_call.get() or call_depth.get())
         else:
             waits = kind is _CONCURRENCY or self.limit is not None
@@ -475,8 +500,11 @@ class WaitingCalls:
     def _expects_workers(self, target: Target, *, is_nested: bool) -> bool:
         """Return whether the jobs of a method should keep waiting although no worker can be reached.
 
-        They should if workers were running them a moment ago. The exception is a nested job that the client's own node
-        serves. If that node cannot be found, it is draining, and takes the calls of its own handlers without offers.
+        They should if a worker has had such jobs within the last ``OUTAGE_TIMEOUT`` seconds.
+
+        There is one exception. Suppose that a handler calls a method of its own node, and that no worker can be found.
+        That node is evidently running, so it must be draining. It makes no more offers, but still accepts the calls of
+        its own handlers. So the job should not wait.
         """
         if self._endpoint.is_closed or not self.is_job(target):
             return False
@@ -516,7 +544,10 @@ class WaitingCalls:
     # --- waiting
 
     async def wait_for_limit(self, target: Target, body: bytes, limit: LoadLimit) -> NodeInfo | None:
-        """Wait until a worker is below the limit, and return it; the call must start before its task sleeps again."""
+        """Wait until a worker is below the limit, and return it; None if the call has to look for a worker again.
+
+        The worker is no longer reserved once this returns. So the call must start before its task sleeps again.
+        """
         why = f"every worker for {target.full_name} has {limit.max_in_flight} calls of this client in flight"
         if self.for_room >= limit.max_waiting:
             await trio.lowlevel.checkpoint()
@@ -547,6 +578,7 @@ class WaitingCalls:
         limit = self.limit
         timeout = self.methods[job.target.name].rule.queue_timeout
         setting = "queue_timeout"  # the setting that an error message blames for the timeout
+        # Even with `max_waiting=0`, the first call to wait skips this check, because it may only need an offer.
         if limit is not None and self.for_room >= max(limit.max_waiting, 1):
             if self.for_room >= limit.max_waiting + self._unused_room(job, limit):
                 job.error = self._no_slot(job, f", and {self.for_room} calls wait already; see LoadLimit")
@@ -594,6 +626,7 @@ class WaitingCalls:
         if (group := self.groups.get(key)) is None:
             # Degraded nodes are asked for slots too. A busy machine often stalls, but its offer is better than waiting.
             usable = partial(self._client.askable, target, job.body, avoided, degraded=for_slot, since=now)
+            # The group is shared by many calls, so its target must not keep the callback of this one call.
             group = _Group(self, key, target.changed(on_attempt=None), usable)
             self._open(group)
         if len(group.backlog) >= MAX_WAITING:
@@ -638,10 +671,10 @@ class WaitingCalls:
             return
         settle = partial(self._settle_in_context, attempt, outcome)
         after_reading = self._endpoint.pump.after_reading
-        # The task of the job that had the slot may yet report a failure, so the call normally starts a moment later.
-        # But a short job starts as soon as the offer has been read, so that it is sent with the very next flush.
-        # `cost` is the usual length of a job in seconds, or 0 if the worker does not say. `after_reading` is None
-        # unless the port's datagrams are being read right now, and its callbacks run at the end of that reading.
+        # Normally the call is settled a moment later. The job that had the slot may have failed, and its task may not
+        # have reported that yet. After that report, `_still_holds` can keep this call away from the failing node.
+        # But a short job is settled as soon as the offer has been read, so that it is sent with the very next flush.
+        # (`after_reading` is None unless datagrams are being read now. `cost` is a job's usual seconds; 0 if unknown.)
         if after_reading is not None and job.slots is not None and 0 < job.slots.cost < REVIEW_INTERVAL:
             after_reading.append(settle)
         else:
@@ -660,8 +693,10 @@ class WaitingCalls:
             self._forget(job)
             self._client.start_granted(job, outcome)
         elif isinstance(outcome, NodeInfo) or self._client.watch.on_overload(job.target):
-            # Queue the call again. Either it may no longer use its node, or it would have been late, but `on_overload`
-            # has just ended the pause of an *ejected* node, which is a node that the client avoided because it failed.
+            # Two cases queue the call again:
+            # * The call was granted a node that it may no longer use. Another waiting call may get that node instead.
+            # * The call would have been late. But the client was avoiding a failed node, and `on_overload` has just
+            #   given that node another chance, so the wait may be shorter now.
             node = self._unclaim(wait)
             group = wait.group
             job.move(JobState.NEW)
@@ -708,8 +743,8 @@ class WaitingCalls:
     def _hand_back(self, job: Attempt[NodeInfo], error: ResourceExhausted | None = None) -> None:
         """Take a call out of the queue, and resume its owner, with an error or to look for a worker itself."""
         job.error = error
-        job.end(error)  # If the call is in the queue, this calls `_leave`, which `_queue` has set as its `leave_queue`.
-        job.hand_back()
+        job.end(error)  # This only does the bookkeeping. For a call in the queue, it calls `_leave` (`leave_queue`).
+        job.hand_back()  # This resumes the owner.
 
     def _leave(self, job: Attempt[NodeInfo]) -> None:
         """Take out a call that will not start. If it has been granted a worker, let another call use that worker."""
@@ -773,6 +808,7 @@ class WaitingCalls:
         if group is self._for_slots_of(group.target)[0]:
             unsent = sum([stage.unsent() for stage in self._client.stages if stage.target.name == name])
         if group.backlog and (oldest := group.backlog.oldest()).deadline != inf:
+            # If the oldest job would miss its deadline, `on_wait` gives the avoided nodes another chance.
             self._client.watch.on_wait(group.target, now - (oldest.waits_since or now), oldest.deadline - now)
         pause = group.backlog.review(now, unsent)
         if group.backlog and group.method is not None:
@@ -793,7 +829,8 @@ class WaitingCalls:
         elif group.is_patient and self._expects_workers(group.target, is_nested=group.is_nested):
             return  # these jobs wait through the outage
         elif backlog.is_stranded:
-            # Draining workers make no offers, but still accept the calls that have waited for them.
+            # Draining workers make no offers, but still accept the calls that have waited for them. The loop below
+            # gives them all calls at once, regardless of any limit, so it does not apply with a `LoadLimit`.
             draining = [node for node in group.asked.values() if self.limit is None and self.is_draining(node)]
             if any(self._endpoint.session(node.address, node.name) for node in draining):
                 return  # gossip has reported the drain before the node's GOAWAY frame has arrived, so wait for that

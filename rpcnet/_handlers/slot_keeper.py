@@ -13,15 +13,19 @@ For example, a method has ``concurrency=1``, and its slot is in use::
 
 The ``binding`` of a call says how it is treated:
 
-* ``LOOSE``: it could go to another node. If there is no room, it is usually *returned* to its caller.
-* ``BOUND``: it cannot go elsewhere, or has been admitted. If it lacks a slot of ``concurrency``, it is *held* here.
+* ``LOOSE``: it could go to another node. If there is no room, it is *returned* to its caller. But the scheduler lets a
+  few short or large calls arrive before their slot is free, and those are *held*: they wait here.
+* ``BOUND``: it cannot go elsewhere, for example because it has a key. If it lacks a slot of ``concurrency``, it is
+  held. Any call is also marked ``BOUND`` once ``admit`` has decided on it, so that it uses up only one offer.
 * ``GRANTED``: it was held, and now has a slot.
 * ``QUEUED``: it waits in the port's queue, because ``max_running_handlers`` is reached.
 
 Three more terms:
 
-* A *tentative* call was sent before its slot was free. It only starts after its caller has confirmed it.
-* A call *overtakes* the waiting callers if it gets a slot ahead of them. The scheduler makes up for that later.
+* A *tentative* call is not idempotent, and was sent while its slot was still busy, so that its large arguments could
+  travel meanwhile. When the slot is free, the node asks the caller to confirm the call, and only then starts it.
+* A bound call that waits at this node *overtakes* the waiting callers, because it gets a slot before them. So that such
+  calls cannot starve them, one waiting caller gets an offer when the next call ends, even if no slot is free.
 * A *large* call has a QUIC stream of its own. It is too expensive to be returned and sent again without need.
 
 The rules of this file:
@@ -82,7 +86,7 @@ class SlotKeeper:
         queue: the calls that have not been started.
         table: the methods that are served.
         config: limits.
-        room: returns how many more handlers may suspend.
+        room: returns how many more handlers ``max_running_handlers`` allows. A handler counts once it suspends.
         start: starts a call that has got its slot, possibly before it returns, but without calling :meth:`advance`.
         refuse: answers a call with an error.
         drop: ends a call that its caller has cancelled.
@@ -131,8 +135,8 @@ class SlotKeeper:
 
     def admit(self, call: IncomingCall, handler: Handler, slots: MethodSlots) -> bool:
         """Return True if a call may start now. Otherwise, it has been held or answered."""
-        # From here on, the call counts as admitted, so that it is never treated as loose or as granted a second time.
-        # `binding` keeps what it was on arrival.
+        # Mark the call as decided, so that it is never treated as loose or as granted a second time. The branches below
+        # use the local `binding`, which says how the call has to be treated now.
         binding = call.binding
         call.binding = BOUND
         scheduler = slots.scheduler
@@ -150,9 +154,10 @@ class SlotKeeper:
         elif handler.is_forwarded and call.affinity is not None:
             verdict = Verdict.START  # the call has a routing key, and waits in the worker process that owns that key
         elif binding is Binding.LOOSE and (
-            offered := scheduler.on_large_call(call, session, call.number, capacity, self._now())
+            verdict_for_offer := scheduler.on_large_call(call, session, call.number, capacity, self._now())
         ):
-            verdict = offered
+            # The call is large, and had an offer. Without an offer, `on_large_call` returns None.
+            verdict = verdict_for_offer
         else:  # a bound call, or a large call for which no slot was offered
             binding = BOUND
             verdict = scheduler.on_bound_call(call, call.number, capacity)
@@ -166,7 +171,8 @@ class SlotKeeper:
             # The caller may be waiting for a new offer before it uploads its next call. That offer cannot be made here,
             # because this call does not count as running yet. So let the timer make it in a moment.
             self._watch(slots, 0.0)
-        # Only `concurrency` holds a bound call here. So it may be let in although nothing is free, such as a thread.
+        # A bound call that only lacks a thread is not held, because threads have a queue of their own. It then waits in
+        # that queue, and so overtakes the callers of all methods that need threads, and not only those of its method.
         if binding is BOUND and verdict is Verdict.START and capacity.free <= 0:
             self._on_overtaken(call)
         if verdict is Verdict.RETURN:
@@ -192,13 +198,14 @@ class SlotKeeper:
                 will_end = call.is_cancelled or (
                     call.is_tentative and not _is_allowed(call.session, call.number, handler)
                 )
+                # A call that is going to end skips `admit`. Either way, a call that is not held or returned stays.
                 if not (will_end or self.admit(call, handler, handler.slots)):
                     continue  # it has been held or returned
                 # The call stays in the queue. If it is going to end, this releases the offer that it came for. If it
                 # was admitted, it is already bound, and there is nothing to release.
                 self.forget(call)
             elif handler is not None and not handler.is_builtin:
-                self._on_overtaken(call)
+                self._on_overtaken(call)  # The call waits in the queue, ahead of the calls that wait at their callers.
             call.binding = Binding.QUEUED
             waiting.append(call)
 
@@ -209,9 +216,11 @@ class SlotKeeper:
         handler = self._table.get(call.number)
         if handler is not None and handler.slots in self.contended:
             if binding is Binding.GRANTED:
-                handler.slots.scheduler.on_started(call.number)  # it no longer counts as about to start
+                # The scheduler counts a granted call as about to start. `on_started` only ends that count.
+                handler.slots.scheduler.on_started(call.number)
             elif binding is Binding.LOOSE:
                 session = cast(ServerSession, call.session)
+                # `settle` uses up the offer for which the call has come, if there was one.
                 handler.slots.scheduler.settle(session, call.number, is_tentative=call.is_tentative)
             self._watch(handler.slots)
 
@@ -266,7 +275,7 @@ class SlotKeeper:
             for active in self._table.suspended
             if active.handler.slots is slots
         ]
-        slots.policy.servers = max(slots.own_capacity(0).slots, 1)
+        slots.policy.servers = max(slots.own_capacity(0).slots, 1)  # The argument does not affect `slots`.
         for call, wait in slots.policy.review(slots.held_calls(), running, now).items():
             self._shed(call, slots, too_late("a slot (concurrency)", wait, call.deadline - now))
 
@@ -276,7 +285,8 @@ class SlotKeeper:
         Refuse the held calls unless ``stays`` accepts them.
         """
         if not self._is_draining:
-            self._table.awaited = set(self.contended)  # calls for these slots may already be on their way
+            # Calls for these slots may already be on their way, so `rpc_server.py` lets them in despite the drain.
+            self._table.awaited = set(self.contended)
         self._is_draining = True
         for slots in self.contended:
             slots.scheduler.forget_callers()
@@ -321,7 +331,10 @@ class SlotKeeper:
         self._start(call)
 
     def advance(self, *, has_ended: bool = False) -> None:
-        """Give away the slots that are free; ``has_ended`` says that a call has just ended."""
+        """Give away the slots that are free.
+
+        ``has_ended`` says that a call has just ended, which is the moment when an overtaken caller gets its offer.
+        """
         now = self._now()
         for slots in tuple(self.contended):
             self._perform(slots, slots.scheduler.advance(slots.capacity(self._room()), now, has_ended=has_ended), now)
@@ -374,6 +387,7 @@ class SlotKeeper:
                     )
             if slots.scheduler.held:
                 self._refuse_late(slots, now)
+            # `expire` takes back unused offers, returns the loose calls that were held too long, and makes new offers.
             self._perform(slots, slots.scheduler.expire(slots.capacity(self._room()), now), now)
         self._due = now + self._interval if self.contended else math.inf
         self._interval = min(1.25 * self._interval, _LONGEST_INTERVAL)

@@ -10,18 +10,27 @@ The node's codec *unpacks* that data into objects, from the inside out. That is 
 A check that looks for a dict or a string would be skipped. So if a method has such validators, ``node_codec.py``
 unpacks its arguments with the classes of this file. A field is *seen* if a validator can see the field's raw input.
 
+Other validators were written for objects, which they get in calls from Python stubs. Such a validator may check
+``isinstance(value, User)``, and then skips its check for a dict. So validators may run several times, on *JSON data*
+and on objects. ``text_inputs.py`` makes these runs, for two kinds of values:
+
+* A scalar, such as a date, may be a string or an object. Here, JSON data contains a ``Text`` with both forms of it.
+  ``read_in_both_forms`` tries both, and ``filled(data, {})`` returns a copy of the data with only the JSON forms.
+* An inner model is given as a dict. ``check_inner_objects`` then tries the object. If a validator refuses or changes
+  only the object, the request is refused with ``SkippedCheck``. That is a ``Mismatch``, the error for invalid input.
+
 The rules of this file:
 
 * A seen field is turned into JSON data again, and pydantic validates the whole object in one call.
 * A value that pydantic would not read back from JSON, such as bytes or an array, is given as an object.
-* Another validator may rely on getting objects, as it does in calls from Python stubs. So both forms are tried; see
-  ``text_inputs.py``. The same goes for validators outside classes, as in ``Annotated[User, BeforeValidator(check)]``.
 * The types of values are checked as strictly as by the ordinary codec, and have the same limits.
-* With ``RpcConfig.validate_once``, validators run only once, on the JSON data; see ``OnceConversions``.
 
-Here, JSON data contains a ``Text`` for each value with two forms, such as a date and its string. ``filled(data, {})``
-returns a copy with the JSON form of each. Invalid input raises ``Mismatch``. ``SkippedCheck`` is the ``Mismatch`` that
-says that a validator would refuse or change an inner model as an object, although it lets the dict pass.
+The three classes build on each other. ``_ModelConversions`` handles validators in classes. ``InputConversions`` adds
+validators in annotations, as in ``Annotated[User, BeforeValidator(check)]``. ``OnceConversions`` is for
+``RpcConfig.validate_once``, and leaves out all further runs.
+
+``has_validator(cls)`` means that pydantic has built a class, whether or not the user has written validators for it. A
+*row class* is mapped to a database table by SQLAlchemy, and is always left to the ordinary codec.
 """
 
 from __future__ import annotations
@@ -140,10 +149,10 @@ class _ModelConversions(Conversions):
     def __init__(self, max_depth: int, max_bytes: int, *, tries_objects: bool = True) -> None:
         super().__init__(max_depth, max_bytes)
         self._for_data = type(self)(max_depth, max_bytes, tries_objects=False) if tries_objects else self
-        """The conversions for the inside of seen fields, which do not try objects.
+        """The conversions for the values inside a seen field. They never try inner models as objects.
 
-        Such a field is converted twice, to JSON data and to objects. If both conversions tried objects in turn, each
-        level of a recursive class could double the work.
+        A seen field is converted twice, to JSON data and to objects. If each of these conversions did the same for the
+        models inside it, each level of a recursive class would double the work.
         """
         self._adapter = functools.cache(lambda described: adapter_of(described.type))
         # These caches, like the one above, belong to this object. `OnceConversions` replaces some of the functions.
@@ -183,7 +192,8 @@ class _ModelConversions(Conversions):
                 check_inner_objects(read, data, objects, result)  # This raises `SkippedCheck`.
         except Mismatch as mismatch:
             if nested and _needs_object(mismatch.__cause__) and _has_one_validator(described.type):
-                # The only validator was written for objects. Start again, with the inner models as objects.
+                # The only validator has read an attribute of a dict, as in `data["owner"].name`, so it was written for
+                # objects. Start again, with the inner models as objects.
                 return self._validated(packed, described, seen - nested)
             raise _rejection(described, mismatch) from None
         return result
@@ -240,6 +250,7 @@ class _ModelConversions(Conversions):
         elif form is Form.TUPLE and packed_type is list and len(packed) == len(arguments):
             return self._items_as_data(zip(range(len(packed)), arguments, packed, strict=True))
         elif form in (Form.LIST, Form.RUN, Form.SET) and packed_type is list:
+            # `RUN` is a tuple of any length, such as `tuple[int, ...]`.
             if form is Form.SET:
                 self._check_set(arguments[0], packed)
             return self._items_as_data((index, arguments[0], item) for index, item in enumerate(packed))
@@ -263,6 +274,7 @@ class _ModelConversions(Conversions):
         """Unpack a single value. If pydantic reads the same value from its JSON, return a ``Text`` with both forms."""
         value = self.without_constraints(described).unpack(packed, None)
         data = str(value) if type(value) is uuid.UUID else packed  # A UUID is packed as bytes, but is text in JSON.
+        # A plain value, such as an int, is unpacked to the very same object, and so has only one form.
         has_two_forms = data is not value and type(data) in (str, int) and described.form is not Form.CUSTOM
         if has_two_forms:
             with contextlib.suppress(Exception):  # pydantic does not know the type, or reads it in another way.
@@ -281,7 +293,7 @@ class _ModelConversions(Conversions):
         is_root = is_root_model(described.type)
         packed = {"root": packed} if is_root else packed
         fields = {}
-        check_lengths(fields_of(described), packed)
+        check_lengths(fields_of(described), packed)  # Refuse data for which pydantic could take quadratic time.
         for name, inner in packed.items():
             try:
                 if name in converters:
@@ -299,10 +311,11 @@ class _ModelConversions(Conversions):
 
         def converter(name: str, annotation: Any) -> _Convert:
             conversions = self._for_data if seen and name in seen else self
-            # A field with a `delegate` is converted by pydantic in any case, so its packed value is still encoded.
+            # If the field has a `delegate`, rpcnet leaves its conversion to pydantic, so there is nothing to undo.
             if name in encoders and not fields_of(described)[name].delegate:
                 # pydantic decodes the input of this field, as for Base64Str, so the value must be encoded again.
                 return lambda packed: encoders[name](conversions._value(annotation, packed))  # noqa: SLF001 - this class
+            # `needs_objects`: pydantic would not convert or check this field's JSON, as with `SkipValidation`.
             is_data = (seen is None or name in seen) and not needs_objects(written.get(name))
             return functools.partial(conversions._data if is_data else conversions._value, annotation)  # noqa: SLF001
 
@@ -330,13 +343,14 @@ class InputConversions(_ModelConversions):
 
         def unpack(packed: Any, _: Any) -> Any:
             with_objects = usual.unpack(copied_data(packed), None)  # The first run of the validators, as for a stub.
-            if packed == []:  # An empty list is the same in both forms, and may be a default, which need not be valid.
+            if packed == []:  # This needs no second run: it is the same in both forms, and may be an invalid default.
                 return with_objects
-            sent = self._as_object(strip(annotation), copied_data(packed))  # the value without these validators
+            unvalidated = self._as_object(strip(annotation), copied_data(packed))  # without these validators
             data = self._as_data(annotation, packed)
             try:
-                # Use the result for JSON data, unless the validators have changed the value only as an object.
-                return checked_result(reader.read(filled(data, {})), with_objects, sent)
+                # The second run gets JSON data, and normally gives the result. But if only the first run has changed
+                # the value, as by trimming `user.name` if it gets a `User`, `checked_result` chooses the first result.
+                return checked_result(reader.read(filled(data, {})), with_objects, unvalidated)
             except Mismatch as mismatch:
                 if not _needs_object(mismatch.__cause__):
                     raise
@@ -406,13 +420,13 @@ def _needs_object(error: BaseException | None) -> bool:
     """Return whether an error shows that a validator expected an object: it read an attribute that JSON data lacks."""
     if not isinstance(error, AttributeError) or type(error.obj) not in (dict, str, int):
         return False
-    # If any container or string of JSON has such an attribute, the validator may have expected that type instead.
+    # For example, `value.strip()` fails for an int, but shows that the validator expects a string and not an object.
     return not any(hasattr(kind, str(error.name)) for kind in (dict, list, str))
 
 
 def _pydantic_can_create(packed: Any, described: Annotation) -> bool:
     """Return whether pydantic can create an object of a class from this packed data."""
-    if is_beyond_pydantic_class(described.type) or is_row_class(described.type):
+    if is_beyond_pydantic_class(described.type) or is_row_class(described.type):  # attrs, msgspec or SQLAlchemy
         return False
     # Data with UNSET_KEY does not come from the request's JSON. It is the default of an argument.
     return is_root_model(described.type) or (type(packed) is dict and UNSET_KEY not in packed)

@@ -8,7 +8,9 @@ A node receives calls, and passes them on to its worker processes over a socket;
    node has read the claim first, it has taken the call back, and the call is refused.
 3. The dispatcher runs the handler, and :class:`ForwardedSession` sends the answer.
 
-The process also reports its counters to the node at intervals.
+The process also reports its counters to the node at intervals. They include the state of its caches of ``@loaded``
+values. If one process keeps evicting a value (*thrashing*) while another has room, the node *moves the key* of that
+value: it sends the calls with that key to the other process from then on (``placement.py``).
 
 The rules of this file:
 
@@ -121,7 +123,8 @@ def report_trace(call: IncomingCall, trace_id: int) -> None:
 class _SocketPump(Corkable):
     """Reads the socket for the dispatcher, which calls such an object its *pump*.
 
-    In a node, the pump also flushes answers. Here answers are sent immediately, so there is nothing to flush.
+    In a node, the pump also holds answers back and flushes them together, with ``Corkable`` and :meth:`finish`. Here
+    answers are sent immediately, so neither has an effect.
 
     If Trio is the guest of another event loop, the *host loop*, on Linux, then callbacks of that loop read the socket.
 
@@ -240,12 +243,12 @@ class ProcessServer:
         """
         self._count_client = count_client
         self._parts = None if parts is None else PassedParts(parts)
-        # Tell the node when the timeout of a handler begins.
+        # Tell the node when a handler with a timeout starts, so that the node can follow that timeout too.
         self._table.timeouts.tell_node = lambda call: self._socket.tell(Message.TIMEOUT, (call.call_id, call.timeout))
         # Let the pool of threads see the queued calls, and tell the dispatcher that starting a call claims it.
         self._table.threads.queued = self._queue.waiting
         self._table.threads.claims_calls = True
-        self._wear.check_start()
+        self._wear.check_start()  # This drops the memory limit if the process exceeds it before its first call.
         self._table.loaded.on_load = self._wear.note_load
         with answering_in_thread(inspection, partial(self._inspect, LocalCalls(self._table, self._queue.waiting))):
             await self._serve()
@@ -309,7 +312,8 @@ class ProcessServer:
         """
         batchers = self._table.batchers
         batches = {name: attrs.asdict(batcher.statistics()) for name, batcher in batchers.items()}
-        owners = [call.call_id for batcher in batchers.values() for call in batcher.owners]  # they run the batches
+        # The calls that lead a batch. Even if such a call is cancelled, it cannot end before its batch does.
+        owners = [call.call_id for batcher in batchers.values() for call in batcher.owners]
         waiting = self._table.waiting_calls(())  # without the queue, whose calls the node counts by their claims
         loaded = {name: attrs.astuple(statistics) for name, statistics in self._table.loaded.statistics().items()}
         # The node assumes that each call of a plain `def` handler has a thread or waits for one. Tell it how many do
@@ -317,7 +321,10 @@ class ProcessServer:
         plain = [running for running in self._table.suspended if running.handler.definition.kind is Kind.THREAD]
         _, with_thread, *_ = self._table.threads.usage()
         without_thread = max(len(plain) - with_thread, 0)
-        lendable = self._table.threads.lendable  # how many of these calls a nested call could overtake
+        # How many calls would not keep a nested call from getting a thread: those that wait for a thread, and the
+        # handlers that are making a call themselves.
+        lendable = self._table.threads.lendable
+        # The order is that of the parameters of `_take_counters` in `process.py`.
         counters: list[object] = [waiting, batches, owners, loaded, self._count_client(), without_thread, lendable]
         # While a batch runs or calls are queued, the node needs a sign of life, even if nothing has changed.
         if counters != self._counters or owners or self._queue.waiting:
@@ -346,7 +353,9 @@ class ProcessServer:
 
     def _claim(self, call: IncomingCall, _: Handler | None) -> None:
         """Read the claim of a call that is about to start, or raise the error with which the call is refused."""
-        journals.clear()  # After a crash, the node must not take the journal of the previous call for this call's.
+        # An executor's process records the progress of its call in a *journal*, which the node reads after a crash. The
+        # node must not take the journal of the previous call for this call's.
+        journals.clear()
         if not self._claims.take(header_of(call).claim):
             raise Unavailable("the node has given the call to another worker process")
         # This call is only refused now, and not on its arrival, because claims must be read in their order.
@@ -398,7 +407,8 @@ class ProcessServer:
         # The upper half of `b` is the hash of the key by which the call was routed. The lower half says how crowded a
         # process must be for the call to *spill over* to another process.
         spill_over = frame.b & 0xFFFF
-        if spill_over != NEVER:  # only a key that can spill over can move; see `placement.py`
+        # `placement.py` needs the affinity to move the key. A key that must never leave its process gets none.
+        if spill_over != NEVER:
             call.affinity = (frame.b >> 16, spill_over)
         if references:
             try:
@@ -418,7 +428,7 @@ class ProcessServer:
         del self._calls[call.call_id]
         if self._unmapped:
             self._unmapped.pop(call, None)
-        self._claims.drop(header_of(call).claim)
+        self._claims.drop(header_of(call).claim)  # If the call never started, its claim may still be in the pipe.
         if call.stream is not None:
             call.stream.abort()
         return self._socket

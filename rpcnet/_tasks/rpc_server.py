@@ -81,7 +81,7 @@ class RpcServerTask:
             config = self._config.rpc
             # This is faster than trio.current_time, and is still the virtual time in a simulation.
             clock = trio.lowlevel.current_clock().current_time
-            # The thread limiter looks at the queue of calls, because it may only block the event loop if none waits.
+            # The event loop may block briefly for the thread of a plain handler, but only if no other call is queued.
             self._table.threads.queued = endpoint.calls.waiting
             dispatcher = Dispatcher(
                 nursery,
@@ -116,8 +116,8 @@ class RpcServerTask:
         if handler is not None and handler.is_builtin:
             return  # Health checks and administration must still work.
         if handler is not None and handler.slots in self._table.awaited and call.binding is Binding.BOUND:
-            # Callers were already waiting for a slot of this method when the drain began. And this call is bound: its
-            # caller cannot send it to another node.
+            # Callers were already waiting for a slot of this method when the drain began. They get no more offers, so
+            # if they have no other worker, they send those calls without one; see `_clients/waiting.py`.
             return
         if call.binding is Binding.QUEUED:
             return  # The call was accepted earlier, and has only waited because of `max_running_handlers`.
@@ -150,7 +150,7 @@ class RpcServerTask:
 
     @enable_ki_protection
     async def _end_handlers(self, dispatcher: Dispatcher) -> None:
-        """Wait until this task ends, and then end the handlers, so that none of them can delay that end."""
+        """Wait until the nursery of :meth:`run` is cancelled, and then make the dispatcher end all running handlers."""
         try:
             await trio.sleep_forever()
         finally:

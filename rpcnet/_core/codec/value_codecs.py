@@ -122,7 +122,7 @@ class ValueCodec(ABC):
         try:
             # Values of the `exact` types are packed data already.
             packed = value if type(value) in self._conversion.exact else self._conversion.pack(value)
-            # The native codec may still be able to write the packed data. It returns the bytes and a count.
+            # The native codec has declined the value, but may still accept its packed data. `written[0]` is the body.
             written = self._native.packed.encode_piece(packed)
             body = self._write(packed, may_change=may_change) if written is NotImplemented else written[0]
             if latest_zoned() is not zoned_before:  # Packing has met a datetime with a time zone.
@@ -151,7 +151,8 @@ class ValueCodec(ABC):
             raise self._size_error(size)
         native = self._native
         value = native.reader.decode(body) if type(body) is bytes and size <= BULKY_BYTES else self._decode_long(body)
-        # `finishing` has the conversions that remain to be done after the native reader. Usually it is empty.
+        # `finishing` has the conversions that remain after the native reader: usually none, otherwise one for the whole
+        # value, or one for each parameter.
         if value is not NotImplemented and not native.finishing:
             return value  # The native codec has done all the work.
         try:
@@ -171,7 +172,7 @@ class ValueCodec(ABC):
 
         A method with arrays or buffers is left to the Python codec, which lets them use the memory of the body.
         """
-        reader = DECLINING if self._method.has_buffers else self._native.reader
+        reader = DECLINING if self._method.has_buffers else self._native.reader  # `DECLINING` declines every body.
         return decode_long(reader, body, self._method.max_values)
 
     def _finish(self, packed: Any) -> Any:
@@ -332,8 +333,9 @@ class ArgumentsCodec(ValueCodec):
         # A single argument is written alone, and the head of the list is added afterwards.
         body: bytes | Parts = self._sizer.encode(packed[0] if len(packed) == 1 else packed, may_change=False)
         if isinstance(body, Parts):
-            # The arrays are copied here instead of by the sizer, so that equal arrays of several calls share a copy.
-            # A body that is too large needs no copy, because `encode` is about to refuse it.
+            # The body still refers to the caller's arrays. `captured` copies them here, instead of the sizer, so that
+            # equal arrays of several calls share a copy. A body that is too large needs no copy, because `encode` is
+            # about to refuse it. `after` prepends bytes.
             body = body.captured() if len(body) <= self._max_bytes else body
             return cast(bytes, body.after(_LIST_OF_ONE) if len(packed) == 1 else body)
         return _LIST_OF_ONE + body if len(packed) == 1 else body

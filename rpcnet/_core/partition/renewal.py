@@ -13,22 +13,26 @@ of the new one. Then the old generation *expires*. With an overlap of 7 s, node 
 Expiry by time is safe because a node notices a cut within one overlap. In three situations, it might not:
 
 * The process was *paused* for seconds. The node stops being sure, and must be writable for another overlap.
-* Its event loop keeps stalling, which makes the node *blind*. An old generation then only expires once it is
-  *confirmed*: the node has asked, and a quorum of that generation has answered (``confirmations.py``).
+* Its event loop keeps stalling. Its failure detector then accuses nobody, so the node is *blind* to a cut. An old
+  generation only expires once it is *confirmed*: a quorum of it has answered the node (``confirmations.py``).
 * Many nodes join at once. During such a *mass join*, the failure detector suspects nobody. So until one overlap after
   it, no node becomes sure, and only confirmed generations expire.
 
 A halted node begins and expires nothing, while the writable side may go on to newer voters. So the halted node:
 
-* Marks the voters that it has lost as *away*. A voter that is away still counts as missing after it has restarted: it
-  has then forgotten the newer voters, and could otherwise complete a second quorum among the old ones.
+* Marks the voters that it has lost as *away*, so that they still count as missing after a restart. Suppose that
+  ``a b c`` have continued without ``d e``, and that c restarts on the side of d and e, with no memory of that. Unless c
+  is away, ``c d e`` are a second quorum. The marks are cleared when the node is sure again.
 * Asks other members when they were last sure, which tells how new their voters are (``standings.py``). A sure member
   *vouches* for the asker if the asker is in all of its generations. The asker then *adopts* that member's voters,
   which ends its halt.
 
+A halt also spreads: a node that is not sure, or is blind, *follows* a member that is halted by its own count of the
+voters, and halts too (``halt_follower.py``).
+
 ``partition.py`` calls :meth:`Renewal.step` on a timer, and soon after every change of the members. The state is in
 ``voters`` (``voters.py``): ``voters.boots`` has the voters, ``voters.lost`` and ``voters.suspected`` the ones that do
-not answer, and ``voters.follower.trust`` says whether this node is new or sure. ``voters.follower`` and
+not answer, and ``voters.follower.trust`` says whether this node is new, sure, or in between. ``voters.follower`` and
 ``voters.generations`` are immutable, so their methods return a new state, which this file assigns.
 """
 
@@ -50,7 +54,9 @@ from .voters import Voters
 
 _PROMPTLY = 0.25  # Seconds from a change to the next step. A step that is later than this also counts as a stall.
 _STEPS_PER_OVERLAP = 14
-_OVERLAPS_TO_OUTDATE = 3  # This node's voters are outdated if another node was still sure this many overlaps later.
+_OVERLAPS_TO_OUTDATE = 3
+"""This node's voters are *outdated*, and give it no quorum any more, if another node was sure this many overlaps after
+this node last was."""
 _MAX_LAG_IN_OVERLAPS = 3  # The cap on `Renewal._lag`, which limits how long a node stays blind after its last stall.
 _FEW = 3
 """In a cluster with at most this many voters, no voter is ever away, so that one restarted host restores the quorum."""
@@ -184,7 +190,7 @@ class Renewal:
     def hasten(self, now: float) -> None:
         """Take the next step soon, because the members are about to change."""
         if len(self._voters.boots) > _FEW:
-            self._many_at = now
+            self._many_at = now  # The coming change may shrink the cluster, which `_has_many` must then remember.
         self.at = min(self.at, now + _PROMPTLY)
         self._has_news = True
 
@@ -213,7 +219,7 @@ class Renewal:
             if self.is_active:
                 self._begin(now)
                 self._expire(now, hold)
-            voters.follower = voters.follower.writable_at(now)
+            voters.follower = voters.follower.writable_at(now)  # On a sure node, this moves `sure_at` forward.
             self._has_news = False
         else:
             # A node that is cut off accuses nobody, so it cannot tell which voters are lost. All of them are away.
@@ -221,7 +227,8 @@ class Renewal:
             self._ask(now)
         if self._needs_confirmation:
             # A blind node may be behind a cut without knowing, so its voters are away until they are confirmed.
-            # A mass join does not have this effect: a scale-in with one vanished host would then halt the cluster.
+            # A mass join marks nobody as away. Voters that then leave would still count as missing, so together with
+            # one vanished host, a scale-in could halt the cluster.
             voters.generations = voters.generations.with_unconfirmed_away(self._confirmed_until)
         self.ask_to_confirm(now, is_writable=is_writable)
 
@@ -255,7 +262,7 @@ class Renewal:
         if now < self._doubted_at + overlap or not self._has_quorum_without_suspects():
             return
         if self._is_after_mass_join(now) and voters.follower.trust is not Trust.SURE:
-            # The detector would not have noticed a cut, so the node cannot be sure yet. It only stops being new.
+            # The detector would not have noticed a cut, so the node cannot be sure yet. A new node becomes `UNTRIED`.
             voters.follower = voters.follower.established(now)
             return
         voters.follower = voters.follower.sure(is_lagging=self._lag > 0)
@@ -313,8 +320,8 @@ class Renewal:
         confirmations = self.confirmations
         is_sure = voters.follower.trust is Trust.SURE
         needs_answers = self._needs_confirmation or (is_sure and self._is_after_mass_join(now))
-        # After a mass join, a node that is not sure can use no answers for one overlap. So it only asks in the second
-        # half of that overlap.
+        # A node that is not sure only needs answers if it is blind. After a mass join, it can use none for one overlap,
+        # because it expires nothing until it is sure. So it only asks in the second half of that overlap.
         is_too_early = not is_sure and now < self._mass_join_at + self._overlap / 2
         if is_too_early or not (is_writable and len(live) > 1 and needs_answers):
             confirmations.stop()
@@ -339,8 +346,8 @@ class Renewal:
         voters = self._voters
         asker = question.sender
         is_voter = all(asker in generation.boots for generation in voters.generations.live)
-        # A blind node may be the one that is behind a cut. So it only vouches once it has heard that the asker is
-        # halted. If the asker's voters were the newer ones, that news would have halted this node too.
+        # A blind node may be the one that is behind a cut, with the older voters. So it only vouches once it has heard
+        # that the asker is halted. If the asker's voters were newer, this node would have followed it, and be halted.
         is_informed = not voters.follower.is_blind or (asker in voters.halted and asker not in voters.lost)
         is_sure = voters.follower.trust is Trust.SURE
         vouches = is_voter and is_writable and is_sure and is_informed and self._has_quorum_without_suspects()

@@ -4,14 +4,24 @@ A *job* is a call that needs a *slot*: one of the limited number of calls of its
 If no node has a free slot, the job waits at its caller in a *backlog* (``backlog.py``), until a node makes an *offer*:
 the promise to keep a slot for it. The caller counts how many slots of each node its jobs have taken.
 
+The usual paths through the states::
+
+    NEW -> RUNNING -> DONE                                  a slot is free
+    NEW -> WAITING -> OFFERED or EARLY -> RUNNING -> DONE   the job waits for an offer
+    NEW -> BOUND                                            the call waits at its node instead
+
+A job passes through ``NEW`` again whenever it leaves its backlog, or gives up a slot before it is sent. A job that is
+cancelled or refused while it waits or has a slot goes straight to ``DONE``.
+
 The rules of this file:
 
 * Only :meth:`Job.move` changes the state of a job, and with it the count of the node's slots. So a slot cannot leak.
-* If a job had an offer but is not sent, for example because it is cancelled, the offer is declined. So the node need
-  not wait for the offer to expire.
-* If a job was sent and has ended with an error, its offer is not declined. The node has already used up that offer, so
-  it would take back another one, and give a slot away twice.
-* A job that is returned or retried gets a new record with the same ``order``, and so keeps its place in the backlog.
+* An offer is declined whenever its job moves to a state other than ``RUNNING``, for example because the job is
+  cancelled. So the node need not wait for the offer to expire.
+* If the node has answered, even with an error, it has used up the offer. Declining would then take back another offer,
+  and give a slot away twice. So ``Attempt.use_offer`` moves an answered job to ``RUNNING`` before the job ends.
+* A node that has no room *returns* a job without running it. A job that is returned or retried gets a new record with
+  the same ``order``, and so keeps its place in the backlog.
 """
 
 from __future__ import annotations
@@ -33,12 +43,13 @@ class Slots(Protocol):
 
 
 class JobState(enum.IntEnum):
-    """Where a job is. A call that needs no slot stays ``NEW``."""
+    """Where a job is. A call of a method without slots stays ``NEW``."""
 
     NEW = enum.auto()
-    """The job has neither a place in a backlog nor a slot. It gets one of them when it is sent, at the latest."""
+    """The job has neither a place in a backlog nor a slot."""
     BOUND = enum.auto()
-    """The call waits at its node for a thread or a handler, so the caller does not count it."""
+    """The call's method has no ``concurrency``, and the call waits at its node for a thread or a handler, for example
+    because it has a key or little time. The caller does not count it."""
     WAITING = enum.auto()
     """The job is in a backlog."""
     OFFERED = enum.auto()

@@ -56,7 +56,7 @@ class Installation(NamedTuple):
     added: list[str]
     """The requirements that pip resolves, as from ``install=[...]``."""
     foreign: list[str]
-    """The requirements that may only be needed on another platform than the script's."""
+    """The requirements that the script lacks because of their markers, such as ``sys_platform == "linux"`` on a Mac."""
     private: list[tuple[str, str, str]]
     """The name, the version and perhaps the URL of each distribution that must not come from an index."""
     rpcnet_digest: str
@@ -64,7 +64,8 @@ class Installation(NamedTuple):
     platform: tuple[str, str]
     """The script's :func:`this_platform`. The native engine in the script's rpcnet only runs on that system."""
     compiled: Sequence[str] = ()
-    """The requirements whose wheels for another system may require more than the script's."""
+    """The pins of compiled packages. On another system, pip resolves their dependencies, because the wheel for that
+    system may need packages that the script's wheel does not."""
     builds: Sequence[str] = ()
     """Digests of the script's packages that are not from an index. With another build, it is another environment."""
 
@@ -114,7 +115,7 @@ class Environment:
     """One environment in the cache of this host."""
 
     def __init__(self, installation: Installation) -> None:
-        # Keep only what pip must resolve on this particular host, so that the digest depends on nothing else.
+        # Decide which requirements pip must resolve on this particular host. They all go into `added`.
         unresolved = list(installation.added)
         if installation.platform != this_platform():
             unresolved += installation.foreign
@@ -240,8 +241,8 @@ def _pip_arguments(installation: Installation, scratch: Path) -> Iterator[list[s
     if from_urls:
         yield [*uncached, "--no-deps", "--", *from_urls]
     if installation.added:
-        # Tie each private name to a URL: its own, or else that of an empty placeholder. pip asks no index for a name
-        # that a constraint ties to a URL.
+        # An added package may require a private one, which pip must not look up in an index. pip asks no index for a
+        # name that a constraint ties to a URL. So tie each private name to its own URL, or to an empty placeholder.
         lines = [
             f"{name} @ {url or _empty_wheel(name, version, scratch)}" for name, version, url in installation.private
         ]

@@ -6,7 +6,8 @@ bytes instead would take the script several times as long as copying them, all i
 
 For example, for ``submit(f, array)``, the script writes the array into a :class:`BufferFile`. The call carries only a
 :class:`FileAddress`, which is the script's process id and the file's descriptor. The worker opens that file through
-``/proc`` and maps it. :class:`Original` does the same for a buffer that several tasks need.
+``/proc`` and maps it. If several tasks need the same buffer, the worker keeps an :class:`Original`, which gives each
+task a private copy.
 
 A ``numpy.memmap`` may be too large to copy. It is already a part of a file on disk, so the script only holds that file
 open (:class:`OpenFile`), and sends the address of that part (:class:`FileRange`).
@@ -184,7 +185,8 @@ class Original:
 
     Args:
         place: the memory of the buffer, or the address of its file.
-        maps: whether to map that memory's file. The RPC transport delivers some long buffers in sealed files.
+        maps: whether to make copies by mapping, if ``place`` is memory that the RPC transport has delivered in a sealed
+            file. It is false for small buffers, which get plain copies.
 
     Raises:
         OSError: the file cannot be opened.

@@ -3,7 +3,8 @@
 Terms:
 
 * The *window* (``_clients/scatter/window.py``) limits the items in progress, and keeps a ``Slot`` with the state of
-  each item. Its *farm* follows how many calls the workers can take, and counts the items that have been ``taken``.
+  each item. (That is unrelated to the slots of a worker.) The window's *farm* counts the items that have been
+  ``taken``, and its ``supply`` says how many calls the workers can take. That is None until a worker has said so.
 * A ``Job`` (``_jobs.py``) is the call of one item. It runs in the client's Trio thread or, for a function, in a pool of
   threads. A *bridge* hands it over to those threads.
 * The *mailbox* is the queue on which the reading thread sleeps. All jobs share it.
@@ -74,7 +75,7 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
     ) -> None:
         self._window = window = ScatterWindow(items, concurrency, ordered=ordered, return_errors=return_errors)
         if isinstance(method, Method):
-            window.expect_method(method.timeout, now)
+            window.expect_method(method.timeout, now)  # The window then starts small, until it knows the supply.
         else:
             window.max_limit = concurrency or _MAX_THREADS
         self._called = method if isinstance(method, Method) else FunctionThreads(method, window.farm, window.max_limit)
@@ -103,14 +104,14 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         """
         try:
             if self._ended and isinstance(self._called, Method) and self._called.timeout is not None:
-                # With a timeout, the window also limits how many calls run. So tell it first which calls have ended,
-                # or it would have no room for the next ones.
+                # Only with a timeout does the window limit the running calls, in addition to the unread items. So tell
+                # it first which calls have ended, or it would have no room for the next ones.
                 self._collect_ended()
             self._start_calls()
             while self._jobs and not self._window.is_ready:
                 self._wait()
                 self._start_calls()
-            slot = self._window.take()
+            slot = self._window.take()  # None at the end, or if there is an error, which the next line raises.
             self._window.raise_error()
         except Exception as error:
             self._close()
@@ -125,7 +126,7 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
     def _open(self) -> None:
         """Start the first calls, so that they run while the block does other work."""
         self._window.farm.on_change = partial(self._mailbox.put, None)  # wake the reader when the capacity changes
-        self._window.count_items()
+        self._window.count_items()  # This tells the farm the length of `items`, if they have one.
         self._start_calls()
         # The window stays small until a worker has reported its capacity. Wait for that, and then fill the window.
         while self._window.farm.supply is None and self._items is not None and self._is_held_back():
@@ -134,7 +135,7 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         self._start_calls()
 
     def _is_held_back(self) -> bool:
-        """Return whether the window is still at its small initial size, and none of its calls has ended yet."""
+        """Return whether fewer calls have started than the default window allows, and none of them has ended yet."""
         return 0 < len(self._jobs) < MIN_WINDOW and not self._ended
 
     def _start_calls(self) -> None:
@@ -150,8 +151,10 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
 
     def _call_method(self, method: Method, slot: Slot) -> None:
         """Start the call of one item. An error of its arguments counts as the error of that call."""
-        bridge, remote, until = method.bind()  # if connecting fails, it would fail for every item
-        if not self._window.farm.taken:  # with the first item, begin to follow the capacity of the workers
+        # `bind` connects if necessary. Its error ends the `scatter`, because it would occur for every item.
+        bridge, remote, until = method.bind()
+        # With the first item, begin to follow the capacity of the workers. Infinity means that every item calls them.
+        if not self._window.farm.taken:
             bridge.run_soon(partial(self._window.farm.note, remote.caller, remote.target, math.inf))
         try:
             self._submit(slot, self._job_for(slot, bridge, remote, until))
@@ -200,7 +203,7 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         for position in sorted(self._ended):
             if position in self._jobs:
                 slot, job = self._jobs[position]
-                if job.error is None or self._window.is_result(job.error):
+                if job.error is None or self._window.is_result(job.error):  # with `return_errors`, errors are results
                     self._collect(slot, job)
                 elif self._window.is_ready:
                     return  # The position stays in `_ended`, so a later call of this method finds the error again.
@@ -214,7 +217,8 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
             slot.peer = job.peer
         if job.error is not None:
             slot.begun = -math.inf  # the window does not measure the duration of a failed call
-        # The window calls the lambda as the decoder. If the job has failed, `result` raises its error at that point.
+        # The window uses `job.value` to estimate the memory, and calls the lambda when the reader takes the result. If
+        # the job has failed, `result` raises its error at that point.
         self._window.finish(slot, job.value, lambda _: job.result())
         del self._jobs[slot.position]  # last, so that Ctrl-C loses no result
 
@@ -225,7 +229,9 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         except Exception as error:  # noqa: BLE001 - raised below
             self._window.fail(slot, error)
         finally:
-            self._close()  # also for an error that is not an Exception: a job raises it once, and then returns None
+            # Close even if the error is not an `Exception`. A job raises its error only once, so a reader that went on
+            # would get None as the result of this item.
+            self._close()
         self._window.raise_error()
 
     def _leave(self, *, has_raised: bool) -> None:

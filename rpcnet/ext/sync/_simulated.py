@@ -32,8 +32,9 @@ class TurnMailbox(SimpleQueue[Any]):
         self._readers.unpark_all()
 
     def get(self, block: bool = True, timeout: float | None = None) -> Any:  # noqa: FBT001, FBT002
+        """Return the next item, or raise ``Empty``. Unlike ``SimpleQueue.get``, this only waits with a timeout."""
         if self.empty() and timeout and (turn := current_turn()) is not None:
-            turn.run(self._wait, timeout)
+            turn.run(self._wait, timeout)  # The event loop runs `_wait`, and this thread sleeps meanwhile.
         return self.get_nowait()
 
     async def _wait(self, seconds: float) -> None:
@@ -72,6 +73,7 @@ class SimulatedClients:
             self._scopes[scope] = None
             try:
                 async with self._opener() as client:
+                    # If two threads of the process have connected concurrently, both use the client that was first.
                     task_status.started(self._clients.setdefault(nursery, client))
                     await trio.sleep_forever()
             finally:
