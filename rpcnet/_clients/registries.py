@@ -64,7 +64,10 @@ class NodeRegistry:
         return snapshot
 
     def crowded(self, now: float) -> dict[str, float]:
-        """Return, by node id, how many calls a node reports above twice the average of the other nodes."""
+        """Return, by node id, how many calls a node reports above twice the average of the other nodes.
+
+        Clients add this excess to their estimates of the load, so that balancing avoids overloaded workers.
+        """
         reports = self._latest(ReportedLoads)
         return {} if reports is None else reports.crowded(len(self.snapshot().workers(None, Selector())), now)
 
@@ -167,6 +170,7 @@ class WorkerRegistry:
 
     def workers(self, where: str | Selector = "") -> tuple[NodeInfo, ...]:
         """Return the matching nodes that serve something: the alive ones or, if there are none, the suspected ones."""
+        # None stands for any service.
         return self._registry.snapshot().workers(None, Selector.parse(where))
 
     def worker_count(self, where: str | Selector = "") -> int:
@@ -179,6 +183,7 @@ class WorkerRegistry:
         Raises:
             NoWorkers: no worker matches.
         """
+        # Unlike `workers`, this avoids the nodes that say that they are not ready for calls.
         workers = self._registry.snapshot().ready_workers(None, Selector.parse(where))
         if not workers:
             raise NoWorkers(f"no live node serves anything where {str(where)!r}")

@@ -2,6 +2,10 @@
 
 The command asks a node for the description of the method (``_versions.py``), converts the arguments by that
 description, and makes the call (``_method.py``). ``_transfers.py`` and ``_resuming.py`` handle files as streams.
+Standard input provides a stream of requests unless ``--input`` names a file, so it cannot then provide ``--data`` too.
+
+``@asking`` adds the options that say how to reach the cluster, and passes them to the command as a ``Question``. Its
+``ask_members`` connects, and runs an async function with the ``Members``: the nodes that the command may ask.
 """
 
 from __future__ import annotations
@@ -125,7 +129,8 @@ async def _run(
     try:
         await described.run(args, files)
     except rpcnet.RpcNetError as error:
-        # If a download was interrupted and can be resumed, tell the user how.
+        # If a download was interrupted and can be resumed, tell the user how. `OutOfRange` means that the position
+        # does not match the file, so --continue would fail in the same way.
         saved = 0 if files.target in (None, PIPE) else rpcnet.partial_size(files.target)
         if saved and can_resume(described.method) and not isinstance(error, rpcnet.OutOfRange):
             error.add_note(f"{saved} bytes were saved: repeat the command with --continue to get the rest")
@@ -155,13 +160,15 @@ async def _find_version(
             try:
                 # All members of a version describe the method in the same way, so the first member stands for them.
                 stub_of = version.members[0].stub_of
+                # This first reading of the method would call that member. It shows whether the call may be balanced.
                 described = DescribedMethod.read(version.description, stub_of, method, metadata)
-                # Ordinary calls are balanced over the nodes. A resumable transfer stays on this node, because a later
-                # --continue must reach the node that has the file. But if the method has a *key*, a parameter whose
-                # value selects the node, a balancing stub finds the same node again.
+                # Only one kind of call must stay on that member: a resumable transfer without a *key*, which is a
+                # parameter whose value selects the node. A later --continue must reach the node that has the file, and
+                # only with a key would a balancing stub find that node again.
                 is_resumable_transfer = (files.source or files.target) and can_resume(described.method)
                 if described.method.key is not None or not is_resumable_transfer:
-                    # There is no balancing stub if the user has chosen the node.
+                    # Read the method again, with a balancing stub. There is none for a built-in method, or if the only
+                    # eligible node is the one that is already connected, as with --node.
                     balanced = await members.balanced(method) or stub_of
                     described = DescribedMethod.read(version.description, balanced, method, metadata)
                 # With --continue, the position to start from may be a required parameter, but is not known yet. So

@@ -2,7 +2,8 @@
 
 If a user edits a service and forgets to update one node, the results of a batch silently differ. To reveal that, every
 result carries a *digest*: a hash of the application's modules in the process that has computed it. :class:`CodeCheck`
-collects these digests, asks the nodes by reflection which files they stand for, and compares the files.
+collects these digests, asks the nodes by reflection which files they stand for, and compares the files. The digest of a
+process is an ``int``. Each file has a digest too, which is a ``str``.
 
 The rules of this file:
 
@@ -56,6 +57,7 @@ _RETRY_INTERVAL = 0.01
 _MAX_DIGESTS = 64
 _MAX_NAMED = 5
 _MAX_DEPTH = 8
+"""How deeply the values in a node's description of its code may be nested."""
 _MAX_NAME_CHARS = 200
 _DESCRIBE = ("rpcnet.Reflection", "describe_code")
 _CALLER = "this program"
@@ -155,6 +157,7 @@ class CodeCheck:
         elif session.can_send(body):
             call = PendingCall()
             call.on_end = on_end
+            # The last argument, 0, means that the call has no timeout.
             session.send_call(call, FrameKind.CALL, session.methods[_DESCRIBE].number, body, 0)
         else:  # the connection has as many calls as it allows
             caller.call_later(_RETRY_INTERVAL, partial(self._ask, caller, session, digest))
@@ -207,6 +210,7 @@ class CodeCheck:
                 if (code := self._codes.get(digest)) is not None and service in code.services:
                     copies.setdefault(service, []).append((list(nodes), code.files))
                     # If this program has the implementation too, its own versions of the same files are a copy.
+                    # `code.services` says where each class is defined, as in "shop/prices.py:Prices".
                     if _implements(imported_class(code.services[service]), method):
                         own_files = {file: mine for file in code.files if (mine := imported_digest(file))}
                         copies[service].append(([_CALLER], own_files))
@@ -231,6 +235,7 @@ def _may_serve(session: ClientSession, caller: CodeCaller, target: Target) -> bo
     if target.node is not None:
         node_id = session.peer_hello and session.peer_hello.node_id
         return target.node in (session.peer_name, node_id)
+    # Without a selector, the `scatter` may use any node that has the service.
     return not target.where.terms or any(node.name == session.peer_name for node in caller.workers_of(target))
 
 

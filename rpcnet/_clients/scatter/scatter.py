@@ -6,7 +6,8 @@ limits the items in progress, and keeps a ``Slot`` with the state of each::
 
     items -> calling task -> window.add -> the call -> window.finish -> window.take -> reader
 
-The window's *farm* (``farm.py``) follows how many calls the workers can take, which decides the size of the window.
+The window's *farm* (``farm.py``) follows how many calls the workers can take, which decides the size of the window. A
+worker has a *slot* for each call that it can run at a time; those slots are unrelated to the class ``Slot``.
 
 The rules of this file:
 
@@ -171,8 +172,9 @@ class ManyCalls(ABC):
     async def _take_items(self, items: list[Any]) -> None:
         """Make the calls, in the way that suits the kind of iterable."""
         if isinstance(items[0], AsyncIterable):
-            # An asyncio generator runs in another task, and could change an item before this task gets it. For such
-            # items, the slot is made in that other task. For any other iterable, this returns `_slot_for` itself.
+            # An asyncio generator runs in another task, and could change an item before this task gets it. So that
+            # other task makes the slots, and `slot_for` only converts what is not a slot yet. For any other iterable,
+            # `slot_for` is `_slot_for` itself.
             slot_for = converting_at_source(items[0], self._slot_for)
             await self._call_each(self._counted(items), slot_for)
         elif is_in_memory(items[0]):
@@ -192,7 +194,11 @@ class ManyCalls(ABC):
                 await self._call_each(slots, lambda slot: slot)  # the thread has already made the slots
 
     def _counted(self, items: list[Any]) -> Any:
-        """Remove the iterable from its list and return it, after telling the window its length."""
+        """Remove the iterable from its list and return it.
+
+        The window, which has the iterable too, asks for its length only now. ``len`` may block, so it must run in the
+        thread that iterates.
+        """
         self.window.count_items()
         return items.pop()
 
@@ -233,7 +239,7 @@ class ManyCalls(ABC):
             deadline = None
             async for value in iterator:
                 slot = slot_for(value)
-                if slot.prepare is not None:  # a thread must encode this item
+                if slot.prepare is not None:  # The item is too bulky to encode here. A thread makes its real slot.
                     deadline = None
                     item = slot.item
                     slot = await slot.prepare()
@@ -280,7 +286,7 @@ class ManyCalls(ABC):
     async def _call(self, slot: Slot, call: Callable[[], Awaitable[object]]) -> None:
         """Run a call that has a task of its own, and store its outcome."""
         try:
-            if self.window.finish(slot, await call()):
+            if self.window.finish(slot, await call()):  # True if the reader may have a result, or there is more room.
                 self._on_result()
         except Exception as error:  # noqa: BLE001 - the reader gets it
             self._end_with_error(slot, error)
@@ -311,7 +317,7 @@ class ManyCalls(ABC):
         The calling task would do so too, but it may first be slow to close the items, and the calls could start.
         """
         for attempt in self._pending:
-            if attempt.leave_queue is not None:
+            if attempt.leave_queue is not None:  # This is only set for an attempt that is queued.
                 attempt.cancel()
 
     def _end(self) -> None:
@@ -331,10 +337,11 @@ class _MethodCalls(ManyCalls):
         self._target = remote.target
         self._decode = remote.target.codec.decode_result
         self._args, self._kwargs = ((), {}) if fixed is None else (fixed.args, fixed.keywords)
+        # Each item is one call, so the window can adapt its size to the method's slots and timeout.
         window.expect_method(remote.target.timeout, remote.caller.pump.clock.current_time)
 
     def _watch_farm(self) -> None:
-        self.window.farm.note(self._caller, self._target, math.inf)
+        self.window.farm.note(self._caller, self._target, math.inf)  # Infinity means that every item calls the method.
 
     def _slot_for(self, item: object, may_block: bool = False) -> Slot:  # noqa: FBT001, FBT002 - for speed
         """Return the slot of an item, with its request. For a bulky item, ``Slot.prepare`` leaves this to a thread."""
@@ -354,6 +361,7 @@ class _MethodCalls(ManyCalls):
         if slot.error is not None:
             self._end_with_error(slot, slot.error)
         elif callable(slot.request):  # the call needs a task, for example because of middleware
+            # `slot.watch` sees each attempt, and notes which worker has returned the result.
             self._start(self._call, slot, partial(slot.request, slot.watch))
         else:
             attempt = self._caller.start_call(self._target, slot.request, deadline, self._on_end)
@@ -385,12 +393,12 @@ class _MethodCalls(ManyCalls):
             # This returns the result, or one of two markers. `defers` asks it to leave the decoding to the reader.
             value = attempt.complete(defers=True)
         except BaseException as error:  # noqa: BLE001 - raised in a task
-            attempt.raised = error
+            attempt.raised = error  # `Caller.finish` ends the call with this error.
             value = UNFINISHED
         if value is UNFINISHED:  # it has failed, or needs a task for another reason
             self._continue_in_task(slot, attempt)
         elif value is ENCODED:  # the reader decodes it
-            if self.window.finish(slot, attempt.result, self._decode):  # True if there may be a result or more room.
+            if self.window.finish(slot, attempt.result, self._decode):
                 self._on_result()
         elif self.window.finish(slot, value):
             self._on_result()
@@ -406,7 +414,7 @@ class _FunctionCalls(ManyCalls):
         self._function = function
 
     def _watch_farm(self) -> None:
-        current_farm.set(self.window.farm)
+        current_farm.set(self.window.farm)  # The calls that the function makes find the farm here, and report to it.
 
     def _begin(self, slot: Slot, deadline: float) -> None:
         self._function.budget.deposit()  # each item earns a share of a retry
@@ -529,7 +537,7 @@ class _Scatter(AsyncOnlyStream, AbstractAsyncContextManager[ScatterResults[_T, _
                 exits = exits.exceptions[0]
             raise exits or group from None
         finally:
-            self._calls.window.forget_error()
+            self._calls.window.forget_error()  # The frames of an unread error would form a cycle with the window.
             code.warn()
         return False
 

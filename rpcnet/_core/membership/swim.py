@@ -23,7 +23,8 @@ The rules of this file:
   suspect or failed, tells the member how it is listed, at most once a second.
 * Gossip runs in rounds while there is news and a peer to send it to. The first news after a silence is sent
   immediately. Signs of life, called *refreshes*, are only piggybacked on probes and answers.
-* The *lease* of a member expires if it is silent for three refresh intervals. The member is then probed out of turn.
+* Each node publishes a refresh once per *refresh interval*, which grows with the cluster. The *lease* of a member
+  expires if it is silent for three such intervals. The member is then probed out of turn.
 * A datagram has a *head*, such as a ping or its answer, an *ack*. A helper that gets no answer sends a *nack*. *Short*
   pings and acks are for nodes that already list each other correctly (``probe_responder.py``).
 * Every method returns the effects to perform, in order, or raises without changing anything.
@@ -178,7 +179,7 @@ class SwimMachine:
         self._queue = GossipQueue(multiplier=config.transmit_multiplier, max_subjects=config.max_members)
         self._refreshes = RefreshQueue()
         self.loads = LoadGossip(self.roster, lambda now: self._syncs.is_new(now))  # noqa: PLW0108 - it is created below
-        """Load reports: takes this node's load, and the reports about others that arrive in user data."""
+        """Spreads load reports as user data. A node that has just joined (``is_new``) a large cluster sends none."""
         self._builder = DatagramBuilder(self.roster, self._queue, self._refreshes, self.loads, user)
         self._own = OwnRecord(
             roster=self.roster,
@@ -209,10 +210,10 @@ class SwimMachine:
             syncs=self._syncs,
         )
         self._rounds = GossipRounds(config.gossip_interval, now)
-        self._known = KnownUpdates(self.roster)
+        self._known = KnownUpdates(self.roster)  # Merged updates; unrelated to the argument `known`.
         # The known records may have only the digest of their tags. Tell the store of each, so that it fetches the tags.
         for record in [record for record in known if record.digest and record.id != local.id]:
-            self._store.update(record.id, b"", record.digest, now)
+            self._store.update(record.id, b"", record.digest, now)  # The old digest, and the new one.
 
     # --- reading
 
@@ -273,6 +274,7 @@ class SwimMachine:
     def _reap_after(self) -> float:
         """Seconds for which departed nodes are remembered: longer than other nodes may still vouch for them."""
         config = self._config
+        # In a large cluster, the refresh interval is `refresh_per_member` times the number of members.
         return max(config.dead_reap_after, _REAP_LEASES * config.refresh_per_member * self.roster.n_present)
 
     @property
@@ -303,12 +305,12 @@ class SwimMachine:
                 # An accuser has found this node's port closed.
                 effects.append(Emit(AddressRefused(at=now)))
             origin = self._origins(now, update.age)
-            heard = self._intake.receive(update.record, origin, update.accusations, encoded=update.encoded)
-            was_news = bool(heard)
+            caused = self._intake.receive(update.record, origin, update.accusations, encoded=update.encoded)
+            was_news = bool(caused)
             if was_news and not has_sample and update.record.id not in (speaker, self.local.id):
                 has_sample = True
                 effects.append(Emit(NewsAgeMeasured(update.age, at=now, cause=origin.cause)))
-            effects += heard
+            effects += caused
             self._known.remember(update)
         for refresh in datagram.refreshes:
             effects += self._intake.receive_refresh(refresh, now)
@@ -405,7 +407,8 @@ class SwimMachine:
         relays the answer.
         """
         effects = self._apply_answer(ack, origin)
-        # The range of the sequence number tells who wanted the ping.
+        # The range of the sequence number tells who wanted the ping. Below the helpers' range, it was a probe. Above
+        # that range, it was the check of an old record, which `_apply_answer` has settled. Both take the same path.
         if FIRST_RELAY_SEQ <= ack.seq < FIRST_CHECK_SEQ:
             # This node has pinged as a helper of another node.
             return effects + self._responder.relay_answer(ack, carried, origin.at)
@@ -490,7 +493,9 @@ class SwimMachine:
 
     def receive(self, heard: Sequence[ReceivedRecord], now: float, address: str = "") -> list[Effect]:
         """Apply records received in an exchange; ``address`` is the other node's, if this node began the exchange."""
-        is_spread = self._syncs.is_with_seed(address, now)  # Whether the other node has already gossiped about them.
+        # If this node has just joined through the other node, gossip about these records has already started there, so
+        # this node need not pass them on.
+        is_spread = self._syncs.is_with_seed(address, now)
         return [] if self.has_lost_name else self._intake.receive_exchange(heard, now, is_spread=is_spread)
 
     def joined(self, heard: Sequence[ReceivedRecord], address: str, now: float) -> list[Effect]:
@@ -536,7 +541,8 @@ class SwimMachine:
     def verdict(self, verdict: Verdict, now: float) -> list[Effect]:
         """Declare a suspect failed, unless it has refuted the suspicion or restarted.
 
-        A local verdict holds for this node alone: it is not gossiped, and applies even if the member is not suspect.
+        The detector gives a *local* verdict if this node is cut off, and gives up on a silent member. That verdict
+        holds for this node alone: it is not gossiped, and applies even if the member is not suspect.
         """
         member = self._present(verdict.node_id)
         if member is None or self._is_gone:
@@ -613,6 +619,8 @@ class SwimMachine:
         where = address if member is None else member.reached_at(now)
         if where is None or self.has_lost_name:
             return []
+        # Several strings may need several datagrams, which carry nothing else. A single string always goes into one
+        # datagram, whose remaining room is used for news.
         if len(texts) > 1:
             return self._builder.private(where, texts)
         return [self._builder.send(where, None, now, private=texts)]

@@ -12,7 +12,8 @@ and c and d request it for c. The database grants it to a, so a and b go on writ
 The rules of this file:
 
 * A node wants the lease before its proof expires, even if no member has failed. It first waits for an answer of the
-  owner: a lease for a node that has just vanished would lock out the survivors.
+  owner: a lease for a node that has just vanished would lock out the survivors. The owner itself never waits, because
+  its own answer always counts as recent.
 * A grant counts from the start of its request, and lasts for ``renew_interval`` plus ``timeout``.
 * A node whose event loop is late may not notice that the owner is beyond a cut, and would renew the other side's lease
   as its own. So a grant only counts while the owner has answered recently, within the duration of a proof.
@@ -24,13 +25,19 @@ The rules of this file:
 * A node *knocks* at lost witnesses: it sends them empty datagrams. If a host reports that the port is closed, the
   witness is dead, and its answer is no longer needed.
 
-The base class has these attributes, which this file uses:
+The base class has these members, which this file uses:
 
 * ``_duration``: the seconds for which a proof is valid, 20 by default.
 * ``_proven_at``: the time of the latest proof.
-* ``_presumed_at``: infinite while the node needs no proof, because it is alone, or because a witness runs an older
-  release that cannot answer. Afterwards, it is the time at which the node began to need a proof, and counts like a
-  proof from that time. An answer of a node that does not presume sets it to ``NEVER``, so that it no longer counts.
+* ``_presumed_at``: the state of the presumption. It counts like the time of a proof, and has three kinds of values:
+
+  1. Infinite while the node needs no proof, because it is alone, or because a witness runs an older release that cannot
+     answer. ``_needs_proof`` is false only in this state.
+  2. Then the time at which the node began to need a proof. So the node may write for one more ``_duration``.
+  3. ``NEVER`` after the first answer of a node that does not presume. The presumption then no longer counts.
+
+* ``_ask`` sends a question to some witnesses. ``_renew_answers`` only asks the witnesses whose latest answer is old.
+* ``next_step_at``: when ``step`` is to be called again.
 
 ``NEVER`` is minus infinity, and so earlier than every real time.
 """
@@ -53,8 +60,8 @@ from .witnesses import NEVER, LeaseWitnesses
 
 # Shares of a proof's duration. The comments give the defaults.
 _STALE = 0.6
-"""12 s: the age of a proof at which the node wants the lease. A pause of ``pause_tolerance`` ends before that, and a
-request that takes its whole ``timeout`` still ends before the proof expires."""
+"""12 s: the age of a proof at which the node wants the lease. A pause that the failure detector tolerates (5 s) ends
+before that, and a request that takes its whole ``timeout`` still ends before the proof expires."""
 _OWNER_OVERDUE = 0.3  # 6 s without an answer of the owner, which is asked every 4 s; then other nodes are asked too
 _OFTEN = 0.025  # 0.5 s between questions while the owner's answer is missing, and at least between knocks
 _SELDOM = 0.2  # 4 s between questions about lost witnesses
@@ -125,9 +132,10 @@ class LeaseProver(Prover):
         """Return the answer to a question, with news of the owner, and with some witnesses if the asker has others."""
         answer = super().answer(question, now)
         if not answer.has_same_strategy:
-            return answer
+            return answer  # During a rollout, the asker may have another quorum strategy, which has no lease.
         if question.digest != self._witnesses.digest():
-            # The asker has another set of witnesses, so name some witnesses that it may not know.
+            # The asker has another set of witnesses. If it is a new process, it has not seen the earlier failures. So
+            # name some witnesses that it may not know, because one lost witness makes it depend on the lease too.
             answer = attrs.evolve(answer, named=self._witnesses.name_some(now))
         owner = self._owner()
         return attrs.evolve(answer, owner=owner, owner_age=max(0.0, now - self._heard_at(owner)))
@@ -145,7 +153,7 @@ class LeaseProver(Prover):
             self._presumed_at = NEVER
 
     def step(self, now: float) -> None:
-        """Also drop lost witnesses that have ended, extend the lease, and ask the nodes on which the lease depends."""
+        """Also drop lost witnesses that have left or died, extend the lease, and ask the nodes on which it depends."""
         self._witnesses.drop_ended()
         if now < self.valid_until:
             # Only a node that may continue forgets lost witnesses.
@@ -184,8 +192,9 @@ class LeaseProver(Prover):
                 self._knocks.append(member.record.address)
         for record in self._roster().failed():
             if record.id in self._knocked_at and record.id not in knocked_at:
-                # The witness has just been dropped, perhaps because another node has named it as dead. But the count
-                # of the quorum (``voters.py``) only drops it when its host reports the closed port to this node too.
+                # The witness has just been dropped, perhaps because another node has named it as dead. Besides the
+                # proof, this node keeps a table of voters (``voters.py``), which does not learn of deaths in that way.
+                # So knock once more, to make the host report the closed port to this node too.
                 self._knocks.append(record.address)
         self._knocked_at = knocked_at
 
@@ -221,8 +230,8 @@ class LeaseProver(Prover):
         self.wants_lease = is_stale and self._heard_at(owner) > stale_at
         if not (self._needs_proof and (is_stale or claimed)):
             return
-        # The lease is, or will soon be, in use. Keep the answers of all these owners fresh.
 
+        # The lease is, or will soon be, in use. Keep the answers of all these owners fresh.
         self.next_step_at = min(self.next_step_at, now + _OFTEN * self._duration)
         self._renew_answers(list(self._owners), now)
         awaits_owner = is_stale and not self.wants_lease

@@ -1,23 +1,33 @@
 """The voters that decide the outcome of a partition, and which of them are lost.
 
 In a partition, only the side with a quorum of the *voters* may continue; the other sides are *halted*. :class:`Voters`
-is the table behind that decision. ``partition.py`` feeds it the events of membership, and ``renewal.py`` changes its
-*generations*: the old and new sets of voters, each of which must have a quorum while the members change.
+is the table behind that decision, and ``partition.py`` feeds it the events of membership. The keys of ``boots`` are the
+voters, so ``node_id in self.boots`` asks whether a node has a vote.
 
-A *present* node is alive or suspect. A *cut* is the break in the network that causes a partition. The voters and the
-present nodes differ: a node that has just joined is present but has no vote yet, and a failed voter keeps its vote.
+A *present* node is alive or suspect, which ``NodeInfo.is_usable`` tells. A *cut* is the break in the network that
+causes a partition. The voters and the present nodes differ: a node that has just joined is present but has no vote yet,
+and a failed voter keeps its vote. New members get their votes in one of two ways:
+
+* With the quorum strategies ``KeepMajority`` and ``KeepOldest``, each set of members becomes a *generation* of voters.
+  A side needs a quorum in every generation until the older ones expire. For example, when d and e join ``a b c``, a
+  majority is for a while two of ``a b c``, and also three of all five. ``renewal.py`` calls :meth:`Voters.admit` for
+  each new generation, and ``generations.py`` explains the method.
+* With other strategies, or while a member's release has no generations, ``partition.py`` calls
+  :meth:`Voters.reset_votes` at each *stable point*: a moment at which nothing has changed for a while.
+
+A node's own count can be wrong. If f joins ``d e`` while they are cut off from ``a b c``, it misses nobody. So f
+*follows* the halted members d and e: it halts too. ``halt_follower.py`` decides that from :meth:`Voters.halt_counts`.
 
 The rules of this file:
 
-* The voters are the members at the last *stable point* (a moment at which nothing had changed for a while), plus the
-  members of the generations since. The lost voters of a partition stay listed after their generation has expired, so
-  that the healing of the partition can be reported.
 * A voter is *lost* while it is failed, or suspect for longer than a refutation takes to arrive. So the suspicions that
   circulate when two parts reconnect, and are refuted immediately, are not losses.
+* The lost voters of a partition stay listed after their generation has expired, so that its healing can be reported.
 * A node that has left has no vote. Neither has a node that is known to be dead, because its host reports that the
-  process is gone, or because another node answers at its address.
-* A restarted node is the same voter, with a higher *boot id*, which is the time of its start. For ``KeepOldest``, it
-  keeps the age that it had when its generation began.
+  process is gone, or because another node answers at its address. The exception is a voter that may have continued
+  without this node; see :meth:`Voters.has_quorum`.
+* A restarted node is the same voter, with a higher *boot id*, which is the time of its start. The existing generations
+  keep its old boot id, so for ``KeepOldest`` it keeps its age in them.
 """
 
 from __future__ import annotations
@@ -46,7 +56,7 @@ class Voters:
     boots: Mapping[str, int]
     """The voters: boot ids by node id. Never changed in place."""
     selector: Selector
-    """Which nodes count towards a static quorum."""
+    """Which nodes count with ``StaticQuorum``, the strategy that needs a fixed number of nodes."""
     generations: Generations
     """The sets of voters that must each have a quorum with ``KeepMajority`` and ``KeepOldest``."""
     follower: HaltFollower = attrs.field(factory=HaltFollower)
@@ -62,7 +72,7 @@ class Voters:
     halted: dict[str, bool] = attrs.field(factory=dict, init=False)
     """The other nodes that are halted, by id: True if a node only follows others, False if it counts too few voters."""
     sure_at: dict[str, float] = attrs.field(factory=dict, init=False)
-    """When each halted node last trusted its own count. Known only if it has answered that since its last event."""
+    """When each halted node last trusted its own count. ``renewal.py`` asks the nodes, and stores their answers."""
     _present: dict[str, int] = attrs.field(factory=dict, init=False)
     """The boot ids of the nodes that were not declared failed."""
     _unsettled: dict[str, None] = attrs.field(factory=dict, init=False)
@@ -93,15 +103,18 @@ class Voters:
         return list(self._present)
 
     def has_quorum(self, strategy: QuorumStrategy | None, lost: Iterable[str]) -> bool:
-        """Return whether a side has a quorum in every generation without the ``lost`` voters."""
+        """Return whether a side has a quorum in every generation without the ``lost`` voters.
+
+        This is only for the strategies that have generations. ``partition.py`` evaluates the other strategies itself.
+        """
         generations = self.generations
         missing = list(lost)
         if not any(map(generations.has_vote, missing)):
             return True  # No voter is missing.
-        # A voter is *away* if it may have continued without this node. If it has since left, died or restarted, it can
-        # no longer tell of newer voters. So while any other voter is missing, it counts as missing too. For example,
-        # `a b c` have continued without `d e`, and c restarts on the side of d and e. Without this rule, `c d e` would
-        # be a quorum of the old five.
+        # While this node is halted, `renewal.py` marks its lost voters as *away*: they may have continued without it.
+        # For example, `a b c` have continued without `d e`, so d marks them. If c now restarts on the side of d and e,
+        # it has forgotten that, and `c d e` would be a quorum of the old five. So while any voter is missing, an away
+        # voter that has since left, died or restarted counts as missing too.
         #
         # `_ended` caches these voters. It is out of date if `away` is another object, or if a node has come, gone or
         # restarted, for which `put`, `_remove` and `reset` set it to None.
@@ -113,9 +126,10 @@ class Voters:
         return all(generation.has_quorum(strategy, missing) for generation in generations.live)
 
     def all_renew(self, renews: Callable[[str], bool]) -> bool:
-        """Return whether all nodes support generations, which ``renews`` tells for one id.
+        """Return whether the releases of all nodes have generations. ``renews`` answers that for one id.
 
         For a node that is alive, the answer only changes with an event, so that node is not checked again until then.
+        Other nodes are always checked: if a node is only known from accusations, ``renews`` merely assumes its release.
         """
         self._unsettled = {
             node_id: None
@@ -136,18 +150,22 @@ class Voters:
 
     def halt_counts(self) -> HaltCounts:
         """Count the halted members that this node may have to follow: they are reachable, and have no older voters."""
-        # The later a node was *sure*, that is, trusted its own count, the newer its voters are. So this node only
-        # counts the members that were sure at least as recently as itself, or have not said when.
+        # A node is *sure* while it has been writable for long enough to trust its own count. The later a node was
+        # sure, the newer its voters are, and the newer voters decide. So this node ignores a halted member that was
+        # last sure earlier than itself. A member that has not said when it was sure counts.
         #
-        # A node whose event loop stalls is *blind*: it may have missed a cut since ``blind_since``, so it cannot claim
-        # to have been sure after that. But even a blind node has reached a quorum since its oldest generation began.
-        # For example, if this node believes that it was sure at second 50, has been blind since second 40, and has an
-        # oldest generation from second 45, then it counts as last sure at second 45.
+        # This node's own time needs a correction if its event loop stalls. It is then *blind*: it may have missed a cut
+        # since `blind_since`, so it cannot claim to have been sure after that. But even a blind node has reached a
+        # quorum since its oldest generation, `live[0]`, began. For example, if this node believes that it was sure at
+        # second 50, has been blind since second 40, and has an oldest generation from second 45, then it counts as last
+        # sure at second 45.
         confirmed_at = self.generations.live[0].since
         follower = self.follower
         sure_at = min(follower.sure_at, max(follower.blind_since, confirmed_at))
         if follower.trust is Trust.UNTRIED:
-            sure_at = -math.inf  # This node may have joined beyond a cut, so no voters count as older than its own.
+            # This node has only been writable during a mass join, in which nobody is suspected. It may have joined
+            # beyond a cut, so no voters count as older than its own.
+            sure_at = -math.inf
         # One truth value for each member that counts: True if it only follows others, False if it lacks a quorum.
         only_follows = [
             follows
@@ -199,7 +217,10 @@ class Voters:
         self.forgotten.pop(node_id, None)
 
     def apply(self, event: NodeEvent, now: float, *, keeps_forgotten: bool) -> bool:
-        """Process one event; with ``keeps_forgotten``, lost voters that membership forgets keep their votes.
+        """Process one event.
+
+        Membership forgets a failed node after a while. ``keeps_forgotten`` is true while this node lacks a quorum. The
+        forgotten voters then keep their votes, or else a minority would gain a quorum by waiting.
 
         Returns:
             Whether the event is a change that postpones the next stable point.
@@ -238,7 +259,10 @@ class Voters:
         return True
 
     def reset(self, known: Mapping[str, NodeInfo], now: float, *, keeps_forgotten: bool) -> None:
-        """Reload all nodes that membership remembers, including the nodes that have left; the votes stay."""
+        """Reload all nodes that membership remembers, after a restart of its task; the votes stay.
+
+        ``known`` includes the nodes that have left. For ``keeps_forgotten``, see :meth:`apply`.
+        """
         # Drop the nodes that membership has forgotten, and the nodes that have left. With `keeps_forgotten`, forgotten
         # voters keep their votes. `others` are the forgotten nodes without a vote, which are always dropped.
         gone = [node_id for node_id in self.boots if node_id not in known and node_id != self.local_id]
@@ -330,7 +354,8 @@ class Voters:
         A suspect that had no vote before gets the full time for its refutation from now on.
         """
         present = self._present.copy()
-        self.boots = {**self.boots, **present} if self.lost else present  # Lost voters keep their votes.
+        # Lost voters keep their votes. Without them, every voter is present, and there is nothing to merge.
+        self.boots = {**self.boots, **present} if self.lost else present
         for node_id in self._unsettled:  # This includes every suspect, and is usually much shorter than `nodes`.
             if self.nodes[node_id].state is NodeState.SUSPECT and node_id not in self.lost:
                 self.suspected.setdefault(node_id, now)

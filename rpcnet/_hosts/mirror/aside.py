@@ -48,6 +48,7 @@ class Aside:
     def path_for(self, name: str, host: str, *, is_directory: bool) -> str:
         """Return a free path for the version of a host."""
         kept_name = name if is_directory else _backup_name(name)
+        # The version is written anew on whichever disk is chosen, so its size does not matter and is given as 0.
         return self._free_path(self._directory_for(name, 0), quote(f"from-{host}", "@#"), kept_name)
 
     def pending_path(self, name: str, size: int) -> str:
@@ -69,6 +70,7 @@ class Aside:
 
     def pending_of_others(self) -> list[str]:
         """Return the directories in which other executors have pending versions."""
+        # `followed` are the symbolic links that `mirror=` lists.
         places = {self._project.directory, *self._project.mirrored, *self._project.followed}
         paths = [path for place in places for path in glob.glob(f"{glob.escape(place)}/{RESERVED}kept-*/{_PENDING}/*")]
         of_others = set(map(directory_of, paths)).difference(self._directories.values())
@@ -110,8 +112,9 @@ class Aside:
         needs_long_copy = size > _MAX_COPIED_BYTES and os.stat(name).st_dev != os.stat(project.directory).st_dev
         if os.access(project.directory, os.W_OK) and not needs_long_copy:
             return project.directory
+        # Find the entry of `mirror=` that covers the file. A listed symbolic link comes first.
         top = project.link_above(name) or next(mirrored for mirrored in project.mirrored if is_within(name, [mirrored]))
-        return os.path.dirname(name) if top == name else top
+        return os.path.dirname(name) if top == name else top  # `mirror=` may list the file itself.
 
 
 def directory_of(pending: str) -> str:

@@ -13,6 +13,9 @@ So a server looks for a dead caller in these steps:
 3. After the first report, the server pings the caller. Any packet of the caller, from any address, cancels the reports.
 4. If the reports continue for ``REFUSED_FOR`` seconds, the server closes the connection.
 
+Silence is measured with the connection's idle timeout, which each packet of the caller restarts. The server's own ping
+can restart that timeout too, so the server notes the new start after pinging, and does not take it for an answer.
+
 Datagrams to a lost host of the same subnet wait for ARP, and occupy the send buffer that all connections share. So the
 probes are limited, and a caller without a report gets no ping, because QUIC would retransmit the ping.
 
@@ -45,7 +48,8 @@ _UNANNOUNCED_SILENCE = 10.0
 """The silence that is assumed for versions up to 0.9.0, which announce none. Behind a relay, those versions wait this
 many seconds for a new tunnel by default."""
 _REPORT_LIFETIME = 3.0
-"""Seconds after which a report that no other report has confirmed is stale. Linux sends one report per second."""
+"""Seconds for which a first report waits to be confirmed by another. A later report counts as a first one again. Linux
+sends one report per second. This must be well above ``REFUSED_FOR``, or no report could ever be confirmed."""
 _ROUNDING = 1e-5
 """Seconds by which two computations of the same time may differ."""
 
@@ -55,10 +59,10 @@ class _Overdue:
     """A caller that has been silent for longer than it announced."""
 
     silent_since: float
-    """When the connection's idle timeout began. After this side's ping, only a packet of the caller restarts it."""
+    """When the connection's idle timeout began. If it has restarted since, the caller has sent a packet."""
     probed_at: float = -math.inf
     reported_at: float = -math.inf
-    """When the first of the recent reports arrived."""
+    """When the first report arrived. Further reports do not move this time until it is stale."""
 
     def has_recent_report(self, now: float) -> bool:
         return now - self.reported_at <= _REPORT_LIFETIME
@@ -97,6 +101,7 @@ class LostCallers:
 
     def on_refused(self, address: Address, at: float) -> None:
         """Take a report that the port at an address is closed."""
+        # `far_end` is the address that `check` probes, but is None until the caller has been verified.
         for session in [session for session in self._overdue if session.far_end == address]:
             if not self._is_still_overdue(session):
                 continue
@@ -143,8 +148,9 @@ class LostCallers:
     def _silent_since(self, session: ServerSession) -> float:
         """Return when the idle timeout began.
 
-        The caller's last packet restarts it, and so does the next packet that needs an answer (RFC 9000, 10.1). A
-        server that sends rarely therefore underestimates the silence once, which only delays the result.
+        The caller's last packet restarts it, and so does the first packet after that for which the server needs an
+        answer (RFC 9000, 10.1). A server that sends rarely therefore underestimates the silence once, which only delays
+        the result.
         """
         engine = session.link.engine
         now = self._pump.clock.current_time()

@@ -2,7 +2,16 @@
 
 A map is a ``Group``: a set of tasks with one function, which the executor's dispatcher (``_dispatcher.py``) sends to
 the workers, several tasks (a *chunk*) at a time. The dispatcher's thread stores their *outcomes* (results or
-exceptions) here. Everything else happens in the application's thread. The rules of this file:
+exceptions) here. Everything else happens in the application's thread.
+
+These attributes come from ``Group``:
+
+* ``function`` has the pickles of the function, and ``contents`` lists the globals, classes and modules that they use.
+* ``failures`` counts the failed tasks, for a warning if the application never reads their results.
+* ``settings`` are the variables of modules that the application has changed. Workers warn if they miss such a change.
+* ``_chunksize`` is the argument ``chunksize``, and never changes.
+
+The rules of this file:
 
 * The thread that calls ``map`` or reads its results takes the items. It pickles each item before it takes the next,
   so an iterable may change and reuse one object.
@@ -54,14 +63,16 @@ class Map(Group):
         chunksize: int | None,
         buffersize: float,
     ) -> None:
-        # Pickle the function once, for all tasks. `contents` records the globals, classes and modules that it uses.
+        # Pickle the function once, for all tasks. The pickler fills `contents`, and has the pickles in its `result`.
         contents = Contents()
         begun = time.perf_counter()
         try:
             # With `keep_globals`, the executor reuses the pickle from an earlier use of the same function.
             make_pickler = dispatcher.remembered.pickler if dispatcher.keeps_globals else FunctionPickler
-            # `despite_annotations` calls `make_pickler`. If that fails, it tries again with annotations as text.
-            # If the function is a `partial` with a global random generator as an argument, `in_function` copies that.
+            # `in_function` returns the function, but if it is a `partial` with a global random generator as an
+            # argument, that generator is replaced by a copy. `despite_annotations` calls `make_pickler` with the other
+            # arguments; if that fails, it tries again with annotations as text. `in_files` says whether long buffers
+            # may reach the workers as files in memory.
             pickler = despite_annotations(
                 make_pickler, GeneratorCopies().in_function(function), contents, in_files=dispatcher.uses_files
             )
@@ -72,7 +83,11 @@ class Map(Group):
         self.pickling_seconds = time.perf_counter() - begun  # The dispatcher adds this to the time spent on copying.
         self._pickler = ItemPickler(pickler)
         self._repeats: Repeats | None = None
-        """The values in the previous item, if its pickle was long. The next item's pickle may share memory with it."""
+        """The values in the previous item, if its pickle was long.
+
+        A thousand items may contain the same large model. Waiting pickles store their equal pieces only once
+        (``_blocks.py``), but the pieces are only equal if the model has the same position in each pickle.
+        """
         self._checked_imports = -1
         """The length of ``contents.imported`` when those modules were last checked for warnings."""
         self._dispatcher = dispatcher
@@ -179,8 +194,8 @@ class Map(Group):
         try:
             if has_global_generator(args):  # The generator of `random` or numpy travels as a copy, with its state.
                 args = tuple(map(GeneratorCopies().of, args))
-            # Move the values that the previous item had too, such as a large shared array, to the start of the pickle,
-            # so that both pickles begin alike. Unpickling `ordered` still gives `args`.
+            # Move the values that the previous item had too to the start of the pickle, so that both pickles begin
+            # alike and can share memory. Unpickling `ordered` still gives `args`.
             ordered = args if self._repeats is None else self._repeats.put_first(args)
             # If the item needs classes that the function's pickle lacks, the function gains a further pickle with them.
             # `supplement` then says which of the function's pickles this task must load.
@@ -191,7 +206,7 @@ class Map(Group):
             error.add_note("the arguments of the task cannot be pickled")
             if not self.failures.first:  # The iterator ends at the first error, so later errors need no explanation.
                 explain_pickling(error, self.contents)
-            self._dispatcher.note_failure(self, summary_of(error))
+            self._dispatcher.note_failure(self, summary_of(error))  # This counts it in `failures` and the statistics.
             self._outcomes[self._taken] = _returning(error)
             return
         self._repeats = Repeats(args) if pickled.has_long_stream else None
@@ -202,7 +217,11 @@ class Map(Group):
         tasks.append(Task(self._taken, pickled, supplement))
 
     def _add(self, tasks: list[Task]) -> None:
-        """Give tasks to the dispatcher. If the executor is shut down, that error also becomes their outcome."""
+        """Give tasks to the dispatcher, which raises ``RuntimeError`` if the executor is shut down.
+
+        The tasks already count as taken, so they get that error as their outcome; otherwise the reader would wait for
+        them forever. The error is also raised, so that no further items are taken.
+        """
         try:
             if tasks:
                 self._dispatcher.add(self, tasks)

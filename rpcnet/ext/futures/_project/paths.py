@@ -20,13 +20,13 @@ tree = ""
 project = Project("/")
 """Says which of the script's directories form the project, and which are mirrored. :func:`use_mirror` sets it."""
 shares_project = False
-"""Whether the script's own paths are valid on this host too."""
+"""Whether the script's own paths are valid on this host too. ``texts.py`` then need not report untranslated strings."""
 
 
 def use_mirror() -> None:
     """Make this worker process translate paths, if its host has a mirror."""
     global tree, project, shares_project  # noqa: PLW0603 - they describe the process
-    if layout.current is not None:
+    if layout.current is not None:  # This describes where the host has put the script's files.
         tree = layout.current.tree
         project = Project(*layout.current.project)
         shares_project = project.directory in layout.current.shared
@@ -36,16 +36,22 @@ def use_mirror() -> None:
 def on_host(path: str) -> str:
     """Return where a path of the script is on this host.
 
-    The tree has the mirrored paths, the project's code, and the directories of the project above either. All other
-    paths are returned unchanged.
+    Two kinds of paths lead into the tree:
+
+    * A mirrored path always does, even if it does not exist, because a task may create it.
+    * Another path in the project only does if the tree has it. The tree has the project's code, and the directories
+      that contain code or mirrored paths.
+
+    All other paths are returned unchanged.
     """
-    if path.startswith(f"{tree}/"):
+    if path.startswith(f"{tree}/"):  # It is already translated. Without a tree, this holds for every absolute path.
         return path
     name = project.without_alias(os.path.normpath(path))  # This resolves symbolic links to the project's directories.
     if not (project.mirrors(name) or (is_within(name, project.roots) and os.path.exists(tree + name))):
         return path
-    # Keep the path as the script has written it, if possible. But "a/../b" only works if the tree has a directory "a".
-    # If it does not, use the normalized name.
+    # Keep the path as the script has written it, if possible; the tree has the same symbolic links to the project. But
+    # "/p/a/../b" only works if the tree has the directory "/p/a", the part before the last "/..". If it does not, use
+    # the normalized name. For a path without "..", that part is empty, so the test is of the tree itself, and passes.
     return tree + (path if os.path.isdir(tree + path.rpartition("/..")[0]) else name)
 
 

@@ -9,7 +9,7 @@ If the script's value differs from that default, the variable is returned as a `
 
 * A module or variable only counts if the code of a task names it, directly or through other functions of the program.
 * A changed variable is only a candidate for a warning, because an import or the executor's initializer may make the
-  same change in the workers. A worker must confirm that it still sees the default.
+  same change in the workers. So a worker later checks whether it still sees the default; see ``watches.py``.
 """
 
 from __future__ import annotations
@@ -132,7 +132,8 @@ class _Uses:
             self._variables.update((module, name) for name in names if name in variables)
             inner_values = [variables[name] for name in names if name in variables]
         elif type(value) in (FunctionType, CachedFunction):
-            # A function leads to its own module, in which only the names that the function uses are followed.
+            # A function leads to its own module, in which only the names that the function uses are followed. A cached
+            # function has no code of its own, and leads to the function that it wraps.
             names = frozenset(names_in(value.__code__) if type(value) is FunctionType else ())
             inner_values = [sys.modules[module], vars(value).get("__wrapped__")]
         elif issubclass(type(value), type):  # A class leads to its bases and its methods.
