@@ -172,7 +172,9 @@ class ClusterMembership:
         checks that against the clock, so read it immediately before each write. With ``LeaseQuorum`` and
         ``join="required"``, it is False until the node has joined.
         """
-        partition = partition_of(self._bus)  # Unlike the latest snapshot itself, this accounts for an expired proof.
+        # A snapshot says `writable` even after the quorum's latest answer has become too old. `partition_of` checks
+        # that against the clock. It changes neither the status nor `has_quorum`, so those are read from the snapshot.
+        partition = partition_of(self._bus)
         membership = self._bus.latest(MembershipSnapshot)
         has_left = membership is None or membership.local.state is NodeState.LEFT
         return partition is not None and partition.writable and not has_left and not is_joining(self._bus)

@@ -18,7 +18,8 @@ The rules of this file:
   process of a service, and the node needs its worker processes to finish the running calls during its shutdown.
 * If an error occurs before the worker process is ready, it is sent to the node, which decides what follows.
 * The node may run an older release than this process, because rpcnet may have been upgraded on disk while the node was
-  running. So the settings of older releases must still be understood.
+  running. So the settings of older releases must still be understood. A *version*, such as 1 or 2, is that of the
+  protocol on ``SOCKET``, and not a release such as 0.8.0.
 """
 
 from __future__ import annotations
@@ -147,7 +148,7 @@ def _run_application(
         claims_descriptor = descriptors[0]
         services.extend(await services_of_pool(app, application, settings["arguments"], homes))
         assembly = WorkerProcessAssembly(services, settings, sock, ClaimHolder(claims_descriptor), homes)
-        start_default_log()
+        start_default_log()  # This does nothing if the application has configured logging while it was loaded.
         if os.environ.get("RPCNET_WORKER_INDEX") == "0":  # One warning is enough for a pool.
             read_variables.warn_of_changes()
         with trio.CancelScope() as scope:
@@ -211,8 +212,8 @@ def _agree_on_version(sock: ProcessSocket, settings: Mapping[str, Any]) -> bool:
 def _early_middleware(settings: Mapping[str, Any]) -> list[object]:
     """Import the middleware that is known before the event loop starts, because it may need an asyncio loop.
 
-    Only middleware that is given as a list of names is imported here. A single name is imported later, because it may
-    rely on the application's factory having run.
+    Each of the two settings is a list of names, a single name as a string, or None. Only the lists are imported here.
+    A single name is imported later, because it may rely on the application's factory having run.
     """
     lists = [settings[key] for key in ("middleware", "client_middleware") if isinstance(settings[key], list)]
     return [import_named(name) for names in lists for name in names]

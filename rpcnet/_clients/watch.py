@@ -10,10 +10,17 @@ gives this evidence to several *judges*, most of which are state machines in ``_
 * ``Announcements`` reads the reports of nodes that a method fails for all their callers.
 * ``Breakers`` has the circuit breakers, if the application has configured them.
 
-A judge *ejects* a node by adding it to the table ``Ejections``. The node then gets no calls during a *pause*, and after
-the pause a *trial* call. An *attempt* is one try of a call on one node. It is *late* if it has run much longer than
-calls on other nodes do. To *accuse* a node is to count an attempt against it. A call may have a routing *key*, which
-ties it to the node that has the key's state.
+Terms:
+
+* A judge *ejects* a node by adding it to the table ``Ejections``. The node then gets no calls during a *pause*, and
+  after the pause a *trial* call. The table ends a *timed* ejection itself, and the judge ends any other ejection.
+* An *attempt* is one try of a call on one node. It is *late* if it has run much longer than calls on other nodes do.
+* To *accuse* a node is to count an attempt against it.
+* A *place* is what the judge of jobs calls a node: one run of the node's process.
+* A call may have a routing *key*, which ties it to the node that has the key's state. Its ``Tie`` is ``NONE`` without a
+  key, ``KEY`` if it may spill over to another node, and ``STRICT_KEY`` if it may not. Each ejection only diverts the
+  calls up to a certain tie. So calls without a key may avoid a node while calls with a key still go there.
+* A *tick* is one firing of the timer. Ticks are usually at least ``TICK`` seconds apart.
 
 The rules of this file:
 
@@ -21,7 +28,8 @@ The rules of this file:
 * A job is never late. If it loses its connection, that is not counted against its node.
 * Other calls that may be slow on a healthy node are never late either: streams, large uploads, and calls with a key,
   whose node may be loading the key's state.
-* An attempt that is late, or whose node is silent, is *overdue*: ``hedging.py`` may start another attempt beside it.
+* An attempt is *overdue* if it is late, or if its node is silent and the calls of its method are usually short.
+  ``hedging.py`` may then start another attempt beside it.
 * To stay cheap, the timer only runs while an attempt can become overdue, and only looks at a method's oldest attempts.
 """
 
@@ -63,10 +71,12 @@ _STALL = 0.1
 _LARGE_BYTES = 1 << 20
 """A call with arguments of this size is a large upload, which is never late."""
 _LOG_INTERVAL = 45.0
+"""Seconds between two warnings about the same ejection."""
 _BRIEF = 2.0
 """A node that is slow, silent or pausing between jobs for fewer seconds is not logged."""
 _MAX_METHODS = 1024
 _MAX_SETS = 32
+"""How many tuples of workers are remembered in ``_Method.read``."""
 _MAX_SCANNED = 256
 """How many running attempts of a method are looked at in one step."""
 _OF_A_PLACE = (Internal, Unavailable, DeadlineExceeded, ResourceExhausted, Unauthenticated)
@@ -109,7 +119,7 @@ class _Method:
         self.running: dict[Attempt[NodeInfo], NodeInfo] = {}
         """The attempts that have not been judged yet, with their nodes. The oldest attempt comes first."""
         self.places: JobPlaces | None = None
-        """The judge of jobs; None until the method is known to declare ``concurrency``."""
+        """The judge of jobs; None until the client has handled a call of the method as a job."""
 
 
 class Watch:
@@ -160,7 +170,7 @@ class Watch:
     def usable(self, target: Target, nodes: Nodes, tie: Tie = Tie.NONE) -> Nodes:
         """Leave out the ejected nodes, unless that is all of them. While nothing changes, the same tuple is returned.
 
-        ``tie`` says how firmly the call belongs to the owner of its key, because most ejections do not move keys.
+        Only the ejections that divert calls with this ``tie`` count.
         """
         method = self._methods.get(target.name) or self._method(target)
         # Read the announcements in each new tuple of workers. A method with keys ignores them, because a single key
@@ -177,6 +187,7 @@ class Watch:
         return self.ejections.usable(method.name, nodes, tie) if self.ejections.current else nodes
 
     def is_ejected(self, target: Target, node: NodeInfo) -> bool:
+        """Return whether a node is ejected for this method or for all methods, by any judge."""
         return self._method(target).outliers.is_ejected(node)
 
     def is_silent(self, node: NodeInfo) -> bool:
@@ -240,7 +251,7 @@ class Watch:
         ejection = self.ejections.get(node, method.name) or self.ejections.get(node, ALL_METHODS)
         if ejection is None:
             return None
-        # For the judge of jobs, a node is a *place*, and `place.run` is its failures in a row.
+        # `place.run` is the judge's record of the jobs that have failed in a row on this node.
         place = None if method.places is None else method.places.judge.failing.get(place_of(node))
         # The table knows the end of a timed ejection. For the pause of a job's node, only the judge knows it.
         due = ejection.due if ejection.is_timed or place is None else place.run.resumes_at
@@ -255,17 +266,19 @@ class Watch:
             reason = Reason.TIMEOUTS
             # The job had a fair chance if it has run for twice as long as an average job.
             had_time = now - attempt.begun > 2 * (places.judge.job_seconds or 0.0)
+            # A timeout well before the caller's deadline always counts. A timeout at that deadline is not the node's
+            # fault if this process has stalled, or if the job was sent too late.
             if now >= attempt.deadline - _STALL and (self._has_stalled(attempt) or not had_time):
-                return  # the caller's deadline has passed, but this process has stalled, or the job was sent too late
+                return
         if self._endpoint.session(node.address, node.name) is not None:  # a lost connection is not counted
             # The judge keeps this function for its later reviews, so the target is stripped of this call's own data.
             places.workers = partial(self._caller.workers_of, attempt.target.changed(on_attempt=None, metadata=b""))
-            method.outliers.failed_job(node, now)
+            method.outliers.failed_job(node, now)  # This only records the failure among the recent outcomes.
             request = self._caller.request_of(attempt)
-            places.failed(request, node, reason, attempt.begun, now)
-            # Here, `hops` would show that the error comes from a call that the job's handler has made.
+            places.failed(request, node, reason, attempt.begun, now)  # This judges it, and adds it to `failures`.
+            # If the job will be repeated, the judge can wait for proof that the node is broken: the job's success on
+            # another node. That is not done for an error with `hops`, which comes from a call that the handler made.
             if reason is Reason.ERRORS and not error.hops and self._caller.is_repeatable(attempt.target):
-                # The job will be repeated, so the judge can wait for proof: whether it succeeds on another node.
                 places.judge.repeats(request.failures[-1])
 
     def _review(self, method: _Method) -> None:
@@ -281,12 +294,13 @@ class Watch:
         target = attempt.target
         now = attempt.begun
         method = self._methods.get(target.name) or self._method(target)
-        attempt.judge = self.end
+        attempt.judge = self.end  # This is called with the outcome of the attempt.
         if target.node is None:  # a call for a fixed node has no choice, so only a circuit breaker judges it
             if self.ejections.current:
                 # If the node is ejected and may have a trial, this attempt is that trial.
                 self.ejections.begin(node, method.name, now)
             if self._detects_outliers:
+                # The next tick looks for late attempts in `running`, and for silent nodes in `called`.
                 method.running[attempt] = self._silence.called[node.id] = node
                 if self._due > now + TICK:
                     self._tick_at(now + TICK)
@@ -299,7 +313,7 @@ class Watch:
             if error is None and attempt.target.node is None:
                 method.outliers.succeeded_late(node, attempt.begun, now)
         elif error is None and attempt.target.hold_verdict is not None:
-            # The result may contain a failure, so its reader decides later; see `verdicts.py`.
+            # The result may contain a failure, so its reader decides later, and then calls `_judge_late`.
             attempt.target.hold_verdict(attempt, self._caller.request_of(attempt), partial(self._judge_late, node))
         elif error is None:
             method.outliers.succeeded(node, attempt.begun, now)
@@ -309,6 +323,8 @@ class Watch:
                     self._review(method)
         else:
             self._judge_error(method, attempt, node, error)
+            # The verdict is UNKNOWN for a cancellation or a local error. Such an error is not counted, so it only
+            # causes a review while nodes are ejected.
             if method.places is not None and (self.ejections.current or verdict_on(error) is not Verdict.UNKNOWN):
                 self._review(method)
 
@@ -324,10 +340,10 @@ class Watch:
             self._tick_if_changed()
 
     def _judge_late(self, node: NodeInfo, attempt: Attempt[NodeInfo], error: StatusError | None) -> None:
-        """Judge an attempt whose verdict was held back, as if it had ended just now.
+        """Judge an attempt whose verdict was held back, as if it had ended just now. It is not a late attempt.
 
-        "Late" refers to the verdict here. The attempt is put back into ``running``, because :meth:`end` would otherwise
-        take it for an attempt that has been judged already.
+        The attempt is put back into ``running``, because :meth:`end` would otherwise take it for an attempt that has
+        been judged already. ``verdicts.py`` has cleared ``hold_verdict``, so the verdict is not held back again.
         """
         self._method(attempt.target).running[attempt] = node
         self.end(attempt, node, error)
@@ -376,7 +392,7 @@ class Watch:
             is_result = error.wire_fields is not None or attempt.target.keys.of(attempt.body) is not None
             count_outcome = method.outliers.succeeded if is_result else method.outliers.refused
             count_outcome(node, attempt.begun, self._now())
-            if method.places is not None:
+            if method.places is not None:  # The judge of jobs takes each of these errors for a job that has worked.
                 method.places.succeeded(attempt, node, self._now())
 
     def _has_stalled(self, attempt: Attempt[NodeInfo]) -> bool:
@@ -392,9 +408,12 @@ class Watch:
             method.outliers.failed(node, reason, attempt.begun, self._now(), key=key, is_repeatable=is_repeatable)
 
     def _is_job(self, attempt: Attempt[NodeInfo], node: NodeInfo) -> bool:
-        """Return whether an attempt is a job, according to its node or to what the client knows of the method."""
+        """Return whether an attempt is a job, and so must not be treated as late or overdue.
+
+        The caller's ``is_job`` uses what the client knows about the method as a whole. This also asks the attempt's own
+        node, because workers may differ in whether they declare ``concurrency``, as during a deployment.
+        """
         entry = self.entry_of(attempt.target, node)
-        # Workers may differ, as during a deployment.
         return (entry is not None and bool(entry.concurrency)) or self._caller.is_job(attempt.target)
 
     # --- time
@@ -441,7 +460,8 @@ class Watch:
 
     def _leave_silent(self, method: _Method, silent: set[str]) -> None:
         """Act for the attempts on the silent nodes with these ids: give up their dials, or report them as overdue."""
-        is_short = method.outliers.is_short()  # whether nine of ten calls of the method end quickly
+        # Unless nine of ten calls end within a second, the method's calls are treated like jobs, and are not overdue.
+        is_short = method.outliers.is_short()
         for attempt, node in [(attempt, node) for attempt, node in method.running.items() if node.id in silent]:
             if attempt.leave_dial is not None:
                 # The attempt still waits for a connection. If its call may use another node, let it choose again.
@@ -456,7 +476,7 @@ class Watch:
         if first.target.shape is not Shape.UNARY or first.target.keys.are_used:
             return inf  # Streams and calls with a key are never late.
         if now - first.begun < TICK:
-            return TICK
+            return TICK  # Even the oldest attempt has only just begun.
         oldest, on_peers = self._oldest(method, now)  # `on_peers` is the age of the oldest attempt on another node
         pause = inf
         for node, attempts in oldest:
@@ -497,7 +517,8 @@ class Watch:
     def _log(self, now: float) -> None:
         """Log each ejected node now and then, and tell the node, so that its own statistics show the fault."""
         current = self.ejections.current
-        # Forget the ejections that are over, unless they were logged lately and could come back.
+        # Forget the ejections that are over. But keep one that was logged lately, so that it is not logged again if it
+        # comes back. Its time is more than `_BRIEF` ahead, unlike that of an ejection that was never logged.
         self._log_at = {key: at for key, at in self._log_at.items() if key in current or at > now + _BRIEF}
         for key, ejection in current.items():
             # An ejection without a fixed end is that of a silent node, or the pause of a node that fails jobs.

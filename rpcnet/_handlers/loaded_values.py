@@ -11,13 +11,16 @@ For example, a cache has ``max_items=1``, and the model A is in use when a call 
 
 Terms:
 
-* A *use* is a ``with`` block in which a handler uses a value, or waits for it. A value that is in use is never closed.
+* A *use* is a ``with`` block in which a handler uses a value, or waits for it. A value in use is never evicted.
 * A cache has ``max_items`` *places*. A value occupies one from the start of its load until it is freed.
 * An *entry* is the record of one value. It first *waits* for a place, is then *placed* and loads, is *open* while it
   can be used, and finally *ends*. It is *settled* once its load has succeeded or failed.
 * A value whose uses overlap would never become unused. To make room, it is *paused*: new uses wait until it has been
   closed and loaded again, or until the pause is given up. Meanwhile, its key has two entries, one open and one waiting.
-* The load of one value may use another value and keep it open. The first value is then a *holder* of the second.
+* A busy value is not paused during its *turn*, which begins when the value is opened or resumed. Nor is it paused while
+  one of its uses is *stuck*, which means that the use has taken twice as long as any earlier use.
+* The load of one value may use another value and keep it open. When that load has ended, the first value is a *holder*
+  of the second. A use is *active* unless it is the use of a holder, which does not end by itself.
 
 The rules of this file:
 
@@ -179,7 +182,8 @@ class ValueCache:
     def _is_awaited(self, call: object) -> bool:
         """Return whether the current call or load already uses a paused value, so that the pause is waiting for it.
 
-        Such code may begin new uses of paused values. If it had to wait for a pause in turn, there could be a deadlock.
+        Such code may begin new uses of paused values. For example, a call uses A, and A is then paused. If the call now
+        begins a second, nested use of A and had to wait, its first use would never end, and so neither would the pause.
         """
         own_entry = _own_entry.get()
         uses = (use for cache in self._owner.caches for entry in cache.paused for use in list(entry.uses))
@@ -197,9 +201,9 @@ class ValueCache:
             if entry.is_open:
                 self._placed.move_to_end(entry.key)
                 entry.used_at = self._owner.now()
-                # A pause is given up when a use takes much longer than `longest_use`. The use of a holder does not
-                # count here, because it lasts as long as the holder is open. And a use only counts from `turn_begun`,
-                # when the value was opened or last resumed, so that one stuck use does not prolong the next pause.
+                # `longest_use` is the measure for stuck uses. The use of a holder is left out, because it lasts as long
+                # as the holder is open. Only the time within the current turn counts, so that one stuck use does not
+                # prolong the next pause.
                 if use.holder is None:
                     entry.longest_use = max(entry.longest_use, entry.used_at - max(use.begun, entry.turn_begun))
             entry.drop_reported_error()  # The last use of a failed load frees the error and its traceback.
@@ -211,11 +215,15 @@ class ValueCache:
         """In the thread of Trio, react to a value that has lost its last use: it may now have to make room."""
         entry.changed.set()  # its task starts the idle timeout
         self._review()
-        if entry.paused_for:
+        if entry.paused_for:  # The review may have left the value open, because another cache has paused it.
             self.evict(entry)
 
     async def _wait_for_thread(self, use: Use, deadline: float) -> None:
-        """Wait in Trio on behalf of a handler in a thread. Another call may run in place of that handler meanwhile."""
+        """Wait in Trio on behalf of a handler in a thread.
+
+        Another call may take the handler's share of ``max_threads`` meanwhile: always with the option ``interleave`` of
+        ``@loaded``, and otherwise only if many threads are blocked.
+        """
         check_thread(self._owner.thread)
         async with self._owner.threads.while_blocked(use.call, interleave=self._loader.interleave):
             await self._wait(use, deadline)
@@ -262,7 +270,8 @@ class ValueCache:
 
             # Close unused values while places are lacking. A node that stops closes all of them.
             # A waiting key lacks a place, unless it only waits because its own open value is paused. The values that
-            # are being closed are subtracted, because their places will soon be free.
+            # are being closed are subtracted, because their places will soon be free. So a key that waits for its own
+            # old value to be closed adds 1 and subtracts 1.
             lacking = sum(not self._is_open(key) for key in self._waiting) - self._n_ending
             if lacking > 0 or self._is_stopping:
                 for entry in list(self._placed.values()):
@@ -328,8 +337,9 @@ class ValueCache:
                 return False
             if not self._is_stopping:
                 self._evictions += 1
+            # If a place is free or no key waits, this eviction makes no room for another key, and is not thrashing.
             if len(self._placed) < self._loader.max_items or not self._waiting:
-                self._reloads.forget(entry.key)  # it does not make room for another key, so this is not thrashing
+                self._reloads.forget(entry.key)
             self._end(entry)
         return True
 
@@ -374,9 +384,9 @@ class ValueCache:
             with entry.scope:
                 if self._may_have_remains:
                     self._may_have_remains = False
-                    await self._owner.collector.collect(SLOW_LOAD)
+                    await self._owner.collector.collect(SLOW_LOAD)  # For so slow a load, it always collects.
                     begun = trio.current_time()
-                self._owner.on_load(entry)
+                self._owner.on_load(entry)  # This reports that the load begins.
                 await self._open_and_close(entry, partial(self._stay_open, entry, begun))
                 if entry.needs_collection:
                     await self._owner.collector.collect(entry.load_seconds)
@@ -407,8 +417,8 @@ class ValueCache:
     def _note_error(self, entry: Entry, error: BaseException) -> None:
         """Store an error of the load for the waiting calls, or log it if the value was open already.
 
-        This is called in the thread or task that has raised the error. If the error were raised on into Trio, it would
-        become part of a reference cycle.
+        Errors of the method are passed to this function in the thread or task that has raised them. If they were raised
+        on into Trio, they would become part of a reference cycle. :meth:`_keep` only passes the remaining errors.
         """
         if entry.settled.is_set():
             log.error("%s failed after its value was open", self.name, exc_info=error)
@@ -440,7 +450,8 @@ class ValueCache:
         def run_generator(portal: Portal) -> None:
             manager = loader.manager(entry.start)
             entry.value = manager.__enter__()
-            # The entry refers to the generator, so that it is not finalized if the `finally` below leaves it open.
+            # Assume for now that the generator will be abandoned, and let the entry keep it from being finalized. The
+            # `finally` below undoes this in the usual case.
             entry.abandoned = manager
             try:
                 portal.run(stay_open)  # This thread blocks until the value is to be closed.
@@ -459,7 +470,8 @@ class ValueCache:
             from rpcnet._asyncio.host import run_in_host  # noqa: PLC0415 - Trio programs do not import asyncio
 
             bridge = _bridge()
-            # The method runs in an asyncio task, which crosses back into Trio to await `stay_open`.
+            # The method runs in an asyncio task, which crosses back into Trio to await `stay_open`. The lambda ignores
+            # the bridge's record of that crossing.
             stay_in_trio = partial(bridge.run, lambda _: stay_open())
             await run_in_host(bridge, partial(in_task, stay_in_trio))
         else:
@@ -475,7 +487,7 @@ class ValueCache:
             entry.turn_begun = entry.used_at = self._owner.now()
             for use in list(entry.uses):
                 use.begun = entry.turn_begun
-        self._owner.on_load(entry)
+        self._owner.on_load(entry)  # This second call reports that the value is open.
         # `interval` is None, unless this key is loaded again and again because keys evict each other.
         interval = self._reloads.note_load(entry.key, entry.load_seconds, entry.turn_begun)
         if interval is not None and self._owner.on_thrashing is not None:

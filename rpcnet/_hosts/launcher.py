@@ -70,7 +70,10 @@ def uses_ssh(host: Host) -> bool:
 
 
 def is_activated() -> bool:
-    """Return whether ``python3`` in this process's ``PATH`` belongs to its own environment."""
+    """Return whether ``python3`` in this process's ``PATH`` belongs to its own environment.
+
+    If so, the keeper puts the programs of its Python first in the host's ``PATH`` too.
+    """
     python = shutil.which("python3")
     return python is not None and Path(python).parent.resolve() == Path(sys.executable).parent.resolve()
 
@@ -105,13 +108,17 @@ def environment_of(host: Host) -> dict[str, str]:
     root = Path(__file__).parents[2]
     if uses_ssh(host):
         environment["SSH_ASKPASS_REQUIRE"] = "never"  # BatchMode does not apply to a jump host
-    elif is_local(host) and root.name not in ("site-packages", "dist-packages"):  # as for any worker process
+    elif is_local(host) and root.name not in ("site-packages", "dist-packages"):
+        # rpcnet is not installed in the usual place, so the local worker processes must be told where it is.
         environment["PYTHONPATH"] = os.pathsep.join(filter(None, (str(root), environment.get("PYTHONPATH"))))
     return environment
 
 
 def shell_input(host: Host, *, prefers_same_version: bool) -> bytes:
-    """Return the line that makes a shell start Python, which greets and then reads :func:`keeper_source`."""
+    """Return the line that makes a shell start Python, which greets and then reads :func:`keeper_source`.
+
+    With ``prefers_same_version``, a name with this process's version, such as ``python3.12``, comes before ``python3``.
+    """
     same = ["python{}.{}".format(*sys.version_info)] if prefers_same_version else []
     names = [sys.executable, *same, "python3", "python"] if host.python is None else [host.python]
     words = " ".join(map(_shell_word, names))
@@ -137,9 +144,11 @@ def keeper_source() -> bytes:
 
 def with_remedy(host: Host, problem: str, output: str) -> str:
     """Return why Python has not started on a host, with the last output of the command, and what to do."""
+    # Each remedy is a template, whose `{name}` and `{command}` are filled in below.
     usual = f"check that `{'ssh {name}' if uses_ssh(host) else '{command}'} python3 -V` works without a prompt"
     remedy = next((remedy for sign, remedy in _REMEDIES.items() if sign in output), usual)
-    program, *arguments = host.command or ["env"]  # the arguments may have a credential
+    # The arguments are not shown, because they may have a credential. Without a command, the advice is `env python3`.
+    program, *arguments = host.command or ["env"]
     command = shlex.quote(program) + (" ..." if arguments else "")
     remedy = remedy.format(name=host.name, command=command)
     return f"{problem}; {remedy}" + (f":\n{output}" if output else "")

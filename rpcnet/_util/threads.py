@@ -2,13 +2,18 @@
 
 A function in a thread can get a :class:`Portal`, through which it runs code in the Trio task that waits for it.
 
-The file has three parts: running functions (:func:`run_in_thread`, :func:`run_with_portal`), the hooks with which a
-simulation replaces real threads (:class:`Turn` and the ``set_...`` functions), and the checks (:func:`check_run`).
+The file offers four things:
+
+* :func:`run_in_thread`, :func:`run_with_portal` and :func:`run_abandonable` run a function in a thread.
+* :func:`run_from_thread` and :func:`current_run_soon` are the way back, from a thread into Trio.
+* :func:`set_thread_runner`, :func:`set_portal_runner` and :class:`Turn` let a simulation replace real threads.
+* :func:`check_run` and the functions around it find out in which thread and event loop the current code runs.
 
 The rules of this file:
 
-* A simulation can replace the way in which this file runs functions, for its whole run of Trio. In that case, a
-  simulated thread takes *turns* with the event loop: it only runs while the loop waits for it.
+* Each run of Trio has two replaceable *runners*. Any ``Environment`` that is installed replaces the thread runner,
+  which :func:`run_in_thread` uses. Only a simulation also replaces the portal runner of :func:`run_with_portal`.
+* A simulated thread takes *turns* with the event loop: it only runs while the loop waits for it.
 * Anything that a program opens, such as a node, belongs to the Trio run that opened it. Using it from elsewhere would
   wake tasks in the wrong run, so such a use is rejected before it has changed anything.
 * A thread has only one run of Trio at a time, so comparing threads identifies the run, and costs almost nothing. An
@@ -35,13 +40,14 @@ from .trio_internals import is_worker_thread, runs_inline
 
 T = TypeVar("T")
 ThreadRunner = Callable[..., Awaitable[Any]]
-"""Takes a function, its arguments, and a limiter or None as a keyword argument."""
+"""Takes a function, its arguments, and keyword options such as ``limiter``, and runs the function in a thread."""
 ThreadSource = trio.CapacityLimiter | HomeThread
 """Where a function gets its thread: from Trio's pool under a limiter, or one particular thread (``home_thread.py``)."""
 _runner: trio.lowlevel.RunVar[ThreadRunner] = trio.lowlevel.RunVar("rpcnet threads", trio.to_thread.run_sync)
 """Runs the functions of :func:`run_in_thread`. A simulation replaces it."""
 _modules = sys.modules
 _SIMULATED_LOOP = "rpcnet.testing._asyncio_loop"
+"""The module of the simulated asyncio loop. Unless it has been imported, no such loop exists."""
 
 
 class Portal(Protocol):
@@ -91,7 +97,7 @@ async def run_without_cycles(runner: ThreadRunner, function: Callable[..., T], *
 
     def drop() -> None:
         # Free an outcome that nobody will take, because the wait was cancelled. The thread and the task both call this,
-        # because either may be the last to finish.
+        # because either may be the last to finish. If it is an error, the variables of rpcnet's frames are cleared.
         with suppress(IndexError):
             clear_own_frames(getattr(outcomes.pop(), "error", None))
 
@@ -104,7 +110,7 @@ async def run_without_cycles(runner: ThreadRunner, function: Callable[..., T], *
 
 
 def uses_trio_threads() -> bool:
-    """Return whether :func:`run_in_thread` uses Trio's threads, because nothing has called ``set_thread_runner``."""
+    """Return whether the thread runner is still Trio's own, so that code may bypass :func:`run_in_thread`."""
     return _runner.get() is trio.to_thread.run_sync
 
 
@@ -137,7 +143,7 @@ async def run_with_portal(function: Callable[[Portal], T], *, limiter: ThreadSou
 
 
 def has_real_threads() -> bool:
-    """Return whether threads run beside the event loop, unlike in a simulation."""
+    """Return whether threads run beside the event loop. That is so unless a simulation has set the portal runner."""
     return _portal_runner.get() is _run_with_trio_portal
 
 
@@ -145,12 +151,15 @@ _run_soon: trio.lowlevel.RunVar[RunSoon | None] = trio.lowlevel.RunVar("rpcnet c
 
 
 def set_run_soon(run_soon: RunSoon) -> None:
-    """Set what :func:`current_run_soon` returns in this run of Trio."""
+    """Set what :func:`current_run_soon` returns in this run of Trio; see ``_net/thread_calls.py``."""
     _run_soon.set(run_soon)
 
 
 def current_run_soon() -> RunSoon:
-    """Return the cheapest way for other threads to call a function in the current run."""
+    """Return a function with which other threads can have a function called in the current run.
+
+    This is rpcnet's own queue, which takes no lock, if the run has one. Otherwise it is Trio's ``run_sync_soon``.
+    """
     return _run_soon.get() or trio.lowlevel.current_trio_token().run_sync_soon
 
 
@@ -164,7 +173,8 @@ def current_serving_run() -> ServingRun:
 async def run_abandonable(function: Callable[[Portal], T]) -> T:
     """Run a function that takes a portal in a real thread; if the task is cancelled, it does not wait. A checkpoint.
 
-    What the function runs through the portal is not cancelled with the task.
+    The thread may outlive the task, so this portal differs from the usual :class:`Portal`: Trio runs its functions in
+    system tasks, and they are not cancelled with the waiting task.
     """
     run = partial(function, _TrioPortal())
     limiter = trio.CapacityLimiter(1)
@@ -255,12 +265,13 @@ def in_asyncio_task() -> bool:
     """Whether the current code runs in an asyncio task, and not in a Trio task whose run is a guest of asyncio."""
     if "trio_asyncio" not in _modules and _SIMULATED_LOOP not in _modules and trio.lowlevel.in_trio_task():
         return False  # Only trio-asyncio and the simulated loop run asyncio tasks inside a Trio task.
-    # Ask asyncio's C module first. If that finds no task, ask the function in `asyncio`, which may know another loop.
+    # Ask asyncio's C module first. If that finds no task, ask the function in `asyncio`. That is usually the same
+    # function, but trio-asyncio replaces it with a function that knows trio-asyncio's own loops.
     asyncio: Any = _modules.get("asyncio")
     try:
         loop = _modules["_asyncio"]._get_running_loop()  # noqa: SLF001 - documented, in spite of its name
         if loop is None or asyncio.current_task(loop) is None:
-            loop = asyncio._get_running_loop()  # noqa: SLF001 - trio-asyncio replaces it, for its own loops
+            loop = asyncio._get_running_loop()  # noqa: SLF001 - as above
         return loop is not None and asyncio.current_task(loop) is not None
     except (AttributeError, KeyError):  # not imported yet, or only in part
         return False
@@ -268,9 +279,10 @@ def in_asyncio_task() -> bool:
 
 def in_event_loop() -> bool:
     """Whether the current code belongs to Trio or asyncio, so that it must not block."""
-    # A simulated thread, which has a turn, may block although it seems to be inside the run of Trio.
+    # A simulation has two kinds of code that may block although `in_trio_run` may be true for them. A simulated thread
+    # has a turn. And some functions of `to_thread` get no thread at all, but run *inline* in the thread of Trio.
     if trio.lowlevel.in_trio_run() and current_turn() is None:
-        return not runs_inline()  # A simulation runs some functions of `to_thread` in the Trio thread itself.
+        return not runs_inline()
     running_loop = getattr(_modules.get("asyncio"), "_get_running_loop", None)
     return running_loop is not None and running_loop() is not None
 

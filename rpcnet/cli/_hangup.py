@@ -6,7 +6,8 @@ during the start must not kill the node. So there are three steps:
 
 1. ``hold_hangup`` installs a handler that only remembers the signal. This file imports nothing heavy, so that this can
    happen as early as possible.
-2. With worker processes, ``reloading_on_hangup`` then installs the handler that reloads.
+2. With worker processes, ``reloading_on_hangup`` then installs the handler that reloads. A remembered signal causes no
+   reload.
 3. Without them, ``release_hangup`` restores the previous handler, and raises a remembered signal again.
 
 A terminal that is closed also sends SIGHUP. That is not a request to reload: the node drains and ends, as after
@@ -42,7 +43,9 @@ class _Hangup:
     def __call__(self, number: int, _: object) -> None:
         self.has_come = True
         if detach_closed_terminal():  # This is true if the signal comes from a terminal that was closed.
-            self.reloads = ()  # The kernel and the shell each send a SIGHUP, and the second must not reload either.
+            # The kernel and the shell each send a SIGHUP. The output is already detached when the second one arrives,
+            # so that signal would look like a request to reload.
+            self.reloads = ()
             signal.raise_signal(signal.SIGTERM)
             # Let the worker processes detach from the terminal too, so that a `print` in a running call does not fail.
             for pid in self.worker_pids():

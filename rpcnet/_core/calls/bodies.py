@@ -5,7 +5,11 @@ important is HELLO, with which each side of a connection announces its limits, i
 and results are encoded by ``codec/``. docs/protocol.md has the layouts.
 
 An ERROR carries a message and optional details: the *fields* of an error that the method has declared, the traceback,
-and the *hops*, which are the nested calls through which the error has travelled.
+the *hops*, which are the nested calls through which the error has travelled, and whether the handler has only *passed
+on* the rejection of a call that it made.
+
+A long message may be in several pieces of memory: ``Parts`` for sending, and ``ReceivedParts`` after receiving. Other
+code treats such a message, or a ``bytearray``, like ``bytes``. That is the reason for the casts in this file.
 
 The rules of this file:
 
@@ -221,7 +225,7 @@ def split_metadata(body: bytes | bytearray | ReceivedParts) -> tuple[bytes, byte
     metadata = bytes(body[4:end])
     if isinstance(body, ReceivedParts):
         body = body.joined()
-    drop_start(body, end)  # A long body is not copied.
+    drop_start(body, end)  # This removes the metadata in place, so that a long body is not copied.
     return metadata, cast(bytes, body)
 
 
@@ -334,7 +338,10 @@ class ServiceEntry:
 
 @attrs.frozen(kw_only=True, cache_hash=True)
 class Hello:
-    """The first message of each side on the control stream."""
+    """The first message of each side on the control stream.
+
+    The defaults describe this version. A feature that a received HELLO does not mention is decoded as False.
+    """
 
     protocol_min: int
     """The oldest protocol version that the sender speaks."""
@@ -357,7 +364,7 @@ class Hello:
     tracebacks: bool = False
     """Whether the sender wants tracebacks of failed handlers."""
     two_way: bool = False
-    """Whether the sender understands ``TWO_WAY`` on connections that others dial, and may call back on them."""
+    """Whether the sender understands the frame ``TWO_WAY``, with which the side that dialled offers to take calls."""
     holds_calls: bool = True
     """Whether the sender keeps calls that arrive before the HELLO of their caller until that has arrived."""
     knows_unset: bool = True

@@ -5,7 +5,8 @@ an object into a value of a supported type, ``sent_as``, and its ``decode`` func
 ``Money(5, "EUR")`` may be encoded as the string ``"5 EUR"``.
 
 A ``Conversion`` has two functions: ``pack`` turns a value into plain data for CBOR, and ``unpack`` turns such data
-back. Here, ``pack`` calls ``encode``, and then packs the result like any other value of the type ``sent_as``.
+back. Here, ``pack`` calls ``encode``, and then packs the result like any other value of the type ``sent_as``. The first
+field of a ``Conversion`` has the types whose values are sent unchanged, and is always empty in this file.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ def custom_conversion(cls: type, sent_as: Conversion, sizer: MessageSizer) -> Co
     name = cls.__name__
     if custom.message is not None:  # It is a class of protobuf messages.
         return _message_conversion(cls, custom.message.full_name, sent_as)
-    accepted = (cls, *custom.stands_for)
+    accepted = (cls, *custom.stands_for)  # For example, a `float` may be passed for an `np.float64`.
     refusal = UnsupportedValue if custom.has_public_errors else Mismatch
     if custom.is_secret:
         sent_as = concealed(sent_as, f"the content of a {name}")
@@ -48,7 +49,7 @@ def custom_conversion(cls: type, sent_as: Conversion, sizer: MessageSizer) -> Co
             raise Bulky
         if custom.least_bytes(value) > sizer.max_bytes:
             raise TooLarge
-        try:
+        try:  # `explain` returns the place of an error and its reason, and only the reason is used.
             encoded = custom.encode(value)
         except Exception as error:  # noqa: BLE001 - code of the application
             raise refusal(f"the {name} cannot be sent: {explain(error)[1]}") from None

@@ -68,7 +68,8 @@ def overlapping_pack(members: Mapping[Any, Conversion], tags: Mapping[Any, str],
 
     def pack(value: Any) -> Any:
         choice = choices.get(type(value))
-        if choice is None and type(value) not in unshared:  # It may be of a subclass of a shared type.
+        # The value may be of a subclass of a shared type. But if that subclass is a member itself, that member wins.
+        if choice is None and type(value) not in unshared:
             choice = next((shared for kind, shared in choices.items() if isinstance(value, kind)), None)
         return by_type(value) if choice is None else choice.pack(value)
 
@@ -105,6 +106,7 @@ def _distance(member: Any) -> Callable[[Any], int]:
         return lambda value: abs(len(value) - len(described.arguments))
     if described.form is not Form.CLASS:
         return lambda _: 0
+    # The member is a typed dict. It is *open* if it accepts keys that it does not declare.
     fields = fields_of(described)
     is_open = extra_of(described) is not None
     required = frozenset(name for name, field in fields.items() if not field.is_optional)

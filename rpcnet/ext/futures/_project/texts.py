@@ -29,19 +29,25 @@ untranslated: list[str] = []
 
 
 def arriving(pieces: Sequence[Any]) -> Sequence[Any]:
-    """Return the stream of a pickle from the script as this worker must load it. A stream is a list of pieces."""
+    """Return the stream of a pickle from the script as this worker must load it.
+
+    A stream is a list of the pieces that the pickler has written: frames of about 64 KiB, and each long string.
+    """
     # Paths of the project begin with one of its directories, or with a symbolic link to such a directory.
     beginnings = _beginnings(*paths.project.roots, *paths.project.aliases)
     if paths.project.translates_text:
         return _rewritten(pieces, beginnings, paths.on_host)
     if not untranslated:
-        # Only note the first string that would have needed translating, if there is one.
+        # Only note the first string that would have needed translating. For a warning, the first piece is enough.
         untranslated.extend(itertools.islice(filter(_is_missed, _short_strings(pieces[0], beginnings)), 1))
     return pieces
 
 
 def leaving(pieces: Sequence[Any]) -> Sequence[Any]:
-    """Return the stream of a result, with the host's paths turned back into the script's paths."""
+    """Return the stream of a result, with the host's paths turned back into the script's paths.
+
+    This is only called with ``translate_text=True``.
+    """
     return _rewritten(pieces, _beginnings(paths.tree), paths.on_script)  # `tree` is the directory of the host's copy.
 
 
@@ -74,7 +80,7 @@ def _rewritten(pieces: Sequence[Any], beginnings: re.Pattern[bytes], translate: 
         else:
             continue
         parts += stream[copied:start], replacement
-        copied = end or 0
+        copied = end or 0  # `end` is never None here, although its annotation allows that.
     return [b"".join([*parts, stream[copied:]])]
 
 
@@ -94,4 +100,5 @@ def _short_strings(stream: Any, beginnings: re.Pattern[bytes]) -> Iterable[str]:
 def _is_missed(text: str) -> bool:
     """Return whether a string is a path that the task cannot use without translation."""
     is_code = text.endswith(".py")  # Each function has its `__file__`, which is translated anyway.
+    # With `shares_project`, the script's own paths are valid on this host too.
     return not is_code and paths.on_host(text) != text and not paths.shares_project
