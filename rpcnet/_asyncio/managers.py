@@ -17,6 +17,11 @@ The rules of this file:
 * A stream that an async generator has entered is the exception. After a ``yield``, the asyncio task runs the code that
   reads the generator, outside the block. A cancellation would hit that code (PEP 789). So the task is not cancelled,
   and the next read of the stream raises the error instead.
+
+If the Trio block fails on its own, the attributes of :class:`BridgedBlock` change in this order::
+
+    an ordinary block      the Trio task ends -> `_is_interrupted`, the asyncio task is cancelled -> `__aexit__` raises
+    a generator's stream   `_is_ending` -> the Trio task ends, `_ended` is set -> a read raises, or else `__aexit__`
 """
 
 from __future__ import annotations
@@ -56,8 +61,8 @@ class TrioReader:
         except Exception as error:
             await self._block.raise_if_failed()  # The block's error says why the stream was closed.
             if isinstance(error, StreamClosed):
-                # The task that leaves the block may cancel this reader in its next statement. Wait for that, so that
-                # the reader sees the cancellation and not this error.
+                # One task may read the stream while another task leaves the block, and then cancels the reader in its
+                # next statement. Wait for that, so that the reader sees the cancellation and not this error.
                 await self._block.wait_for_exit()
             raise
 
@@ -85,7 +90,7 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
         self._error: Exception | None = None
         """The error of the asyncio block, which is raised in the Trio block too."""
         self._guest_task: BridgedTask[None] | None = None
-        """The Trio task that keeps the block open."""
+        """The Trio task that keeps the block open. If cancelled, it fails with asyncio's ``CancelledError``."""
         self._task: asyncio.Task[Any] | None = None
         """The asyncio task that has entered the block."""
         self._value: T | None = None
@@ -107,7 +112,8 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
             raise RuntimeError("a block can be entered once; create a new one to start again")
         self._task = asyncio.current_task()
         self._is_entered = True
-        # Start the Trio task, and wait until it has entered its block.
+        # Either way of getting the bridge keeps it open until `release`. Then start the Trio task, with the deadline
+        # of any `rpcnet.ext.asyncio.timeout` around this code, and wait until the task has entered its block.
         bridge = self._bridge = await acquire_bridge() if self._bridge is None else self._bridge.keep()
         try:
             self._guest_task = guest_task = bridge.start(self._hold_open, bridge.deadline())
@@ -188,19 +194,19 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
         2. Any other Trio block has ended on its own, and :meth:`_interrupt` has cancelled the asyncio task.
         3. The Trio block is still open, which is the usual case.
         """
-        # First the cases in which the Trio block has ended on its own. `_ended` only exists for a generator's stream.
-        if self._ended is None:
-            guest_task.on_done = bool  # does nothing: the end of the Trio block must no longer interrupt this task
-        elif self._is_ending:  # a generator's stream has failed; raise the error unless a read has done so
+        if self._ended is None:  # This is not a generator's stream, so case 2 or 3 applies.
+            # From now on, the end of the Trio block must not interrupt this task. `bool()` does nothing.
+            guest_task.on_done = bool
+        elif self._is_ending:  # Case 1: raise the error of the stream, unless a read has done so.
             await guest_task.wait()
             is_abandoned = isinstance(error, GeneratorExit | asyncio.CancelledError)
             if not (is_abandoned or self._has_read_error) and guest_task.failure is not None:
                 raise guest_task.failure
             return False
-        if self._is_interrupted:
+        if self._is_interrupted:  # Case 2.
             return self._explain(guest_task, error)
 
-        # The Trio block is still open. An ordinary error is raised inside it, and anything else cancels it.
+        # Case 3: an ordinary error is raised inside the Trio block, and anything else cancels that block.
         if error is None or isinstance(error, Exception):
             self._error = error
             self._leave.set()
@@ -234,11 +240,13 @@ def _is_entered_by_generator() -> bool:
     """Return whether the ``async with`` that has led to this call is in an async generator.
 
     This walks up the stack to the frame that has the ``async with``, and looks at the kind of its function.
+
+    The generator of an ``asynccontextmanager`` does not count. While it is suspended, its user's block runs, and a
+    cancellation of that block is thrown into the generator. So the search goes on to the user's ``async with``.
     """
     frame = inspect.currentframe()
     while frame is not None and (frame := frame.f_back) is not None:
-        # Skip the frames that enter a block for their caller, and the frames that they have called directly. So the
-        # generator of an `asynccontextmanager` does not count: a cancellation of its user does reach that generator.
+        # Skip the functions in `_ENTERING`, and the frames that they have called directly, such as that generator.
         serves_manager = frame.f_back is not None and frame.f_back.f_code.co_name in _ENTERING
         if frame.f_code.co_name not in _ENTERING and not serves_manager:
             return bool(frame.f_code.co_flags & inspect.CO_ASYNC_GENERATOR)

@@ -12,8 +12,8 @@ The rules of this file:
 
 * Only a client with a ``HedgePolicy`` hedges, because the losing attempt can take effect after the caller's next call.
 * A hedge starts when the policy's delay has passed. The policy's own budget pays for such a hedge.
-* A hedge also starts when all running attempts are overdue, unless the call has reached ``max_attempts``. The retry
-  budget pays for such a hedge. Both kinds of hedges count as attempts.
+* If the call has a deadline, a hedge also starts when all running attempts are overdue, unless the call has reached
+  ``max_attempts``. The retry budget pays for such a hedge. Both kinds of hedges count as attempts.
 * A slow attempt is not given up, since it may still win. The first result ends the race, and so does an error that
   another node would return too. If all attempts fail, the call is retried like any other.
 * Most calls end before a hedge is due. So the nursery of a race is only opened when it may be needed.
@@ -105,6 +105,8 @@ class HedgingCaller(Caller[NodeInfo]):
         self.hedges_won: int = 0
         """How many hedges have returned the result of their call."""
 
+    # --- what the watch needs from its client, and what a subclass provides
+
     @abstractmethod
     def workers_of(self, target: Target) -> Nodes:
         """Return the nodes among which the calls of a target are balanced, including ejected ones."""
@@ -146,12 +148,13 @@ class HedgingCaller(Caller[NodeInfo]):
             attempt.wake()
 
     def _prospect(self, request: Request, peer: NodeInfo, error: StatusError) -> Prospect:
-        """Return whether another attempt can help an idempotent call that has failed on a node."""
+        """Return how many retries can help an idempotent call that has failed on a node: none, one, or the usual."""
         target = request.target
         prospect = super()._prospect(request, peer, error)
         if prospect is not Prospect.NONE or target.node is not None or not is_doubtful(error):
             return prospect
-        # The error may be this node's fault. Retry once if the method is known to work on other nodes.
+        # The error is *doubtful*: either the call or this node may have caused it. Retry once if the method is known to
+        # work on other nodes.
         if self.watch.works_elsewhere(target, peer, self.tie_of(target, request.body)):
             return Prospect.ONCE
         return prospect
@@ -159,7 +162,10 @@ class HedgingCaller(Caller[NodeInfo]):
     # --- dials
 
     async def _connect(self, attempt: Attempt[NodeInfo], peer: NodeInfo, *, is_early: bool = False) -> ClientSession:
-        """Return the connection for an attempt. During a dial, the watch may move the attempt to another node."""
+        """Return the connection for an attempt. During a dial, the watch may move the attempt to another node.
+
+        With ``is_early``, a connection that can only send early data (0-RTT) so far is good enough.
+        """
         if (session := self._endpoint.session(peer.address, peer.name)) is not None:
             return session
         name = attempt.target.name
@@ -170,7 +176,8 @@ class HedgingCaller(Caller[NodeInfo]):
                 method = session.methods.get(name)
                 has_no_key = self.tie_of(attempt.target, attempt.body) is Tie.NONE
                 if has_no_key and method is not None and method.concurrency and method.slots:
-                    # Several jobs may have waited for this dial. The oldest get the slots of the new connection.
+                    # Several jobs may have waited for this dial, and Trio wakes them in any order. If the node has
+                    # three slots for the method, all jobs but the three oldest wait here until those have gone ahead.
                     await let_oldest_pass(method.slots.slots)
             finally:
                 attempt.leave_dial = None
@@ -191,6 +198,7 @@ class HedgingCaller(Caller[NodeInfo]):
     def _begin_hedged(self, hedging: Hedging, attempt: Attempt[NodeInfo], peer: NodeInfo) -> None:
         """Watch an attempt. If it is the first of its call, set the timer that wakes its owner for a hedge."""
         self.watch.begin(attempt, peer)
+        # A call only gets a `request`, the state that its attempts share, once it may need several attempts.
         is_first = attempt.request is None or not (attempt.request.state.failures or attempt.request.state.hedges)
         if is_first and self._can_race(attempt.target):
             delay = hedging.begin(attempt.target.name)
@@ -217,6 +225,7 @@ class HedgingCaller(Caller[NodeInfo]):
         if error is None:
             hedging.answered(attempt.target.name, seconds)
         else:
+            # The attempt has failed or was cancelled. Its duration only counts if it was longer than the delay.
             hedging.abandoned(attempt.target.name, seconds, attempt.hedge_delay)
 
     # --- races
@@ -227,12 +236,13 @@ class HedgingCaller(Caller[NodeInfo]):
             return await super()._result_of(attempt, peer)
 
         # Find out whether a race is needed. Without a delay, wait for the attempt alone, until it ends or is overdue.
-        is_hedged = attempt.hedge_delay != inf  # the policy has a delay for this call
-        if attempt.is_in_flight and not (attempt.is_overdue or is_hedged):
+        has_delay = attempt.hedge_delay != inf  # the policy has a delay for this call
+        if attempt.is_in_flight and not (attempt.is_overdue or has_delay):
             await attempt.wait_end()  # also returns if the attempt becomes overdue
-        has_ended = attempt.count_end is None  # Only an active attempt has this callback.
-        # Without a delay, a hedge only starts for an overdue attempt, and only if the call has a deadline.
-        if has_ended or not (is_hedged or (attempt.deadline != inf and self._can_race(attempt.target))):
+        has_ended = attempt.count_end is None  # The attempt drops this callback when it ends.
+        # An attempt that has neither ended nor a delay is overdue now, or has not been sent yet and may become overdue
+        # later. It needs a race if its call can get a hedge for that. `_add_attempts` checks whether a hedge is due.
+        if has_ended or not (has_delay or (attempt.deadline != inf and self._can_race(attempt.target))):
             return await super()._result_of(attempt, peer)
 
         # This task waits for the first attempt, while a child task adds the hedges.
@@ -259,6 +269,7 @@ class HedgingCaller(Caller[NodeInfo]):
         """Start a hedge whenever one is due, until the race has ended."""
         count = hedging.policy.max_hedges
         # The times at which the policy starts hedges, as a stack: the next time is last, and infinity always remains.
+        # Without a delay, `hedge_delay` is infinite, and so are all of these times.
         times = [inf, *[first.begun + number * first.hedge_delay for number in range(count, 0, -1)]]
         try:
             # An attempt may already have its result although its task has not ended the race yet.
@@ -302,7 +313,8 @@ class HedgingCaller(Caller[NodeInfo]):
                 race.end(peer, error)
             del status  # its traceback refers to this frame
         else:
-            # If a hedge has won, the oldest attempt counts as late. Nothing happens if that attempt is the winner.
+            # If a hedge has won, the oldest attempt counts as late. If the oldest attempt is itself the winner, it is
+            # no longer in flight, and `overtaken` therefore does not blame its node.
             self.watch.overtaken(race.running[0])
             race.end(peer, result)
         finally:

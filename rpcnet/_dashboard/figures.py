@@ -180,7 +180,10 @@ class CallBook:
             self._errors.append((now, errors))
 
     def _take_runs(self, service: str, counted: MethodReport, last: MethodReport | None) -> None:
-        """Add the calls that one method has run since its last reading to the mean run time of its service."""
+        """Add the calls that one method has run since its last reading to the mean run time of its service.
+
+        A *run* is a call whose handler has started. Its run time excludes the time that the call has waited.
+        """
         runs = counted.runs
         seconds = counted.run_seconds
         if last is not None and last.runs <= runs and last.run_seconds <= seconds:  # The worker has not restarted.
@@ -267,10 +270,11 @@ def _difference(last: MethodReport | None, counted: MethodReport) -> tuple[list[
         last = MethodReport({}, [0] * len(counted.durations))
     durations = [max(0, now - then) for now, then in zip(_durations(counted), _durations(last), strict=True)]
     # The total time of the calls if each were at the start of its bucket, and if each were at the end. The real total
-    # lies between the two, and where it lies is the mean position.
+    # lies between the two, and where it lies is the mean position. The last bucket has no end, so `most` leaves it out.
+    # If the real total is outside that range, the middle is assumed.
     least = sum(map(mul, durations, (0.0, *DURATIONS)))
     most = sum(map(mul, durations, DURATIONS))
-    seconds = counted.seconds - last.seconds  # An older node always reports 0. Then the middle is assumed.
+    seconds = counted.seconds - last.seconds  # An older node always reports 0, which is outside the range.
     position = (seconds - least) / (most - least) if least < seconds <= most else 0.5
     return durations, position, _faults(counted) - _faults(last)
 
@@ -278,8 +282,8 @@ def _difference(last: MethodReport | None, counted: MethodReport) -> tuple[list[
 def _durations(counted: MethodReport) -> list[int]:
     """Return the number of calls in every bucket.
 
-    A report has one last bucket for all calls above 30 seconds, and ``longer`` divides that bucket further. An older
-    node does not send ``longer``. Its long calls count as the first bucket above 30 seconds.
+    The last bucket of a report's ``durations`` has all calls above 30 seconds, and its ``longer`` divides these calls
+    into further buckets. An older node does not send ``longer``. Its long calls count as the first of those buckets.
     """
     known = [*counted.durations[:-1], *counted.longer] if counted.longer else counted.durations
     return known + [0] * (len(DURATIONS) + 1 - len(known))

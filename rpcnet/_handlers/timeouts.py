@@ -43,7 +43,10 @@ class HandlerTimeouts:
         """In a worker process, reports that the timeout of a call has begun."""
 
     def open(self, nursery: trio.Nursery, suspended: Collection[RunningCall]) -> None:
-        """Begin to watch the calls of a server. ``suspended`` is its live collection of running calls."""
+        """Begin to watch the calls of a server.
+
+        ``suspended`` is its live collection of running calls: those whose handlers have not ended in their first step.
+        """
         self._nursery = nursery
         self._suspended = suspended
         self._now = trio.lowlevel.current_clock().current_time
@@ -61,7 +64,8 @@ class HandlerTimeouts:
         if self.tell_node is not None:
             self.tell_node(call)
         self._due = min(self._due, call.deadline)
-        self._timer.rearm_in(self._nursery)  # a worker process may report a start after the nursery has ended
+        # A worker process may report a start after the nursery has ended. `rearm_in` then starts no task.
+        self._timer.rearm_in(self._nursery)
 
     def limited(self, invoke: Invoke[T], timeout: float | None) -> Invoke[T]:
         """Return a function that also starts the timeout of an ``async def``, if it has one."""
@@ -73,7 +77,7 @@ class HandlerTimeouts:
         return invoke if timeout is None else run
 
     def has_expired(self, call: IncomingCall, answer: object) -> bool:
-        """Return whether a call that is ending has been cut off by its timeout.
+        """Return whether a call that has a ``timeout``, and is ending, has been cut off by that timeout.
 
         ``answer`` is the result or the error that the call would otherwise get.
         """
@@ -88,7 +92,8 @@ class HandlerTimeouts:
             if call.deadline > now:
                 due = min(due, call.deadline)
                 continue
-            if self.tell_node is None:  # a worker process answers when the handler has ended
+            # Only a node answers now. A worker process leaves that to its node, and answers when the handler has ended.
+            if self.tell_node is None:
                 call.session.refuse(call, timeout_error(running))
                 call.is_answered = True
             call.cancel()

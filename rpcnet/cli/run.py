@@ -167,7 +167,8 @@ def _load_and_serve(
         has_workers=has_workers,
         watched=watched,
     )
-    # With worker processes, only they import the middleware.
+    # Middleware may need asyncio too, so `run_until_signal` imports it as well before it chooses the event loop. With
+    # worker processes, only they import the middleware.
     middleware_names = () if has_workers else (*requests.middleware, *requests.client_middleware)
     run_until_signal(serving, imported, options.log_level, lambda: [import_named(name) for name in middleware_names])
 
@@ -186,15 +187,15 @@ def _load(
     if workers is None:
         if pool_options:
             option = next(iter(pool_options)).removesuffix("_bytes")  # The option of `max_memory_bytes` lacks the unit.
-            source = source_of(context, option)
-            raise ApplicationConfigError(f"{source}: needs --workers, because only a worker process can be replaced")
+            origin = source_of(context, option)
+            raise ApplicationConfigError(f"{origin}: needs --workers, because only a worker process can be replaced")
         return import_application(application)
     search_current_directory()  # Worker processes inherit `sys.path` from their node.
     count: Any = int(workers) if workers.isdecimal() else workers  # The pool checks any other text, such as "auto".
     pool_options |= {"middleware": requests.middleware, "client_middleware": requests.client_middleware}
     pool = rpcnet.ProcessPool(application, arguments=arguments.reveal(), workers=count, **pool_options)
-    # The pool forwards the records of this handler to the log of the worker processes. `set_default_log` has made
-    # `logging.lastResort` the command's default handler.
+    # The application configures logging, but only worker processes import it. So the node's own records are diverted
+    # to a worker process, which logs them. `logging.lastResort` is the command's default handler (`default_log.py`).
     pool._node_handler = logging.lastResort  # noqa: SLF001 - private only for users
     return pool
 
@@ -220,21 +221,25 @@ async def _serve(
     # If the application is a class or a function, this calls it with the arguments.
     created = await make_application(application, imported(), converted_arguments(application, imported(), arguments))
     if isinstance(created, list):
-        # The application is a list of services and pools, so the command creates the node.
+        # `make_application` returns a list for anything but a server. It has services and pools, which need a node.
         middleware_lists = [] if has_workers else _middleware_for(context, application, created, requests)
         watched.warn_of_changes()
-        # Tell each pool which variables its workers must not set while they import the application, so that they warn.
+        # A variable that the application sets in a worker process never reaches this node. So each pool gets the names
+        # of the node's variables, and its workers warn if importing the application changes one of them.
         for pool in created:
             if isinstance(pool, rpcnet.ProcessPool):
                 pool._read_variables = variables_read(context, for_workers=True)  # noqa: SLF001 - private only for users
         server: Server = options.node(created, *middleware_lists, **requests.rpc())
         warn_of_unused_secret(context)
-        warn_of_other_variables(context, reads=["RPCNET_NODE"])
+        warn_of_other_variables(context, reads=["RPCNET_NODE"])  # No option reads it, but health probes need it.
     else:
         # The application is a node or a server with settings of its own.
         check_own_server(context, options, requests, application, created)
-        watched.warn_of_changes(only=["RPCNET_MIDDLEWARE"])  # The application may have passed the others to its server.
+        # The application may have read the other variables itself, and passed them to its server. But middleware may
+        # be what authenticates callers, so a late setting of it is always reported.
+        watched.warn_of_changes(only=["RPCNET_MIDDLEWARE"])
         server = created
+    # `run_until_signal` has applied --log-level. So if the level differs now, the application has set another.
     if options.log_level is not None and logging.getLevelName(logging.root.level) != options.log_level.name:
         warn_unused(str(source_of(context, "log_level")), f"{application} sets the level of the root logger itself")
 
@@ -243,6 +248,7 @@ async def _serve(
     pools = getattr(getattr(server, "_assembly", None), "pools", ())
 
     # `rpcnet reload` calls `reload` in the event loop. SIGHUP arrives in a signal handler, which has to schedule it.
+    # Without pools, `reloads` is empty, and SIGHUP keeps its usual meaning.
     reload = partial(source.reload, pools, passes_arguments=has_workers)
     reloads = [partial(trio.lowlevel.current_trio_token().run_sync_soon, reload)] if pools else []
     if isinstance(server, rpcnet.Node):
@@ -254,7 +260,7 @@ async def _serve(
 
 
 def _worker_pids(server: Any) -> list[int]:
-    """Return the ids of the worker processes that have finished starting."""
+    """Return the ids of the worker processes that have finished starting, to pass on the hangup of a terminal."""
     try:
         return [process.pid for process in server.statistics().processes if process.pid and process.state != "starting"]
     except RuntimeError:  # The server is not running.
@@ -279,7 +285,7 @@ def _middleware_for(
 
 def _restart_on_changes() -> None:
     """Watch the files, and run the same command without ``--reload`` in a child process, until a signal arrives."""
-    release_hangup()  # The command holds SIGHUP back for a node's reload, but this process will run no node.
+    release_hangup()  # `__main__.py` holds SIGHUP back for a node's reload, but this process will run no node.
     arguments = [word for word in sys.argv[1:] if word != "--reload"]
     run_until_signal(partial(_run_and_reload, arguments))
 

@@ -95,7 +95,7 @@ class SimulatedNode:
     lagging: trio.CancelScope | None = None
     """The cancel scope of the task that makes the node lag; None without lag."""
     killing: ShieldOpener | None = None
-    """Set when the run is over, to the instrument that makes the node's tasks end immediately."""
+    """Set when the run is over, to the Trio instrument that makes the node's tasks end immediately."""
     program: Callable[[], Awaitable[object]] | None = None
     """The program with its arguments, if the host comes from ``spawn``."""
     is_asyncio: bool = False
@@ -114,7 +114,7 @@ class SimulatedNode:
 
 @attrs.define(eq=False)
 class Start:
-    """The outcome of starting a process, for the task that waits in ``start``, ``spawn`` or ``bounce``."""
+    """The outcome of starting a process, for a task in ``SimulatedCluster.start``, ``spawn`` or ``bounce``."""
 
     over: trio.Event = attrs.field(factory=trio.Event)
     """Set when the start has succeeded, or when the process has ended before that."""
@@ -154,7 +154,9 @@ class Process:
     is_unwound: trio.Event = attrs.field(factory=trio.Event)
     """Set when all tasks of the process have ended."""
     may_open_node: bool = True
-    """True until a program has opened its first port. It may still open a node then, so ``converged`` waits for it."""
+    """True until a program has opened its first port. Before that, it is unknown whether the program will open a node,
+    so ``converged`` waits for it.
+    """
     owes_node: bool = False
     """Whether ``converged`` must wait for a node of this process, because the previous process of the host had one."""
     nodes: dict[Node, bool] = attrs.field(factory=dict)
@@ -195,7 +197,7 @@ class Process:
         """
         expiries = Expiries()
         expiries.serve_in(self.background)
-        self.background.start_soon(trio.sleep_forever)  # A nursery without tasks would count as closed.
+        self.background.start_soon(trio.sleep_forever)  # `Expiries` starts no timer in a nursery without tasks.
         return expiries
 
     def random_bytes(self, size: int) -> bytes:
@@ -217,7 +219,7 @@ class Process:
     def cancel(self) -> None:
         """Cancel the tasks of the process. Its nodes will not say goodbye."""
         for node in self.nodes:
-            node._kill()  # noqa: SLF001 - there is no public way to kill a node
+            node._kill()  # noqa: SLF001 - this only makes the node skip its goodbye, and has no public form
         self.scope.cancel(reason="crashed by the scenario")
 
     def close(self) -> None:

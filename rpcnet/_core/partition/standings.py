@@ -8,23 +8,27 @@ the messages; this file defines and encodes them.
 
 The rules of the protocol:
 
-* Only a node that is sure lets generations expire. So the later a node was sure, the newer its voters are. Nodes
-  exchange this time as an age, and need no common clock.
-* A halted node regularly asks a few members that have halted because they count too few voters, and one member that is
-  not halted. It asks different members each time.
-* A writable node only asks while it might miss a cut and its voters change, to learn which voters it still reaches. The
+* An old generation keeps deciding beside a new one until it *expires*, and only a node that is sure lets it expire. A
+  halted node keeps the voters that it had. So the later a node was sure, the newer its voters are. Nodes exchange this
+  time as an age, and need no common clock.
+* A halted node regularly asks a few halted members, to learn how new their voters are. It leaves out the members that
+  are only halted because other nodes are. It also asks one writable member, which may vouch for it. It asks different
+  members each time.
+* A writable node normally asks nobody. But if it might not notice a partition in time, as when its event loop keeps
+  stalling, an old generation may only expire after a majority of that generation has answered. So the node asks. The
   answer may then include a *tally*: the answers that its sender has collected itself (``confirmations.py``).
 * A node that is sure *vouches* for an asker that is in all of its generations, by sending a hash of its newest
   generation. The asker may then adopt these voters, which ends its halt.
-* A halted node ignores a very late answer. A shorter delay is safe: it makes the sender seem to have been sure more
-  recently, which can only halt the asker.
+* A halted node ignores a very late answer. A shorter delay is safe. It makes the sender seem to have been sure more
+  recently, and so its voters seem newer. At worst, the asker wrongly takes its own voters for outdated, and halts.
 
-Each message is one byte string in a membership datagram's section for user data. A *digest* is a hash that names a
-generation. The layouts, with sizes in bytes::
+Each message is one byte string in a membership datagram's section for user data. A *digest* names a generation in a
+question or a tally, and covers the ids and the boot ids of its voters. The *hash* that vouches covers only the ids
+(:func:`hash_of`). The layouts follow, each with its first byte before the bar, and with sizes in bytes::
 
-    ASK_STANDING  8 | sender 16, the asker's time 8, digests of generations 8 each
-    STANDING      9 | sender 16, the asker's time 8, seconds since the sender was sure 8, hash or zeros 8, [tally]
-    tally           | is collecting 1, unit 8, count 1, (digest 8, age 1) for each generation, age 1 for each voter
+    ASK_STANDING  0x08 | sender 16, the asker's time 8, digests of generations 8 each
+    STANDING      0x09 | sender 16, the asker's time 8, seconds since the sender was sure 8, hash or zeros 8, [tally]
+    tally              | is collecting 1, unit 8, count 1, (digest 8, age 1) for each generation, age 1 for each voter
 
 Nodes up to version 0.6 accept neither digests nor tallies.
 """
@@ -74,11 +78,11 @@ class Tally:
     """The answers that a node has collected. Ages are rounded down to whole units."""
 
     is_collecting: bool
-    """Whether the node still asks for more."""
+    """Whether the node is still asking other nodes, because a change of its own voters is not confirmed yet."""
     unit: float
     """The seconds that one unit of an age stands for."""
     generations: tuple[tuple[bytes, int], ...]
-    """The digest and age of each requested generation that the node has; never empty."""
+    """For each requested generation that the node has: its digest, and the time since it began there. Never empty."""
     answers: bytes
     """For each voter of the first generation, in the order of their ids: the age of its answer, or ``NO_ANSWER``."""
 

@@ -9,9 +9,11 @@ The rules for one link:
 
 * Each direction of a connection has one estimate, the :class:`Throughput` that its sender measures: the caller for
   arguments, the node for results. Callers up to version 0.5 measure nothing, so the node times their :class:`Arrivals`.
-* A caller asks for one offer, plus as many more as it can upload in a moment.
-* A node offers a busy slot two upload times before it expects the slot to be free, because jobs and uploads vary.
+* A caller asks for one offer, plus as many more as it can upload in a moment (:meth:`Throughput.offers_for`).
+* A node offers a busy slot two upload times before it expects the slot to be free, because jobs and uploads vary
+  (:func:`early_offers`).
 * While results queue on a link, a node only takes another job if the link will be almost free when that job ends.
+  For that, ``slots.py`` compares :meth:`Throughput.seconds_for` with the duration of a job.
 
 Uploads to several nodes may share one thin link, such as the caller's own. They would then all end late, so the caller
 makes them take turns (:class:`UploadTurns`). A job with a deadline waits while the uploads to other nodes would need
@@ -38,8 +40,8 @@ _INSTANT = 0.001  # No transfer is taken to be quicker, so that a rate is finite
 _MOMENT = 0.25
 _THIN_RATE = _FIRST_BYTES / _MOMENT
 _TIME_TO_SPARE = 3.0
-"""A job with this many seconds left can wait on suspicion: an eighth of them is enough to find out whether a link is
-slow, and to ask a node again."""
+"""A job with at least this many seconds left may have to wait even before a link has proved slow. An eighth of this
+time is enough to measure the link, and to ask a node for another offer."""
 _NEGLIGIBLE = 0.03
 """An upload that takes no more than this share of a job's duration is not worth binding the job early."""
 _CALM_AFTER = 1.0  # Seconds without large messages after which a link no longer counts as busy or slow.
@@ -80,7 +82,7 @@ class Throughput:
     _acknowledged: int = 0
     """The total bytes that the peer has acknowledged."""
     _unsent: int = 0
-    """The bytes that the peer has not acknowledged yet, whether or not they are in flight."""
+    """The unacknowledged bytes. Throughout this file, *unsent* also includes the bytes that are in flight."""
     _end: int = 0
     """The value of ``_acknowledged`` at which the last large message will have arrived."""
     _updated_at: float = -math.inf
@@ -104,7 +106,8 @@ class Throughput:
         self._unsent = unsent
         if self.is_busy and unsent and not arrived and elapsed <= _MOMENT:
             return  # This says nothing yet: the next acknowledgement may be a round trip away.
-        # "The last second" is an exponential window. Of a gap longer than a second, only one second's share counts.
+        # "The last second" is an exponential window. If the last update was longer ago, only one second's share of the
+        # bytes counts as recent: a third of them after three seconds.
         fade = math.exp(-elapsed)
         self.recent_bytes = self.recent_bytes * fade + arrived / max(elapsed, 1)
         self.recent_seconds *= fade
@@ -150,8 +153,11 @@ class Throughput:
     def seconds_for(self, last: Sent, more: int, now: float) -> float:
         """Return for how long results will keep the link busy, in seconds beyond a moment.
 
-        These are the rest of the ``last`` result, and ``more`` results of the same size. The time is 0 unless the link
-        has been congested in the last second.
+        These are the rest of the ``last`` result, and the results of ``more`` jobs that are running or have an offer,
+        which are assumed to have the same size. The time is negative if all of them take less than a moment.
+
+        The time is 0 unless the link has been *congested* in the last second: the rest of a result needed more than a
+        moment. This method is also the place that notices and records congestion.
         """
         queued = max(min(last.end - self._acknowledged, self.queued), 0)
         if queued > _MOMENT * self.rate:
@@ -187,7 +193,8 @@ class Arrivals:
 def is_worth_hiding(upload: float, cost: float, since_end: float) -> bool:
     """Return whether a job should be uploaded while its slot is still busy.
 
-    That is so if the upload would leave the slot idle for a noticeable time, and jobs are still ending as expected.
+    That is so if the upload would leave the slot idle for a noticeable time, and jobs are still ending as expected:
+    the last job has ended less than two rounds of upload and work ago.
 
     Args:
         upload: the seconds that an upload takes.
@@ -236,7 +243,7 @@ class Distance:
 
 @attrs.define(eq=False)
 class Path:
-    """Finds out whether the route to one node passes through a full link.
+    """Finds out whether the route to one node avoids a full link.
 
     A full link has a queue, which delays every packet. A node answers a caller's new *demand* for slots immediately,
     with an offer. So if that answer comes as quickly as ever during uploads, the node is not behind the full link.
@@ -248,7 +255,8 @@ class Path:
     _asked_at: dict[int, float | None] = attrs.field(factory=dict)
     """When the demand for each method began; None once the node has answered it."""
     _clear_at: float = -math.inf
-    """The time of the latest demand that was answered as quickly as usual; reset by a late answer."""
+    """When the route last proved free of queues: the time of the latest demand that was answered as quickly as usual.
+    A late answer resets it."""
     _late: int = 0
     """How many answers in a row were late."""
     _queued_at: float = -math.inf
@@ -266,7 +274,8 @@ class Path:
         if (asked_at := self._asked_at.get(method)) is None:
             return  # There is no demand, or this is not its first offer. Later offers also wait for a free slot.
         self._asked_at[method] = None
-        seconds = max(now - asked_at, round_trip / 2)  # The offer may answer an earlier demand, and seem too quick.
+        # The offer may answer an earlier demand, and seem too quick. So at least half a round trip is counted.
+        seconds = max(now - asked_at, round_trip / 2)
         if self.usual.record(seconds, now):
             self._late = 0
             # A quick answer soon after a queue proves nothing, because the queue may only have drained for a while.
@@ -280,7 +289,7 @@ class Path:
                 self._queued_at = now
 
     def passes(self, since: float) -> bool:
-        """Return whether this route has proved not to be delayed by the uploads that have been running ``since``.
+        """Return whether this route bypasses the link that is filled by the uploads that have been running ``since``.
 
         That takes a quick answer to a demand that was sent after these uploads had had the time to fill a link.
         """
@@ -311,7 +320,7 @@ class UploadTurns:
     * On a slow link, a job waits while the uploads to other nodes need over an eighth of its remaining time.
     * An upload cannot be taken back, so some caution is needed even before the link has proved slow. A job with seconds
       to spare does not join a burst that would be too much for a thin link, unless the link has been measured to be
-      faster. A job with less time never waits on mere suspicion.
+      faster. A job with less time only waits once the link has proved slow.
     """
 
     def __init__(self) -> None:
@@ -323,7 +332,11 @@ class UploadTurns:
         """Whether any link has been slow during this burst."""
 
     def admit(self, link: Link, size: int, seconds: float, now: float) -> bool:
-        """Return whether a job with ``seconds`` left may upload ``size`` bytes now; if so, count the upload."""
+        """Return whether a job with ``seconds`` left may upload ``size`` bytes now.
+
+        An admitted upload is recorded, so that later jobs wait for it. That does not apply to a small upload, or to an
+        upload that is known to bypass a slow link.
+        """
         if size <= SMALL_BYTES:
             return True
         recent = self._recent(now)
@@ -338,14 +351,16 @@ class UploadTurns:
         if self._is_slow:
             if is_on_other_route:
                 return True
-            # The shared link has carried ``sent`` bytes in ``busy_seconds``. Concurrent uploads overlap, so their times
-            # cannot add up to more than the length of the burst. These times fade exponentially, so a burst of t
+            # The shared link has carried ``recent_bytes`` in ``busy_seconds``. Concurrent uploads overlap, so their
+            # times cannot add up to more than the length of the burst. These times fade exponentially, so a burst of t
             # seconds counts as 1 - exp(-t).
-            sent = sum([throughput.recent_bytes for throughput, _ in recent.values()])
-            sending = sum([throughput.recent_seconds for throughput, _ in recent.values()])
-            busy_seconds = min(sending, 1 - math.exp(self._busy_since - now))
-            if bytes_ahead * busy_seconds > sent * seconds / 8:
-                return False  # At that rate, the uploads ahead need more than an eighth of the job's time.
+            recent_bytes = sum([throughput.recent_bytes for throughput, _ in recent.values()])
+            summed_seconds = sum([throughput.recent_seconds for throughput, _ in recent.values()])
+            busy_seconds = min(summed_seconds, 1 - math.exp(self._busy_since - now))
+            # This is ``bytes_ahead / rate > seconds / 8`` with ``rate = recent_bytes / busy_seconds``. It is multiplied
+            # out, because either part of the rate may be 0.
+            if bytes_ahead * busy_seconds > recent_bytes * seconds / 8:
+                return False  # The uploads ahead need more than an eighth of the job's time.
         elif seconds >= _TIME_TO_SPARE and not is_on_other_route:
             # Nothing has proved slow. Assume a thin link, unless one has been measured to be faster.
             rates = [throughput.rate for throughput, _ in recent.values() if throughput.rate != math.inf]

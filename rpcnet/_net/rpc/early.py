@@ -11,10 +11,17 @@ The rules of this file:
   out in the very first packets (0-RTT; RFC 8446, 2.3). An attacker can replay such data, so only calls that may run
   twice are sent early.
 * Without a ticket, early calls go out with the end of the handshake, if the server's certificate shows that the server
-  is the same process as before; see ``on_ready``.
+  is the same process as before; see ``on_ready``. These are the same calls: the others always wait for HELLO.
 * The server's new HELLO must promise the same methods and limits as the assumed HELLO. It always does, because a
   restarted server accepts none of the old tickets, and has another certificate.
 * A server that rejects early data has not processed it. The callers get :class:`EarlyDataLost`, and call again.
+
+The connection calls the methods of the session in this order:
+
+1. ``link_early``, at the start of the dial, but only with a ticket.
+2. ``link_early_lost``, if the server rejects the early data.
+3. ``on_ready``, when the handshake is complete. In the base class, this method sends this side's HELLO.
+4. ``on_hello``, when the server's HELLO has arrived. The session is then *open*.
 """
 
 from __future__ import annotations
@@ -36,7 +43,8 @@ from .client_session import ClientSession, LargeCall
 class EarlyDataLost(Unavailable):
     """An early call will get no response, and should be sent again.
 
-    The call may have run if a later handshake has replaced the handshake that carried it.
+    The call may have run. A slow dial starts a second handshake, and if that one succeeds first, the first connection
+    is abandoned, although the server may have received its early calls.
     """
 
 
@@ -48,14 +56,21 @@ class EarlyClientSession(ClientSession):
         self._assumed: Hello | None = None
         """The server's HELLO from an earlier connection, if calls are being sent on the strength of it."""
         self._decided = trio.Event()
-        """Set when the connection has become early, open or closed."""
+        """Wakes :meth:`wait_early` when the connection has become early, open or closed.
+
+        ``link_early`` need not set it, because it runs at the start of the dial, before any task waits.
+        """
         self.may_assume: bool = True
-        """Whether calls may be sent before the server's HELLO at all."""
+        """Whether calls may be sent before the server's HELLO at all.
+
+        ``dialling.py`` clears this for a second handshake, and after trouble with the server, which may be draining.
+        ``link_early`` is not called then.
+        """
 
     @property
     def is_early(self) -> bool:
         """Whether calls that may run twice can be sent before the server has answered."""
-        return self._assumed is not None and not self._opened.is_set()
+        return self._assumed is not None and not self._opened.is_set()  # `_opened` is also set by a close.
 
     async def wait_early(self) -> None:
         """Wait until the connection :attr:`is_early`, or open, or closed. A checkpoint only if it has to wait."""
@@ -73,11 +88,11 @@ class EarlyClientSession(ClientSession):
         """Begin to send 0-RTT data, with the server's HELLO from the last connection."""
         self._link = link
         if isinstance(link.remembered, Hello):
-            super().on_ready()
+            super().on_ready()  # Send this side's HELLO as early data too.
             self._assume(link.remembered)
 
     def _assume(self, hello: Hello) -> None:
-        """Prepare for calls as if this HELLO had arrived."""
+        """Prepare for calls as if this HELLO had arrived: store its methods and limits, and open streams for calls."""
         self.learn(hello)
         self.open_lanes(hello)
         self._assumed = hello
@@ -91,6 +106,7 @@ class EarlyClientSession(ClientSession):
         if self._assumed is None:
             return
         self._assumed = None
+        # Drop the base class's open streams, unsent frames and long messages, and end the waits for cancelled calls.
         self._streams.clear()
         self._output.clear()
         self._long.clear()
@@ -109,9 +125,10 @@ class EarlyClientSession(ClientSession):
             # Early calls may overtake this side's HELLO. `holds_calls` promises that the server keeps them until then.
             if isinstance(known, Hello) and known.holds_calls:
                 self._assume(known)
-                # If both sides are nodes, say so with HELLO, so that the other node can call back immediately.
+                # If both sides are nodes, offer calls back now, so that the offer travels together with HELLO.
                 self.allow_calls_back(known)
-                self._pump.expect_writers()  # the first call goes out with HELLO
+                # Postpone sending until the woken callers have written, so that their calls share HELLO's packets.
+                self._pump.expect_writers()
                 self._decided.set()
 
     def allow_calls_back(self, hello: Hello) -> None:

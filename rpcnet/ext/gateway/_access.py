@@ -159,8 +159,9 @@ class Guard:
         def send_with_headers(message: Message) -> Awaitable[None]:
             nonlocal has_deadline
             if message["type"] == "http.response.start":
-                # Only the result of a call is a 200 to a POST. It is sent within that call's deadline, and has no
-                # security headers of its own. Other responses, such as the docs, keep the headers that they have.
+                # Only the result of a call is a 200 to a POST. It is sent within that call's deadline. It never has
+                # security headers of its own, so all are added without a search. Other responses, such as the docs,
+                # may have some, and only get the missing ones.
                 has_deadline = scope["method"] == "POST" and message["status"] == 200
                 present = message["headers"]
                 if has_deadline:
@@ -175,7 +176,7 @@ class Guard:
     def _pass_on(self, app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> Awaitable[None]:
         """Hide the credentials of a request from tracebacks, and pass it to ``app`` if its source is allowed."""
         if self._digest is not None or self._hidden:
-            hide_authorization(scope, self._hidden)
+            hide_authorization(scope, self._hidden)  # This only changes the repr of these headers, not their values.
         error = self._check_source(scope)
         if error is not None:
             return self._refusal(error)(scope, receive, send)

@@ -125,7 +125,7 @@ class Exchange:
 
     @property
     def awaited_service(self) -> str | None:
-        """The service for whose worker the request waits, if any."""
+        """The service for whose worker the request waits, if any. The gateway's statistics count these requests."""
         return self._awaited if self._is_untouched else None
 
     @property
@@ -210,8 +210,8 @@ class Exchange:
             self._awaited = service
             async with asyncio.timeout(self._remaining()):
                 await waiting.wait(arrival, seconds)
-            # The event `arrival` is set if a new worker has appeared. Otherwise the request still counts as waiting,
-            # because its next attempt dials a node that is probably gone.
+            # The event `arrival` is set if a new worker has appeared. Otherwise the next attempt can only dial a node
+            # that is already known, and probably gone. So the statistics still count the request as waiting.
             if arrival.is_set():
                 self._awaited = None
 
@@ -224,7 +224,8 @@ class Exchange:
         catalog = self._backend.require_catalog()
         errors: dict[Method, Exception] = {}  # The versions that were tried, and why each has not taken the request.
         try:
-            # The first pass uses what the catalog knows. The second pass waits until it has asked the workers again.
+            # The first pass uses what the catalog knows, and only waits if it knows no version. The second pass, with
+            # `complete`, always waits for new workers and renewed descriptions.
             for complete in (False, True):
                 versions = [] if complete else catalog.known_versions(service, name)
                 if not versions:
@@ -296,7 +297,7 @@ class Exchange:
     async def _passes_as_probe(self, shedder: Shedder, begun: float) -> bool:
         """Let a refused request wait here if the shedder picks it as a *probe*, to learn how patient its client is.
 
-        Return True if the request was a probe, and more than half as much time as it has waited is left for its call.
+        Return True if the request was a probe, and still has time for its call: after a wait of 4 s, more than 2 s.
         If the client leaves meanwhile, the disconnect cancels this method.
         """
         # `start_probe` returns how long the probe should wait, or 0 if no probe is due.
