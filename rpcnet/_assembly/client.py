@@ -14,6 +14,10 @@ There are two variations:
   keeps only the endpoint through which a seed has answered.
 * A client without UDP names *relays* instead of seeds. Its port is then a *tunnel*: a WebSocket to a relay, which
   forwards the datagrams to the cluster.
+
+``is_required`` appears in most steps. It is true for ``connect``, and for ``connect_cluster(join="required")``. Such a
+client must reach a peer before the user's block begins, so it waits longer for lookups, and raises if no peer answers.
+Any other client enters the block without a peer, and keeps trying in the background.
 """
 
 from __future__ import annotations
@@ -184,7 +188,7 @@ class ClientAssembly:
         # `answers` says for each seed or relay what went wrong, for error messages.
         if relays:
             endpoints, routes, answers = await self._open_tunnel(relays, environment, is_required=is_required)
-            # The tunnel itself is the source of seeds: its addresses are the members that the relay reaches.
+            # The tunnel itself serves as a source of seeds: its addresses are the members that the relay reaches.
             book = SeedBook([check_seed("seeds", self._relay)], environment=environment, rng=self._rng)
             addresses = [route.address for route in routes]
         else:
@@ -278,10 +282,9 @@ class ClientAssembly:
         """
         timeout = self.config.connect_timeout
         deadline = trio.current_time() + timeout
-        # Should a name that does not resolve be looked up again? A user who sets a long timeout wants to wait for the
-        # server, and the name of a container only resolves once it runs. With the default timeout, a mistyped name
-        # should fail immediately. The timeout counts as long if it exceeds SPARE_INTERVAL, after which a dial begins a
-        # second handshake.
+        # Should a name that does not resolve be looked up again? With the default timeout, which equals SPARE_INTERVAL,
+        # a mistyped name should fail immediately. A user who sets a longer timeout wants to wait for the server, and
+        # the name of a container only resolves once the container runs.
         waits_for_names = is_required and timeout > SPARE_INTERVAL
         has_warned = False
         while True:
@@ -382,13 +385,14 @@ class ClientAssembly:
             is_open = await port.open(lookup_timeout=math.inf if is_required else timeout)
             if is_required and not is_open:
                 is_open = await port.wait_for_relay(deadline)
+            # `port.failures` is empty if any of the relays has worked.
             failures = {url: str(error) for url, error in port.failures.items()}
             if is_open and not port.members:
                 # The tunnel is open, but useless. `repr(port)` names the relay that is in use.
                 failures[repr(port)] = f"it reaches no member called {wanted!r}" if wanted else "it reaches no member"
             if failures and is_required:
                 return [], [], failures
-            # A client that does not want one particular member follows the cluster.
+            # Without a `wanted` member, any member will do, so the endpoint is set up as for following the cluster.
             endpoint = self._endpoint(port, port.environment, security, follows_cluster=not wanted)
             on_failure.pop_all()
         port.on_reconnect = endpoint.on_new_path
@@ -406,8 +410,8 @@ class ClientAssembly:
         self, port: DatagramPort, environment: Environment, security: Security, *, follows_cluster: bool
     ) -> Endpoint:
         """Create the endpoint for a port, with its HELLO: the first message that it sends on each connection."""
-        # The field `knows_notes` has a second meaning: it tells servers that this client can move its calls to other
-        # nodes. Only a client that follows the cluster can do that.
+        # `knows_notes` says that this side reads the notes of calls (`notes.py`), and also that it resends a call to
+        # another node if a server hands the call back. Only a client that follows the cluster has other nodes.
         hello = attrs.evolve(
             hello_of(self.config), node_id=self._node_id, boot_id=self._boot_id, knows_notes=follows_cluster
         )

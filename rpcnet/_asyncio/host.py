@@ -37,7 +37,7 @@ async def run_in_host(bridge: AsyncioBridge, function: Callable[[], Awaitable[T]
         CallCancelled: the function was cancelled, but not from here.
     """
     context = copy_context()
-    context.run(bridge.make_current)
+    context.run(bridge.make_current)  # The function's own calls of rpcnet then use this bridge.
     hosted = _HostedTask[T](bridge)
     bridge.loop.call_soon(hosted.begin, function, context)
     result: T = await trio.lowlevel.wait_task_rescheduled(hosted.abort)
@@ -60,10 +60,11 @@ class _HostedTask(Generic[T]):
 
     @property
     def _is_awaited(self) -> bool:
-        """Whether the Trio task still waits. A node that stops may resume it by force, and abandon the asyncio task.
+        """Whether the Trio task still waits for the asyncio task.
 
-        That only happens after a cancellation. Resuming a task clears its ``custom_sleep_data``, so the ``AsyncioWait``
-        that :meth:`abort` has stored there is then gone.
+        Before a cancellation, it always does. After a cancellation, a node that stops may resume the Trio task by
+        force, and abandon the asyncio task. That shows in ``custom_sleep_data``: :meth:`abort` has stored an
+        ``AsyncioWait`` with this object's callback there, and Trio clears the attribute when it resumes a task.
         """
         return self._raise_cancel is None or getattr(self._sleeper.custom_sleep_data, "on_done", None) == self._on_done
 
@@ -79,7 +80,7 @@ class _HostedTask(Generic[T]):
         """Pass a cancellation from Trio on to the asyncio task. The Trio task sleeps on until that task has ended."""
         self._raise_cancel = raise_cancel
         if self._task is not None:
-            self._bridge.cancel(self._task)
+            self._bridge.cancel(self._task)  # A simulation's bridge defers this, to cancel in a reproducible order.
         # `abandoning.py` finds the asyncio task here, if it has to resume the Trio task by force.
         self._sleeper.custom_sleep_data = AsyncioWait(self._task, self._on_done, raise_cancel)
         return trio.lowlevel.Abort.FAILED
@@ -130,7 +131,7 @@ class CallerIterator(Generic[T]):
         """Is called with each value in the asyncio task, and returns what Trio gets.
 
         It returns ``TAKEN`` if it has used the value itself, for example by sending it. The task then goes on to the
-        next value immediately; see ``converting_at_source``.
+        next value immediately; see ``converting_at_source`` in ``_net/rpc/stream_values.py``.
         """
         self._task: asyncio.Task[None] | None = None
         self._is_closed = False
@@ -139,6 +140,7 @@ class CallerIterator(Generic[T]):
         self._answered = trio.Event()
         """Set by the asyncio task when it has added to ``_answers``."""
         self._answers: deque[Outcome[T]] = deque()
+        """The outcomes that Trio has not taken yet. The end of the task may add a second one behind a value."""
         self._ending: BaseException | None = None
         """The error with which the iteration has ended, which may be ``StopAsyncIteration``."""
         self._ended = trio.Event()

@@ -5,8 +5,11 @@ again and again, and a loop may change one object for each child of a nursery.
 
 The rules of this file:
 
-* An ordinary call is encoded right away, and keeps the bytes. A call with *layers*, which are middleware and streams,
-  needs objects, so its arguments are copied instead. *Hooks* are simpler middleware, and do not count as layers.
+* An ordinary call is encoded right away, and keeps the bytes. So does a call that only has *hooks*, the simple
+  middleware that runs before and after a call.
+* A call has *layers* if it has a stream, or middleware other than hooks. Layers need the arguments as objects, so the
+  arguments are copied instead. ``scatter`` only copies the item early. The other arguments are the same for all of its
+  calls, and are read when each call starts.
 * A nursery may have any number of waiting children, which may all share one huge array. So it only copies up to
   ``MAX_COPIED_BYTES``.
 * Arguments beyond that budget, and arguments that cannot be copied, are kept as they are, with a checksum. The call
@@ -79,11 +82,12 @@ def prepare_call(
             # The call has middleware but no layers, so the middleware consists of hooks, which run before and after a
             # call. They must see the error, so the call is made, and fails inside them.
             return partial(_without_attempts, remote.caller.unencoded(remote.target, error, args, kwargs))
-    # The call has layers, and so needs objects. They are only copied now if they are an item that may change.
+    # The call has layers, and so needs objects. Only an item that may change is copied before the call starts.
     if not item_may_change:
         return partial(_with_originals, remote, (args, kwargs))
     if not may_block:
         _check_not_bulky(remote, (args, kwargs))
+    # The item is the last positional argument.
     return partial(_with_copies, remote, _snapshot(remote, args[-1:], {}, fixed=(args[:-1], kwargs)))
 
 
@@ -136,7 +140,7 @@ def _snapshot(
         named = {name: value if value is requests else _copy(value) for name, value in kwargs.items()}
         return partial(with_fixed, (copies, named))
 
-    # The arguments cannot be copied. Keep them, and check later that they have not changed.
+    # The arguments cannot be copied. Keep the originals, and check at the start of the call that they have not changed.
     arguments = (*fixed[0], *args), {**fixed[1], **kwargs}
     checksum = _checksum(_encode(remote, arguments))
     return lambda: for_middleware(_if_unchanged(remote, arguments, checksum))
@@ -191,7 +195,7 @@ class ArgumentCopies:
             body = _encode(remote, arguments, may_block=not caller_waits)
         except Bulky:
             args, kwargs = OuterCopy().of(arguments)
-            # This only happens with `caller_waits`. The shallow copy does not count against the budget.
+            # This only happens with `caller_waits`. `OuterCopy` shares the inner objects, so it uses no budget.
             return CapturedCall(partial(remote, *args, **kwargs))
         args, kwargs = arguments
         if all(type(value) in _IMMUTABLE for value in (*args, *kwargs.values())):

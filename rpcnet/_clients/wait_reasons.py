@@ -10,6 +10,8 @@ The rules of this file:
 * A batch that stalls although a slot is free is logged. The message is a warning, unless the program's own settings or
   other callers are the cause.
 * A reason has to last before it is logged. For example, a worker that has just joined has no connection for a moment.
+
+``waiting.py`` and ``scatter/farm.py`` detect the stalls, with the times that are defined here.
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ class WaitReason(enum.StrEnum):
     RETRY = "retry"  # Failed jobs wait for another node.
     NO_OFFER = "no_offer"  # The slots of a node go to other callers.
     BUSY = "busy"  # All slots are in use. This is normal, and is never logged.
-    # With the remaining reasons, `scatter` has not taken the items yet.
+    # With the remaining reasons, `scatter` has not taken the items yet. `_TEXTS` explains each of them.
     MEMORY = "memory"
     TIMEOUT = "timeout"
     WINDOW = "window"
@@ -96,17 +98,24 @@ def explain(
         """Return why the calls do not go to one worker."""
         if isinstance(slots, RemoteSlots) and slots.in_flight >= slots.slots:
             return Explanation(WaitReason.BUSY if slots.slots else WaitReason.NO_PROCESS, node.name)
-        seconds = None if node.id in usable else pause_of(node)  # infinite for a node that does not answer
-        if slots is Reach.UNREACHABLE or (slots is Reach.DIALLING and (node.id in usable or seconds == math.inf)):
+
+        # The worker is not known to be full. Does the client lack a connection, or avoid the worker?
+        pause = None if node.id in usable else pause_of(node)  # infinite for a node that does not answer
+        # A dial only explains the wait if the calls could use the worker, or if its pause lasts until it answers.
+        if slots is Reach.UNREACHABLE or (slots is Reach.DIALLING and (node.id in usable or pause == math.inf)):
             return Explanation(WaitReason.NO_CONNECTION, node.name)
-        if seconds is not None:
-            return Explanation(WaitReason.PAUSED, node.name, seconds)
+        if pause is not None:
+            return Explanation(WaitReason.PAUSED, node.name, pause)
+        # The worker is not paused, but is excluded for these calls. Unless they are retries, that is not worth a log.
         if node.id not in usable:
             return Explanation(WaitReason.RETRY if has_failed else WaitReason.BUSY, node.name)
+
+        # The calls may use this worker, so a limit holds them back.
         if backlog.workers.is_at_limit(node):
             return Explanation(WaitReason.LOAD_LIMIT, node.name)
-        if isinstance(slots, Reach):  # this worker announces no slots, and already has its share of the calls
+        if isinstance(slots, Reach):  # UNLIMITED or UNANNOUNCED: it offers no slots, and has its share of the calls
             return Explanation(WaitReason.BUSY, node.name)
+        # The worker has offered no slot. If the waiting arguments are large, their upload is the likely cause.
         return Explanation(WaitReason.LINK if backlog.large_bodies() else WaitReason.NO_OFFER, node.name)
 
     ranks = list(WaitReason)

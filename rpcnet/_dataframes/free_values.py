@@ -28,8 +28,11 @@ _LONGEST_ESCAPE = 6
 def free_values(value: Any) -> int:
     """Return how many values in an array or a container take no space.
 
-    That is the number of its values, minus ``VALUES_PER_BYTE`` for each byte that it takes. For ordinary data the
-    result is negative, which makes up for free values in other parts of the same frame. A Python object counts as -1.
+    Each byte of an array pays for ``VALUES_PER_BYTE`` (16) values, and the result is the number of unpaid values. For
+    example, a column of 1,000 nulls without buffers has 1,000 free values. A numpy array of 1,000 single bytes has
+    1,000 - 16,000. Such a negative result makes up for free values in other parts of the same frame.
+
+    A Python scalar or container already exists in memory, so it is not free. It counts as -1, plus its contents.
     """
     if value is None or isinstance(value, (str, int, float)):
         return -1
@@ -43,12 +46,16 @@ def free_values(value: Any) -> int:
 
 
 def _in_array(array: Any) -> int:
-    """Do the work of :func:`free_values` for an array of numpy, or a column or an index of pandas."""
+    """Do the work of :func:`free_values` for an array of numpy, or a column or an index of pandas.
+
+    A column or an index keeps its data in the attribute ``array``.
+    """
     if hasattr(type(array), "levels"):  # This is a MultiIndex. Its tuples would repeat the labels, so count the codes.
         return free_values(list(array.codes))
     if hasattr(array.dtype, "pyarrow_dtype"):
         return free_values(pa.array(getattr(array, "array", array)))
     if isinstance(array.dtype, np.dtypes.ObjectDType) and array.size:
+        # The cells are Python objects, which may be arrays again. Each cell also pays as much as one byte does.
         return sum(map(free_values, np.asarray(array).flat)) - VALUES_PER_BYTE * int(array.size)
     # An empty dimension counts as 1, because the shape (1000, 0) still becomes 1000 lists.
     return int(math.prod(length or 1 for length in array.shape) - VALUES_PER_BYTE * array.nbytes)
@@ -85,7 +92,7 @@ def _label_bytes(labels: Any, codes: Any) -> int:
 
 
 def _cell_bytes(cell: Any) -> int:
-    """Estimate the size of the JSON for one cell."""
+    """Estimate the size of the JSON for one cell. Each container costs a flat ``VALUE_BYTES`` besides its contents."""
     if isinstance(cell, dict):
         cell = [*cell, *cell.values()]
     if isinstance(cell, list):
@@ -96,7 +103,11 @@ def _cell_bytes(cell: Any) -> int:
 def _arrow_bytes(array: Any, *, is_repeated: bool) -> int:
     """Return an upper bound of the repeated bytes in an Arrow array.
 
-    ``is_repeated`` says that an outer array repeats the values of this array. Then all of its bytes count.
+    An array may consist of inner arrays, such as the fields of a struct or the labels of a dictionary. This function
+    descends into them, and multiplies their size by how often one inner value can appear. For example, if the most
+    frequent label of a dictionary of lists is used in 500 rows, all of the lists count 500 times.
+
+    ``is_repeated`` says that an outer array repeats the values of this array. Only then do the values themselves count.
     """
     kind = array.type
     inner = arrays_in(array)
@@ -106,7 +117,8 @@ def _arrow_bytes(array: Any, *, is_repeated: bool) -> int:
             size += _LONGEST_ESCAPE * int(array.get_total_buffer_size())
         return size
 
-    # Dictionaries and dense unions can use one inner value in many rows. Find the inner position for each row.
+    # Dictionaries and dense unions can use one inner value in many rows. Find the inner position for each row. For all
+    # other types, `positions` stays empty, so `times` below is 1.
     positions = np.zeros(0, int)
     if pa.types.is_struct(kind):
         size += len(array) * sum(_cell_bytes(field.name) for field in kind)  # JSON has the names in each row.

@@ -7,10 +7,17 @@ started and are waiting for something. The node is then *full*.
 For example, each call takes 0.1 s of the event loop, and 30 calls are queued. A new call with 1 s until its deadline
 would wait 3 s, so it is refused. A *review* is such a check of all waiting calls.
 
+The *dispatchers* are the tasks that take calls from the queue and start them, and ``ActiveCalls`` (``active_calls.py``)
+keeps track of the running handlers. They tell :class:`Shedder` about the queue:
+
+* ``fall_behind``: calls have begun to wait for the event loop. ``on_behind`` follows whenever a review is due.
+* ``on_full``: calls wait for a slot.
+* ``on_empty``: both kinds of waiting are over.
+
 The rules of this file:
 
-* ``max_waiting_calls`` and ``queue_timeout`` only apply while the maximum number of handlers is suspended. A burst that
-  the node can start immediately is not an overload, whatever its length.
+* ``max_waiting_calls`` only applies while the node is full, and only a full node starts to enforce ``queue_timeout``.
+  A burst that the node can start immediately is not an overload, whatever its length.
 * Calls that would miss their deadline are refused. A ``QueuePolicy`` predicts the wait for a slot or for the event
   loop. A ``ConcurrencyLimit`` predicts how much the running calls of a method would slow a new call down inside its
   handler. ``threads/limiter.py`` does the same for threads.
@@ -134,6 +141,8 @@ class Shedder:
     def check_limit(self, call: IncomingCall, method: MethodDefinition, now: float) -> None:
         """Check that the running calls of an ``async def`` would not slow a new call down beyond its deadline.
 
+        This is the last check before the call's handler starts.
+
         Raises:
             ResourceExhausted: the call would be late.
         """
@@ -151,7 +160,7 @@ class Shedder:
         self.is_behind = True
 
     def on_behind(self, now: float) -> None:
-        """Check the queue; called while calls wait for the event loop."""
+        """Check the queue while calls wait for the event loop. The caller has checked ``loop.review_at``."""
         self._admit_new(now)
         self._review(self.loop, (), "the event loop", now)
 
@@ -183,7 +192,7 @@ class Shedder:
         now = trio.current_time()
         self._admit_new(now)
         self.is_behind = True
-        if self.has_seen_deadline and now >= self.slots.review_at:
+        if self.has_seen_deadline and now >= self.slots.review_at:  # Each review sets the time of the next one.
             self._review(self.slots, self._running(), "a handler to end (max_running_handlers)", now)
         # Enforce `max_waiting_calls`: first drop cancelled calls at the head, and then refuse the newest calls.
         while len(waiting) > self._max_waiting and waiting[0].is_cancelled:

@@ -11,11 +11,11 @@ Words that this file uses:
 
 * A process *enters* its services when it runs their ``__enter__`` or ``__aenter__``. After that it can become *ready*.
 * A *job* is a call of a method with ``concurrency``. Each process runs a limited number of jobs at a time.
-* A caller may route a call by a *key*, so that calls with equal keys find their state in the same process.
-* A process is *stalled* if it starts none of its waiting calls, for example because a handler holds the GIL. After a
-  second of that, it is *frozen*. If it has had calls with keys, it gets two seconds, because moving a key is costly.
+* Calls with equal *keys* go to the same process, which keeps their state, such as a model cached by ``@loaded``.
+* A process is *stalled* if it starts none of its waiting calls (its *backlog*), as when a handler holds the GIL. It is
+  *frozen* after a second of that, or after two (``KEYS_STAY``) if it has had keys, because moving a key is costly.
 * A process is *worn out* when it has reached ``max_calls`` or ``max_memory_bytes`` (``wear.py``).
-* To *retire* a process is to give it no more calls, and to stop it when it has finished its running calls.
+* To *retire* a process is to give it no more calls. It is then ``STOPPING``, and is told to exit when it has no calls.
 * A *reload* replaces all processes, so that they import new code.
 
 Starting and restarting:
@@ -44,8 +44,8 @@ Replacing a process:
 * Processes are replaced one at a time, because a process and its successor both need memory.
 * Besides a reload, there are two reasons for a replacement: a process is worn out, or it has been frozen for
   ``kill_after``. It then *needs a successor*.
-* A process that needs a successor is *spent* if the timeouts of its jobs are long enough to wait for a new process. A
-  spent process gets no further job. When it is idle, it may stop before its successor starts; see ``_can_stop_early``.
+* Such a process keeps taking jobs if they would time out while waiting for the successor. Otherwise it is *spent*, and
+  gets no further job. When a spent process is idle, it may stop before its successor starts; see ``_can_stop_early``.
 * If a cancelled handler does not end, its process is retired immediately. The other calls of that process have
   ``drain_timeout`` to finish.
 """
@@ -101,9 +101,9 @@ from .takers import PoolTakers
 log = logging.getLogger("rpcnet.node")
 _CHECK_INTERVAL = 0.05
 _LONG_STALL = 1.0
-"""Seconds after which a stalled process is frozen. Its calls then leave it even for a process with a backlog."""
+"""Seconds after which a stalled process without keys is frozen."""
 _GIVE_BACK_AFTER = 1.0
-"""Further seconds after which these calls leave the node. By then, callers have heard that the node is not ready."""
+"""Further seconds until its waiting calls leave the node. By then, callers have heard that the node is not ready."""
 _FIRST_PAUSE = 0.1
 _LONGEST_PAUSE = 10.0
 _STABLE_AFTER = 10.0
@@ -172,7 +172,6 @@ class PoolSupervisor:
         is_ready_elsewhere: returns whether another node is ready for a service.
     """
 
-    # The attributes with an immutable initial value are declared here, and the others in `__init__`.
     _services: Sequence[Described] | None = None
     """The services of the first process that has entered them; None until then."""
     _node: Mapping[str, object] | None = None
@@ -214,7 +213,7 @@ class PoolSupervisor:
         self._set_ready = set_ready
         self._is_ready_elsewhere = is_ready_elsewhere
         self._is_executor = settings._is_executor  # noqa: SLF001 - a pool and its supervisor are one component
-        """Whether this is the pool of a ``ClusterExecutor``, which may replace a process after each call."""
+        """Whether this is a ``ClusterExecutor``'s pool, where a successor gets no job until its predecessor exits."""
         self._shown_app = "" if self._is_executor else settings.app  # An executor's user has not named an application.
         self._working_arguments = settings._arguments  # noqa: SLF001 - as above
         """The application's arguments before a reload, which are restored if the reload fails."""
@@ -241,6 +240,7 @@ class PoolSupervisor:
             is_exclusive=self.config.rpc.max_running_handlers <= workers,
             waits_for_exit=self._is_executor,
         )
+        """Counts the room in the *takers* of each method, which are the processes that currently get its calls."""
         self._jobs = PoolJobs(self._takers)
         self._json = JsonDescriptions(self._processes)
         self._placement = Placement(workers)
@@ -381,12 +381,14 @@ class PoolSupervisor:
         for process in entered:
             process.tell(Message.NODE_RUNS, node)
         await self._until(lambda: not entered or any(process.state is not State.STARTING for process in entered))
+        # By default, one ready process is enough for the node to start.
         if self.settings._waits_for_all:  # noqa: SLF001 - a pool and its supervisor are one component
             await self._until(lambda: all(slot.finished_starts for slot in self._slots))
         await trio.lowlevel.checkpoint()
 
     async def _stop_all(self) -> None:
         self._is_closing = True
+        # `_stop` kills a process that has not entered its services, so only the other processes need time to exit.
         for process in self._processes:
             self._stop(process)
         await self._until(lambda: not any(process.has_entered for process in self._processes))
@@ -468,7 +470,7 @@ class PoolSupervisor:
         """Wait before the next start in a slot whose process has stopped serving, or could not start."""
         if process.needs_successor and not process.calls:  # Wait until its memory is free for the successor.
             await self._until(lambda: process not in self._processes)
-        # `lost` has the methods that were running when the process ended. Those with `concurrency` are jobs.
+        # The process may still be finishing jobs. If it has ended, `lost` has the methods that it was running.
         had_job = bool(process.jobs) or any(route.method.concurrency for route in process.lost)
         if had_job or slot.was_recycled:
             slot.pause = 0.0  # The job's input is the likely reason, or the end was planned. So no backoff is needed.
@@ -643,13 +645,13 @@ class PoolSupervisor:
         return None
 
     def _is_spent(self, process: WorkerProcess) -> bool:
-        """Return whether a process gets no further job, because jobs can wait for its successor instead."""
+        """Return whether a process that needs a successor gets no further job, because jobs can afford to wait."""
         if not process.needs_successor or process.least_time_left is None or self._draining.is_set():
             return False
         slot = self._slots[process.index]
         if self._failing or (slot.previous is not None and slot.previous.calls):
             return False  # The successor may never come: starts are failing, or the predecessor must end first.
-        # Assume that future jobs can wait as long as the most urgent job so far.
+        # Assume that future jobs have as much time as the process's most urgent job so far had: `least_time_left`.
         patience = min(process.least_time_left, self.config.rpc.queue_timeout or math.inf)
         return patience > slot.longest_start
 
@@ -784,8 +786,8 @@ class PoolSupervisor:
             if process.stalled_since is None or trio.current_time() - process.stalled_since < KEYS_STAY:
                 candidates.append(process)
         if service in self._placement.shortages:
-            # The processes lack room for their `@loaded` values. In a process without spare room, a call that spills
-            # over would evict the value of another key.
+            # A key of this service is evicted again and again, and no cache had room for it (see `_move_key`). A call
+            # that spills over would evict another key's value, so it may only go to a process with room to spare.
             now = trio.current_time()
             candidates[1:] = [
                 process
@@ -876,7 +878,7 @@ class PoolSupervisor:
                 if process.calls or process.stalled_since is not None or process.is_frozen:
                     self._check_stall(process, now)
                     self._check_cancelled(process, now)
-                    process.check_deadline()
+                    process.check_deadline()  # Kills the process if an executor's task has outrun its time limit.
                 if process.needs_successor and self._can_stop_early(process):
                     self._retire(process)
                 if process.state is State.STOPPING and not process.calls:
@@ -902,7 +904,7 @@ class PoolSupervisor:
         running = [other for other in self._processes if other.state is State.READY and other.stalled_since is None]
         # A short stall is only worth leaving for a process without a backlog. Any process is better than a frozen one.
         if any(process.is_frozen or not other.has_backlog for other in running):
-            process.take_back()  # The node takes the calls that have not started back, and chooses another process.
+            process.take_back()  # The calls that have not started stay in this node, which chooses another process.
         elif seconds >= frozen_after + _GIVE_BACK_AFTER and not process.has_given_back:
             # This happens only once in a stall, because the callers of later calls have chosen this node although they
             # knew that it is not ready.
@@ -973,12 +975,15 @@ def pause_before_restart(last_pause: float, ready_since: float | None) -> float:
 
 @contextlib.asynccontextmanager
 async def running_reaper() -> AsyncGenerator[Callable[[int], None], None]:
-    """Run ``reaper.py``, and yield a function that sends it the id of a process group, or a negated id."""
+    """Run ``reaper.py``, which kills process groups if the node dies. Yield a function that adds a group by its id.
+
+    A negated id removes the group again.
+    """
     reading, writing = os.pipe()
     command = [sys.executable, "-I", "-S", reaper.__file__, str(os.getpid())]
 
     def reap(group: int) -> None:
-        with contextlib.suppress(OSError):  # someone has killed it
+        with contextlib.suppress(OSError):  # someone has killed the reaper
             os.write(writing, b"%d\n" % group)
 
     with contextlib.ExitStack() as stack:

@@ -96,15 +96,15 @@ class Machines:
         )
         self.detector.reset(nodes, now)
         # Partition detection counts how many *voters*, the nodes that count towards a quorum, this node reaches.
-        # `renews` tells whether another node's release can take part in replacing the list of voters. The prover
-        # collects the confirmations that this node reaches its quorum.
         self.partition = PartitionMachine(
             local=local.info(),
             config=config.partition,
             detector=config.detector,
             gossip=config.gossip,
             now=now,
+            # Whether another node's version of rpcnet is new enough to replace its list of voters by a newer list.
             renews=lambda node_id: renews_voters(self.swim, node_id),
+            # The prover collects the answers that confirm that this node reaches its quorum.
             prover=make_prover(lambda: self.swim.roster, config, now),
         )
         if nodes:
@@ -116,7 +116,7 @@ class Machines:
         self._ticks_until = math.inf
         """The time after which no further tick is scheduled."""
         self._measures_ticks = False
-        """Whether ticks report their lateness. Otherwise they count as punctual."""
+        """Whether ticks report their lateness, as after :meth:`measure_ticks`. The ticks after a stall report 0."""
         # The time at which each state machine wants its next timer, as `next_timer` has last found it.
         self._swim_at = self._detector_at = self._partition_at = math.inf
         if nodes:
@@ -178,7 +178,9 @@ class Machines:
         return listeners
 
     def _announce_halt(self, _event: ClusterEvent | None, now: float) -> Sequence[Outcome]:
-        """Return the effects that tell other nodes the news of partition detection, such as "no longer writable".
+        """Return the effects that send the output of partition detection to other nodes.
+
+        That is the news that this node has *halted* (is no longer writable) or resumed, and any standings and proofs.
 
         The partition machine returns only events, and keeps its outgoing messages in an outbox. So this method must
         follow every input of that machine: an event, a message or a timer.

@@ -4,6 +4,11 @@ With ``StaticQuorum`` and ``LeaseQuorum``, a node is only writable while it has 
 of nodes (see ``_core/partition/prover.py``). The membership task posts the proof as part of its ``PartitionSnapshot``.
 But a proof expires after a fixed time, and the task may be late just then. So readers do not take the snapshot as it
 is: :func:`partition_of` first compares it with the clock.
+
+``snapshot.proof`` describes the node's efforts to get a proof. It is None only if the strategy needs no proofs.
+
+A node with ``LeaseQuorum`` is also not writable until it has joined. :func:`partition_of` does not include that, so its
+callers ask :func:`is_joining` too.
 """
 
 from __future__ import annotations
@@ -76,15 +81,19 @@ def partition_of(bus: Bus) -> PartitionSnapshot | None:
 
 
 async def await_proof(bus: Bus) -> None:
-    """If enough nodes are alive but their answers are missing, wait briefly for the answers. Only then a checkpoint."""
+    """If enough nodes are alive but their answers are missing, wait briefly for them. A checkpoint only if it waits."""
     await _wait_while(bus, lambda seen: seen.lacks_only_proof, PROOF_PATIENCE)
 
 
 async def await_first_proof(bus: Bus) -> None:
-    """After a join, wait until ``writable`` is based on real answers; that usually takes one round trip."""
+    """After a join, wait until ``writable`` is based on real answers; that usually takes one round trip.
+
+    A node that begins to need a proof gets a grace period of ``proof.duration``, in which it is *presumed* writable.
+    This function first waits until a proof arrives or that period ends. In the second case, the node is no longer
+    writable, and :func:`await_proof` gives the answers one more second.
+    """
 
     def is_presumed(seen: PartitionSnapshot) -> bool:
-        """Return whether the node is only writable because it has just begun to need a proof, and gets time for it."""
         return seen.writable and seen.proof is not None and seen.proof.is_provisional(trio.current_time())
 
     first = bus.latest(PartitionSnapshot)

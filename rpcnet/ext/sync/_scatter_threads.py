@@ -2,8 +2,8 @@
 
 ``scatter(function, items)`` calls the function for many items concurrently, while the *reading thread* iterates over
 the results. ``_scatter.py`` makes one :class:`FunctionCall` for each item. That is a ``Job`` (``_jobs.py``), which
-reports its end through a *mailbox*, the queue on which the reading thread sleeps. The *farm* follows how many calls the
-workers can take.
+reports its end through a *mailbox*, the queue on which the reading thread sleeps. The *farm* tells the ``scatter`` how
+much work its workers can take.
 
 The rules of this file:
 
@@ -44,12 +44,12 @@ class FunctionThreads(ThreadBridge):
     """
 
     def __init__(self, function: ScatteredFunction, farm: Farm, max_threads: int) -> None:
-        watch_collections()
+        watch_collections()  # The base class must know when the garbage collector runs, and not wait then.
         self.function = function
         self.farm = farm
-        # There is no Trio run, so only these attributes of the base class are set. No thread has the id 0.
-        self._thread = 0
-        self._pid = os.getpid()
+        # There is no Trio run, so only these attributes of the base class are set.
+        self._thread = 0  # The id of the Trio thread, which must never wait for a job. No thread has the id 0.
+        self._pid = os.getpid()  # The base class notices a fork by this.
         self.clock = None
         self._executor = ThreadPoolExecutor(max_threads, f"rpcnet scatter {function.name}")
         self._simulated = 0
@@ -58,11 +58,13 @@ class FunctionThreads(ThreadBridge):
         """Wakes :meth:`join` when one of those functions has ended."""
 
     def submit(self, job: Job) -> None:
+        """Start a job in a thread of the pool or, in a simulation, in a simulated thread."""
         self.function.budget.deposit()  # retries are limited to a share of all items, so each item adds to their budget
         if (turn := current_turn()) is None or turn.task.parent_nursery is None:
             self._executor.submit(job.start)
         else:
             self._simulated += 1
+            # A simulated thread needs a Trio task. That task becomes a sibling of the reading thread's task.
             turn.run_soon(partial(turn.task.parent_nursery.start_soon, self._simulate, job))
 
     async def _simulate(self, job: Job) -> None:
@@ -88,7 +90,7 @@ class FunctionCall(Job):
     """The function for one item, with its retries."""
 
     def __init__(self, threads: FunctionThreads, item: object, mailbox: Mailbox) -> None:
-        super().__init__(threads, threads.function.name, NEVER, mailbox)
+        super().__init__(threads, threads.function.name, NEVER, mailbox)  # `NEVER` is infinity: there is no deadline.
         self._function = threads.function
         self._farm = threads.farm
         self._item = item
@@ -96,6 +98,7 @@ class FunctionCall(Job):
         """The mailbox on which the function's thread has last waited, through which a cancellation wakes it."""
 
     def cancel(self) -> None:
+        """Mark the job as over, and wake its thread, whose next :meth:`_check` raises ``ScatterCancelled``."""
         self.is_over = True
         if self._awaited is not None:
             self._awaited.put(None)
@@ -104,7 +107,9 @@ class FunctionCall(Job):
 
     def start(self) -> None:
         try:
-            self.succeed(self._context.copy().run(self._with_retries))  # a copy, since it will refer to this job
+            # `_context` has the reading thread's variables. Use a copy, because `_with_retries` stores a method of this
+            # job in it, which would make a reference cycle.
+            self.succeed(self._context.copy().run(self._with_retries))
         except BaseException as error:  # noqa: BLE001 - the reader gets it
             self.fail(error)
 
@@ -112,7 +117,9 @@ class FunctionCall(Job):
         """Call the function, and repeat it after a transient error if its policy allows that."""
         current_farm.set(self._farm)  # the function's calls tell the farm which methods they use
         before_waiting.set(self._check)  # the function's calls check for a cancellation
-        while_calling.set(nullcontext)  # only the reading thread counts towards a node's `max_threads`
+        # A handler's thread lets nested calls run while it waits for a call. This thread does not count towards the
+        # node's `max_threads`, so it must not inherit that behaviour from the reading thread.
+        while_calling.set(nullcontext)
         for attempt in count(1):
             self._check(None)
             try:
