@@ -6,7 +6,8 @@ works for every kind of class.
 
 ``Model(fields, build, content)`` has the two functions in this order: ``build`` creates an object from a dict of its
 fields, and ``content`` returns that dict for an object. ``Field(name, annotation, argument, default)`` describes one
-field, where ``argument`` is the name of the constructor's parameter.
+field, where ``argument`` is the name of the constructor's parameter. ``has_code`` says that ``build`` runs code of the
+application, and ``is_validated`` that pydantic or msgspec validates the objects.
 
 The rules of this file:
 
@@ -116,6 +117,7 @@ def read_model(cls: type) -> Model | None:
 def model_of(cls: type, fields: Mapping[str, Field]) -> Model:
     """Return the ``Model`` of a class of any kind, given the fields that are sent."""
     # A delegated field is sent as the JSON data that pydantic writes for it. Only pydantic's classes have such fields.
+    # `with_delegates` makes `build` accept that data. A pydantic dataclass is first read as a plain dataclass.
     if as_json := [name for name, field in fields.items() if field.delegate]:
         if is_pydantic_dataclass(cls):
             return with_delegates(read_pydantic_dataclass(cls, plain_model(cls, fields), as_json), fields)
@@ -244,7 +246,8 @@ def _struct(cls: Any) -> Model:
     hints = type_hints(cls)
     fields = _struct_fields(msgspec, cls, hints)
     encoded_names = dict(zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True))  # msgspec's aliases
-    # For each field that may contain a member of an enum, at any depth: a function that replaces it by its number.
+    # msgspec rejects some members of enums, and needs their numbers instead; see `_enum_number`. This dict has a
+    # function for each field that may contain such a member, at any depth.
     enum_adapters = field_adapters(hints, _enum_number)
     defaults = [(name, field.default) for name, field in fields.items() if field.is_optional]
 

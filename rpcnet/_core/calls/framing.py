@@ -79,7 +79,10 @@ class FrameKind(enum.IntEnum):
     ``b``: a digest of the code that has produced the result; 0 if it is unknown. Body: the result.
     """
     ERROR = 2
-    """``a``: the status; ``b``: 1 if no handler ran, or as in ``calls.py``; body: see ``bodies.encode_error``."""
+    """``a``: the status; body: see ``bodies.encode_error``.
+
+    ``b``: 1 if no handler ran. ``RETURNED`` and ``MISSING_PART`` in ``_core/calls/calls.py`` are further values.
+    """
     CANCEL = 3
     """The caller has cancelled the call. Empty body."""
     CALL_WITH_METADATA = 4
@@ -198,7 +201,7 @@ class _Assembly:
     """A long body of which some bytes have arrived.
 
     New pieces are collected in ``_parts``. Once they are large, they are copied into ``_body``, of which the first
-    ``_filled`` bytes are then valid.
+    ``_filled`` bytes are then valid. ``_body`` is a bytearray, and may have spare room after these bytes.
     """
 
     __slots__ = ("_body", "_filled", "_parts", "_parts_bytes", "_size")

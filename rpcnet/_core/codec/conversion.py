@@ -6,8 +6,8 @@ annotation. :class:`Conversions` compiles an annotation once into a ``Conversion
     list[Job]    [Job(name="a", due=date(2030, 1, 2))]    <->    [{"name": "a", "due": "2030-01-02"}]
 
 A conversion also has the set ``exact``, the types whose values are packed data already. For example, the conversion of
-``int`` has ``{int}``, so a ``list[int]`` can be checked without a call for each element. Each ``unpack`` function takes
-a second argument, which it ignores.
+``int`` has ``{int}``, so a ``list[int]`` can be checked without a call for each element. All ``unpack`` functions have
+the same signature, with a second argument that none of them uses. Callers pass None for it.
 
 This file has the containers and unions. Single values are in ``scalars.py``, and classes in ``classes.py``.
 
@@ -17,6 +17,7 @@ The rules of this file:
   names of its fields, and a set becomes a list.
 * The value of a union is sent as it is if CBOR's own types show the member, as for ``int | str``. Otherwise it is sent
   as ``[tag, value]``, where the *tag* is the name of the member. So ``date | str`` gives ``["date", "2030-01-02"]``.
+  None needs no tag in any union.
 * An object of a subclass of a container is sent as that container. ``without_state`` rejects it if it has attributes of
   its own, which would be lost.
 * A conversion stops at the first wrong value, and raises ``Mismatch``. Each enclosing container adds its index or key
@@ -28,8 +29,8 @@ Large values need care, for which all conversions of a method share one ``sizer`
 * A *bulky* value has so many elements that packing it would block the event loop. So packing counts the elements in
   ``sizer.tally``, and raises ``Bulky`` before the count exceeds ``sizer.max_count``. The value is then packed again in
   a thread, by conversions with ``sizer.is_for_bulky``; see ``bulky.py``.
-* In that thread, each container is copied first, because other tasks may change it meanwhile. Long loops are *paced*:
-  they let other threads run, and stop if the call is cancelled.
+* In that thread, a list, set or dict is copied first, because other tasks may change it meanwhile. Long loops over
+  lists, sets and tuples are *paced*: they let other threads run, and stop if the call is cancelled.
 """
 
 from __future__ import annotations
@@ -131,7 +132,7 @@ class Conversions:
 
         def pack(value: Any) -> Any:
             # Objects that contain their own class are counted here, because a tree of them needs no container.
-            # In the event loop, the count may exceed the limit. In a thread, `checkpoint` lets other threads run.
+            # In the event loop, too many objects raise `Bulky`. In the thread, `checkpoint` lets other threads run.
             sizer.tally.count += 1
             if sizer.tally.count > sizer.max_count:
                 raise Bulky
@@ -149,7 +150,7 @@ class Conversions:
         match described.form:
             case Form.ANY:
                 return any_conversion(self.max_depth, self.sizer, is_forwarded=described.type is Forwarded)
-            case Form.PLAIN | Form.LEAF | Form.BUFFER:  # for example int, date and bytearray
+            case Form.PLAIN | Form.LEAF | Form.BUFFER:  # for example int, date and bytearray, in this order
                 return SCALARS.get(described.type) or text_conversion(described.type)
             case Form.ARRAY:
                 return array_conversion(described)
@@ -164,6 +165,7 @@ class Conversions:
             case Form.CUSTOM:  # a class from `register_type`
                 return custom_conversion(described.type, self.of(described.arguments[0]), self.sizer)
             case Form.LIST:
+                # An annotation such as `Sequence[int]` also accepts a tuple.
                 accepted = list if described.type is list else (list, tuple)
                 return _list(described.type.__name__, accepted, self.of(described.arguments[0]), self.sizer)
             case Form.SET:
@@ -189,7 +191,10 @@ class Conversions:
 _LONG = 100
 """Containers with more elements than this are measured while they are packed."""
 MEASURED = 5000
-"""How many values of a container are packed before it is first measured."""
+"""How many values of a container are packed before it is first measured.
+
+The same number serves as the interval between checkpoints, and as the length above which a list is unpacked in place.
+"""
 HUGE = 1_000_000
 """A loop in C over more elements than this would hold the GIL for too long, so such loops are paced."""
 _STRINGS = frozenset({str, bytes})
@@ -275,7 +280,8 @@ def _list(name: str, accepted: Any, element: Conversion, sizer: MessageSizer) ->
             raise Bulky
         if sizer.is_for_bulky:
             value = list(value)  # Other tasks may change the original.
-        # The fast path: if no element needs a conversion, the list is packed data already.
+        # The fast path: if no element needs a conversion, the list is packed data already. Up to `HUGE`, `_elements`
+        # would just return the list, so that call is skipped.
         if element.exact.issuperset(map(type, value if count <= HUGE else _elements(value))):
             sizer.tally.count = count
             return value

@@ -12,7 +12,8 @@ The rules of this file:
 * A *registered* class is sent through the ``encode`` and ``decode`` functions from ``register_type``. The content of
   its objects is the value that they are sent as, so these two functions do run.
 * The keys of dicts and the elements of sets are hashable, and count as immutable.
-* Values are restored in place, so references between the objects inside them stay valid.
+* Lists, dicts and objects with fields are restored in place, so references to them stay valid. Other mutable values,
+  such as sets and arrays, are replaced by their saved copies.
 """
 
 from __future__ import annotations
@@ -62,7 +63,10 @@ class Layout:
     new: Callable[[Any], Any]
     """Takes an object, and returns a new object of its class, into which it can be copied."""
     get: Callable[[Any], tuple[Any, ...]]
-    """Returns the values of the fields, perhaps followed by padding. Raises AttributeError if a field is not set."""
+    """Returns the values of the fields. Raises AttributeError if a field is not set.
+
+    For a class with fewer than two fields, the tuple is filled up to two values with *padding*, which has no meaning.
+    """
 
     def values(self, value: Any) -> tuple[Any, ...]:
         """Return the values of an object's fields, with ``MISSING`` for a field that is not set."""
@@ -133,14 +137,19 @@ class _RowLayout(_DictLayout):
             state = vars(target)[ROW_STATE]  # SQLAlchemy's state of the new row, which the next line overwrites
             super().copy(value, lambda inner: inner if is_related_rows(inner) else copy_field(inner), target)
             vars(target)[ROW_STATE] = state  # The copy must not share the original's tie to its session.
+            # Remove the collections of related rows, such as `author.books`, which report changes to the original's
+            # session. No data is lost: a row with a non-empty collection cannot be sent, and so does not get here.
             for name in [name for name, inner in vars(target).items() if is_related_rows(inner)]:
-                del vars(target)[name]  # The collection is empty, and belongs to the original.
+                del vars(target)[name]
         return target
 
 
 @functools.lru_cache(maxsize=1024)
 def layout_of(cls: type) -> Layout | None:
-    """Return the layout of a class; None if its objects are not sent as their fields."""
+    """Return the layout of an attrs class, a dataclass or a model.
+
+    The result is None for other classes, for registered classes, and for named tuples, which are copied as tuples.
+    """
     if (
         cls in CUSTOM_TYPES
         or issubclass(cls, tuple)
@@ -168,8 +177,10 @@ def layout_of(cls: type) -> Layout | None:
 
     def new_with_lists(value: Any) -> Any:
         """Create an empty object for a model with ``Iterable`` fields, whose iterators are first turned into lists."""
+        # This changes the original on purpose: it replaces the iterators in place. Otherwise the copy would share the
+        # original's iterators, and use them up.
         with contextlib.suppress(Exception):  # The codec reports the error later.
-            with_limited_lists(value)  # Otherwise the copy would share the original's iterators, and use them up.
+            with_limited_lists(value)
         return new()
 
     kind = _DictLayout if has_deprecated_fields(cls) else Layout
@@ -193,6 +204,7 @@ def copied(value: Any, originals: dict[int, Any]) -> Any:
     elif (custom := custom_type_of(value)) is not None:
         if custom.message is not None:  # a protobuf message
             return custom.message.copy(value)
+        # Copy the value that the object is sent as. The new object replaces the original, so no originals are kept.
         return custom.decode(copied(custom.encode(value), {}))
     elif isinstance(value, _SEQUENCES):
         clone = list(value) if are_immutable(value) else [copied(inner, originals) for inner in value]
@@ -321,6 +333,7 @@ def _are_equal(first: Any, second: Any) -> bool:
     try:
         if is_array(first) or is_array(second):
             return is_array(first) and is_array(second) and _are_equal_arrays(first, second)
+        # Two objects that only compare by identity are compared by their state instead.
         if type(first) is type(second) and _has_no_value(first):
             return difference(_state(first), _state(second)) is None
         return bool(first == second or (first != first and second != second))  # noqa: PLR0124 - NaN

@@ -17,9 +17,11 @@ field depends on the library:
   runs the code, and compares the result with the copy. It keeps corrections, and undoes conversions.
 * For pydantic models and msgspec structs, the receiver must keep whatever the validators return. They may escape text
   or hash a password, which must happen for raw input, as from a caller that has no such class.
-* So for these classes, the *sender* handles the change, in ``Rebuilder.check_round_trip``. It creates the object from a
-  copy of its fields, as the receiver will. If that changes a field, the call is rejected, unless the change is
-  certainly a correction.
+* So for these classes, the *sender* handles the change. ``classes.py`` calls ``Rebuilder.check_round_trip`` for each of
+  their objects, with or without code. That method creates the object from its fields, as the receiver will. If that
+  changes a field, the call is rejected, unless the change is certainly a correction.
+
+``Rebuilder.coerced`` has a separate job at the sender: it lets pydantic convert a field that has the wrong type.
 """
 
 from __future__ import annotations
@@ -45,7 +47,9 @@ class Rebuilder:
     """Creates the objects of one class at the receiver, and checks at the sender that this will work.
 
     In this class, *changes* are a dict from the name of each changed field to the path of its first difference, such as
-    ``{"lines": "[0].price"}``. The *content* of an object is the dict of its fields.
+    ``{"lines": "[0].price"}``. The *content* of an object is the dict of its fields. That dict may have two more keys:
+    ``UNSET_KEY`` lists the fields of a pydantic model that are sent although they were never set, and ``EXTRA_KEY`` has
+    a dict of the fields that the class does not declare.
 
     Args:
         cls: the class.
@@ -80,6 +84,8 @@ class Rebuilder:
         """
         # Do what the receiver will do. The class's code only gets copies, so it cannot change the caller's objects.
         model = self._model
+        # A field with `init=False` is not sent if its value does not match its annotation, so `packed` may lack it.
+        # A class with delegated fields always counts as having code, because pydantic has to read their JSON.
         sent = content if len(content) == len(packed) else {name: content[name] for name in packed}
         inputs = sent | dumped if dumped and model.has_code else sent
         rebuilt = self.make(self._copied(inputs, {}) if model.has_code else inputs)
@@ -98,7 +104,8 @@ class Rebuilder:
             added = {name: MISSING for name in arrived if name not in content}  # fields that validators have set
             changes = self._changes(added | sent, arrived)
             if changes:
-                # Reject the evident conversions, and then all other changes that are not certainly corrections.
+                # First reject the changes that one more run repeats, even if `_is_correction` would accept them. Then
+                # reject all other changes that are not certainly corrections.
                 self._reject(self._repeated(changes, arrived), _CHANGES)
                 doubtful = {name: at for name, at in changes.items() if not self._is_correction(name, sent, arrived)}
                 self._reject(doubtful, _CHANGES)
@@ -108,7 +115,7 @@ class Rebuilder:
             before = model.private(value)
             after = model.private(rebuilt)
             lost = self._changes(dict.fromkeys(after, MISSING) | before, after)
-            kind = "private" if model.knows_unset else "extra"
+            kind = "private" if model.knows_unset else "extra"  # a pydantic model, or else a pydantic dataclass
             self._reject(lost, f"does not send {kind} attributes, and this one would be lost; make it a field")
 
     def coerced(self, name: str, content: dict[str, Any]) -> Any:
@@ -118,6 +125,8 @@ class Rebuilder:
         the field's. If no such form is found, the result is ``MISSING``.
         """
         with contextlib.suppress(Exception):  # code of the application
+            # Look for iterators that pydantic has not wrapped. In the other fields, only Python's own iterators count,
+            # such as generators. In this field, a file or a cursor counts too.
             if has_raw_iterator(content) or has_raw_iterator(content[name], has_serializer=False):
                 return MISSING  # Validating would use up the iterator.
             # A field such as `Filter | Any` is sent as plain data, so a model in it has to become its JSON data.
@@ -132,7 +141,8 @@ class Rebuilder:
         """Raise ``Mismatch`` if pydantic has read another value from the JSON of a field than it has written."""
         if not _is_equal(sent, arrived):
             path = self._difference(sent, arrived)
-            # If a value does not even equal its own copy, as with arrays, then `==` says nothing about it.
+            # `==` has failed, which is an error if there is a real difference, or if `==` works for this value. It does
+            # not work for a value that is unequal even to its own copy, such as an array.
             if path is not None or _is_equal(sent, copy.deepcopy(sent)):
                 raise Mismatch(
                     f"pydantic does not read it back equal from its JSON; {DELEGATED_REMEDY}", f".{name}{path or ''}"
@@ -172,8 +182,8 @@ class Rebuilder:
             return instance
 
         if self._has_arguments(to_undo):
-            # The code has converted an argument of the constructor. The other changes may follow from the converted
-            # value, so they are undone too.
+            # The code has converted an argument of the constructor, so its corrections cannot be trusted either. If it
+            # has multiplied `price` by 100 again, and then computed `total` from `price`, both fields must be restored.
             to_undo = changes
         for name in to_undo:
             object.__setattr__(instance, name, restored(sent[name], originals))
@@ -187,7 +197,8 @@ class Rebuilder:
         try:
             again = self._content(self._build(self._copied(now, {})))
         except Exception:
-            # If the code has changed no argument, it gets the same input as before, so its error is a real one.
+            # If only fields with `init=False` have changed, the constructor has got the same arguments as in the first
+            # run. A conversion then cannot be the cause of the error.
             if not self._has_arguments(changes):
                 raise
             return changes  # The code accepted the arguments but rejects what it made of them, so it converts them.

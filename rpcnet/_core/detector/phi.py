@@ -4,8 +4,8 @@ A fixed timeout is too short on a lossy network, and too long on a good one. An 
 probable the observed silence would be if the member were alive. *Phi* is ``-log10`` of that probability, so a phi of 2
 is one chance in a hundred (Hayashibara et al. 2004). There are two stages.
 
-**1. The evidence of one observer.** A probe is a *cycle* of several *trials* to get an answer: direct pings, and pings
-through other nodes, the *helpers*. A live member can stay silent in three ways:
+**1. The evidence of one observer.** A probe, also called a *cycle*, consists of several *trials* to get an answer:
+direct pings, and pings through other nodes, the *helpers*. A live member can stay silent in three ways:
 
 * *A packet is lost,* with the probability ``l`` that :class:`LossModel` estimates.
 * *The answer is still on its way.* ``F(t)`` is the probability that an answer that is not lost has arrived ``t``
@@ -153,7 +153,6 @@ class Credibility:
         Args:
             accused_by_others: targets that other nodes accuse too, which say nothing about this node.
         """
-        # One entry for each tested target: 0 if it answered, 1 if not, and 1.5 if the helpers were silent too.
         failures = [count for target, count in self._outcomes.items() if target not in accused_by_others]
         # Silent helpers count as half a target, both among the failed targets and among the tested ones.
         tested = len(failures) + sum(max(count - 1.0, 0.0) for count in failures)
@@ -183,7 +182,8 @@ def joint_phi(phi: float, evidence: float, need: float, elapsed: float, min_time
 
         -log10((10 ^ -by_evidence + 10 ^ -by_time) / 2)
 
-    ``elapsed`` is the age of the suspicion in seconds. The other arguments are as for :func:`conviction_time`.
+    ``elapsed`` is the age of the suspicion in seconds. ``min_timeout`` must already be multiplied by the node's
+    ``slowness``. The other arguments are as for :func:`conviction_time`.
     """
     by_evidence = phi * evidence / need
     by_time = phi * max(elapsed, 0.0) / min_timeout
@@ -195,8 +195,8 @@ def conviction_time(phi: float, evidence: float, need: float, min_timeout: float
     """Return how many seconds after its start a suspicion becomes a verdict if no more evidence arrives.
 
     Args:
-        phi: the phi required for a verdict.
-        evidence: the sum of the accusers' evidence.
+        phi: the threshold for a verdict, from :func:`conviction_phi`.
+        evidence: the sum of the phi that the accusers have reported.
         need: the evidence that is enough for a verdict.
         min_timeout: the least time of a suspect in seconds, on a node that is not overloaded.
         slowness: the factor by which this node extends that time, because it is overloaded.

@@ -4,14 +4,18 @@ Records arrive in two ways: by *gossip*, piggybacked on datagrams, and in an *ex
 their tables over a stream. Accepting every record would let outdated ones revive dead nodes and kill live ones. Passing
 on every record would overload a cluster in which hundreds of nodes start at once.
 
-A node counts as *new* for half a minute after it has joined. Every node regularly sends a *refresh*, a short sign of
-life. A node's *lease* has expired if nothing has shown for three refresh intervals that the node is alive.
-A member is *present* if it is alive or suspect. A record's *vitals* are what a node reports about its own condition,
-such as the *stalls* of its event loop. Tags and services that are too large for gossip are replaced by their *digest*.
-
-
 The ordinary path is :meth:`RecordIntake.receive`: gossip says that a node has joined, the record is merged into the
 member table (the *roster*), and is queued for gossip in turn.
+
+These terms are used below:
+
+* A member is *present* if it is alive or suspect.
+* A node is *new* for half a minute after it has joined. A cluster is *large* if more than ``MUCH_NEWS`` members are
+  present. The same constant also says how many updates in the gossip queue count as much news.
+* Every node regularly sends a *refresh*, a short sign of life. Each sign of life renews the node's *lease*, which lasts
+  for three refresh intervals.
+* A record's *vitals* are what a node reports about its own condition, such as the *stalls* of its event loop.
+* Tags and services that are too large for gossip are replaced by their *digest*.
 
 What is accepted:
 
@@ -20,6 +24,9 @@ What is accepted:
   which every node that hears of it checks by a probe (memberlist's rule).
 * News that an unlisted node is alive is accepted while the news is fresh. Otherwise the record is *verified*, by
   pinging that node (``unverified_records.py``).
+* A record of an unknown suspect is verified however fresh it is. For example, A is away while B fails and is forgotten.
+  A then returns with B still in its table, gets no answer from B, and accuses B.
+* A new node that would have to verify too many gossiped records drops them, and relies on its next exchange.
 
 What is passed on:
 
@@ -110,17 +117,17 @@ class RecordIntake:
     ) -> list[Effect]:
         """Process a record of any node; news is passed on, unless ``is_quiet``.
 
-        If the record arrived by gossip, ``encoded`` has the bytes of its update. These bytes are passed on unchanged if
-        this node has nothing to add to them.
+        If the record arrived by gossip, ``encoded`` has the bytes of its update; for a record from an exchange, it is
+        empty. The bytes are passed on unchanged if this node has nothing to add to them.
         """
         if record.id == self._roster.local.id:
             return self._own.receive(record, origin.at)
         member = self._roster.get(record.id)
         # An *arrival* is a record that would make a node present here: the node has joined, or has come back.
         is_arrival = record.is_present and (member is None or not member.record.is_present)
-        # An unknown suspect may be long forgotten: an accuser that has been away only now notices that it is silent.
+        # Even a fresh suspicion may be about a node that is long gone; the module's docstring has an example.
         is_unknown_suspect = member is None and record.state is NodeState.SUSPECT
-        is_old_arrival = is_arrival and origin.age and origin.age > self._fresh_for
+        is_old_arrival = is_arrival and origin.age and origin.age > self._fresh_for  # An age of 0.0 is always fresh.
         if is_unknown_suspect or is_old_arrival:
             # The record may be about a node that is long gone, so it must be verified first. But when hundreds of nodes
             # start at once on a busy machine, most news arrives late. So a new node verifies only a few gossiped
@@ -141,13 +148,13 @@ class RecordIntake:
         if events is None:
             return []
 
-        # Many changes, or the return of a failed node, make the next exchange come sooner.
+        # The next exchange comes sooner after the return of a failed node, or many arrivals, restarts and failures.
         if self._roster.n_failed < n_failed:
             self._syncs.recovered(origin.at)
         if not is_quiet and (is_arrival or record.boot_id > old_boot or self._roster.n_failed > n_failed):
             self._syncs.count_turnover(origin.at)
         if old is None and self._roster.n_present == MUCH_NEWS + 1 and self._syncs.is_new(origin.at):
-            # This new node has just learned that the cluster is large, so it stops gossiping arrivals (`_can_skip`).
+            # The cluster has just become large, so this new node stops gossiping arrivals, even the queued ones.
             self._queue.drop_arrivals(more_than=0)
         member = self._roster[record.id]
         self._store.update(record.id, old_digest, member.record.digest, origin.at)
@@ -177,7 +184,8 @@ class RecordIntake:
         """Return whether all that is new in a record is a stall or coordinates.
 
         ``is_news`` covers the state, the tags and the services. Among the vitals, only a *halt* is important: the node
-        has stopped writing because of a partition, or has resumed.
+        has stopped writing because of a partition, or has resumed. ``is_following`` is part of the halt: it says that
+        the node has only halted because other nodes have.
         """
         if old is None or record.state is not NodeState.ALIVE or is_news(record, old):
             return False
@@ -233,10 +241,12 @@ class RecordIntake:
         was_alone = not self._roster.peers()
         effects: list[Effect] = []
         has_gap = False  # Whether the exchange brought news that gossip should have brought.
-        forgettable = min(self._config.dead_reap_after, MAX_AGE) / 2  # Half the time for which gone nodes are kept.
+        # Half the time for which gone nodes are kept. An exchange cannot express an age above `MAX_AGE`.
+        forgettable = min(self._config.dead_reap_after, MAX_AGE) / 2
         lease = self.lease
         for item in heard:
-            # Skip the records that cannot change anything here.
+            # Skip the records that cannot change anything here. Decoding is cached, so a record that was received
+            # before is often the very object that the roster has.
             member = self._roster.get(item.record.id)
             if member is not None and member.record is item.record:
                 continue
@@ -246,10 +256,12 @@ class RecordIntake:
                 continue
             is_history = not record.is_present and not is_present  # Neither side counts the node as a member.
             if is_history and item.age >= forgettable and member is None:
-                # The other nodes are about to forget this node. The last node that remembers it must not bring it back.
+                # The node has long been gone, and is not in this roster. Adding it would undo the forgetting here, only
+                # because the sender has not forgotten it yet.
                 continue
-            # Merge the record, and decide whether to gossip it.
-            age = 0.0 if item.age <= lease else item.age  # Within its lease, a record counts as fresh.
+            # Merge the record, and decide whether to gossip it. Within its lease, a record counts as fresh news, with
+            # the age 0. `heard_at` still has the true time of the member's last sign of life.
+            age = 0.0 if item.age <= lease else item.age
             origin = self._origins(now, age, heard_at=now - item.age)
             is_newer = is_news(record, None if member is None else member.record)
             # A node that was alone passes nothing on, because all other nodes know these records already. Nor is it

@@ -1,10 +1,11 @@
 """The nodes whose answers make a proof (``prover.py``), and how many of them must answer.
 
 With ``StaticQuorum`` and ``LeaseQuorum``, a node may only write while it has a *proof*: a recent time since which a
-quorum has answered it. The nodes that are asked are the *witnesses*. The other strategies count *voters*
-(``voters.py``), which cannot serve here: a node only becomes a voter once the members have stopped changing, and a new
-process does not know which voters were lost before it started. A *process* is a node with one *boot id*, which changes
-whenever the node starts.
+quorum has answered it. The nodes that are asked are the *witnesses*.
+
+A *process* is a node with one *boot id*, which changes whenever the node starts. A node has *failed* if the failure
+detector says so, but the node may just be beyond a *cut* in the network. It is only *dead* if its process is known to
+be gone.
 
 The rules for ``StaticQuorum``:
 
@@ -14,13 +15,19 @@ The rules for ``StaticQuorum``:
 
 The rules for ``LeaseQuorum``:
 
-* Every member is a witness, and all must answer.
+* Every member is a witness, and all must answer. If they do not, the node can only go on writing with the application's
+  external *lease* (``lease_prover.py``).
 * A witness that fails may still run beyond a cut, so it remains a witness, and is called *lost*. That ends when it
   returns, or is known to have left or died.
-* A new process has not seen these failures. So if the asker has different witnesses, an answer *names* the witnesses
-  that its sender has not heard of for longest. It need not name all: one lost witness is enough to make the asker
-  depend on the lease.
-* Such an answer also names the latest deaths. Otherwise one node that has missed a death would pass it on as a loss.
+* A new process must learn of earlier losses. For example, C is lost, and then D joins A and B. D has never heard of C,
+  and would take the answers of A and B for a proof. So if the asker's witnesses differ from the sender's, the answer
+  *names* the witnesses that are lost or have been silent for longest. It need not name all of them, because one lost
+  witness already prevents a proof.
+* Such an answer also names the latest deaths. Otherwise a node that has missed the death of C would keep naming C as
+  lost, and the other nodes would wait for C again.
+
+The other strategies count *voters* (``voters.py``), which cannot serve as witnesses: a node only becomes a voter once
+the members have stopped changing, and a new process does not know which voters were lost before it started.
 """
 
 from __future__ import annotations
@@ -59,7 +66,7 @@ class Witness:
     silent_since: float = math.inf
     """The time of the first question since its last message; infinite if it owes no answer."""
     can_be_source: bool = True
-    """Whether its proof can be adopted; False once it has answered that it has a different strategy."""
+    """Whether this node may ask it for its proof, to use as its own; False if it reports a different strategy."""
 
 
 @attrs.frozen
@@ -167,7 +174,7 @@ class LeaseWitnesses(Witnesses):
     """The witnesses of ``LeaseQuorum``.
 
     Args:
-        lost: the lost witnesses of an earlier prover of this process.
+        lost: the lost witnesses of the previous prover, if the prover's task has been restarted.
         max_lost: beyond this number of lost witnesses, no further one is recorded.
     """
 
@@ -210,7 +217,7 @@ class LeaseWitnesses(Witnesses):
     # --- lost witnesses
 
     def note_death(self, node_id: str) -> None:
-        """Record that the process of a remembered node is gone."""
+        """Record that the process of a node is gone. The node must still be in the member table."""
         self._dead[node_id] = self._roster()[node_id].record.boot_id
 
     def drop_ended(self) -> None:
@@ -236,8 +243,9 @@ class LeaseWitnesses(Witnesses):
         member = self._roster().get(node_id)
         if member is None or member.record.boot_id < boot_id:
             return False  # This node knows nothing about that process.
-        # The record is about that process or a later one of the same node. A later process that merely runs does not
-        # count here; `update` drops the lost witness when that process becomes a member.
+        # The record is about that process or a later one of the same node. If the record's process has left or died,
+        # the process in question has ended too. A later process that merely runs does not count here; `update` drops
+        # the lost witness when that process becomes a member.
         return member.record.state is NodeState.LEFT or self._dead.get(node_id) == member.record.boot_id
 
     def _add_lost(self, node_id: str, witness: LostWitness) -> None:
@@ -282,6 +290,7 @@ class LeaseWitnesses(Witnesses):
             (member for member in self._roster().members() if member.record.is_present),
             key=lambda member: (member.record.state is NodeState.ALIVE, member.heard_at),
         )
+        # These members are not lost here, so the time for which they have been lost is 0.
         named += [NamedWitness(member.record.id, member.record.boot_id, 0.0) for member in doubtful]
         return tuple(named[:MAX_NAMED])
 

@@ -14,14 +14,22 @@ The rules of this file:
 
 * Each direction has at most one waiting task, which is woken directly by rescheduling it. A reader that is not a Trio
   task gets a callback instead.
-* A reader sees a normal end only if the sender has ended the values. A stream that was cut off raises an error, so that
-  incomplete values never look complete.
+* A stream that was cut off raises an error, so that incomplete values never look complete. The exception is a stream
+  that this end has given up with ``finish``, which sets no error.
 * Values are read before the end that follows them: an error that ends a call never overtakes a value.
 * Credit is granted as the application reads. So one stream buffers at most its window and one value; see
   ``_core/calls/flow.py``.
-* Three flags say what has ended. ``_ended``: the other end has sent its last value, or the call has failed (``end``).
-  ``may_send`` is false: this end sends no more. ``is_over``: this end neither reads nor sends any more (``finish``).
-* After the call or its connection has ended, ``send`` sends nothing and returns False. Receiving raises the reason.
+* After the call or its connection has ended, ``send`` sends nothing and returns False. If an error has ended the call,
+  receiving raises that error.
+
+Three flags say what has ended. Each changes only once, and they may change in any order:
+
+* ``_ended`` becomes true in ``end``: the other end has sent its last value, or the call has failed.
+* ``may_send`` becomes false in ``send_end``, ``send_error`` or ``stop_sending``: this end sends no more.
+* ``is_over`` becomes true in ``finish``: this end reads no more. ``finish`` also stops the sending.
+
+The other methods combine these steps. ``succeed`` and ``fail`` are ``stop_sending`` and ``end``, with a result or an
+error. ``abort`` is ``finish``, with an error if values were missing or unread.
 """
 
 from __future__ import annotations
@@ -105,7 +113,8 @@ class CallStream:
     """
 
     lane: ClassVar[int] = -1
-    """Always -1, as in ``PendingCall``: the call has its own stream, not a *lane* (a stream that small calls share)."""
+    """Always -1. The client's session reads this for each call: it is the id of the *lane*, a stream that small calls
+    share, or -1 for a call with its own stream."""
 
     __slots__ = (
         "_accepted",
@@ -172,6 +181,8 @@ class CallStream:
     def is_unanswered(self, *, sends: bool) -> bool:
         """Return whether the other end has sent nothing yet, although this end is waiting for it.
 
+        If the deadline passes in this state, the client counts that as a failure of the server.
+
         Args:
             sends: whether this end sends values. If so, it waits for the other end only after its last value, or when
                 its credit is used up.
@@ -223,7 +234,7 @@ class CallStream:
             if not self.may_send:
                 return False
             # Either the connection is congested, or this stream has no credit. If there is credit, wait for a turn on
-            # the connection, with which the next attempt may send despite the congestion. Otherwise, wait for `grant`.
+            # the connection; `has_turn` then lets the next attempt ignore the congestion. Otherwise, wait for `grant`.
             has_turn = not self._credit.is_spent
             if has_turn:
                 await self._owner.wait_for_turn()
@@ -290,6 +301,8 @@ class CallStream:
     async def wait_end(self) -> bytes:
         """Wait for the end and return the result, dropping values that arrive meanwhile. A checkpoint if it waits.
 
+        Unlike :meth:`receive`, this also waits after :meth:`finish`, because the other end may still be running.
+
         Raises:
             StatusError: the error that ended the call.
         """
@@ -333,10 +346,13 @@ class CallStream:
         self._receiver = current_task()
         await wait_task_rescheduled(self._abort_receiver)
 
-    # --- called by the session
+    # --- called by the owner of the stream
 
     def take_values(self, frames: list[Fields]) -> list[Fields]:
         """Receive the values at the beginning of some frames, and return the other frames.
+
+        After the end or :meth:`finish`, all frames are returned, because a late value needs the owner's attention. For
+        example, a client passes it to :meth:`put`, which drops it, and then cancels the call.
 
         Raises:
             ProtocolError: the other end had no credit left.
@@ -358,6 +374,7 @@ class CallStream:
         self._window.put(*bodies)  # This checks the sender's credit, even if the values are then dropped.
         if self.is_over:
             self._window.clear()
+        # Forwarding is only tried while the reader waits. The reader is woken if it is not tried, or leaves a value.
         elif self.passes_to is None or self._receiver is None or not self._pass_on(bodies, self.passes_to):
             self._wake_receiver()
 

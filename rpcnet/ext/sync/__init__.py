@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 import rpcnet
 from rpcnet._util.collector import importing
 
-with importing():
+with importing():  # This pauses the garbage collection of older objects during the imports.
     from rpcnet import (
         CircuitBreaker,
         ClientCall,
@@ -107,7 +107,7 @@ def connect(
         retry=retry,
         middleware=check_middleware(middleware),
     )
-    opener()  # checks the arguments
+    opener()  # This only checks the arguments. Nothing connects, because the context manager is not entered.
     return Connection(OwnConnection(opener, address), timeout, config or RpcConfig())
 
 
@@ -147,7 +147,7 @@ def connect_cluster(
         limit=limit,
         middleware=check_middleware(middleware),
     )
-    opener()  # checks the arguments
+    opener()  # This only checks the arguments. Nothing connects, because the context manager is not entered.
     return ClusterClient(OwnConnection(opener, ", ".join(map(str, seeds))), timeout, config or RpcConfig())
 
 
@@ -160,12 +160,13 @@ def current_node() -> ClusterClient:
     Raises:
         RuntimeError: this is not a handler of a node.
     """
-    node = own_node.get() or rpcnet.current_node()  # which explains why there is none
+    node = own_node.get() or rpcnet.current_node()  # Without a node, the second call raises the RuntimeError.
     client = getattr(node, "client", None)
     if client is None:
         raise RuntimeError("a Server is not part of a cluster: use rpcnet.ext.sync.connect or connect_cluster")
     # All handlers share one blocking client, and with it the methods that it has prepared. A thread that runs no
-    # handler has no `serving_run`, and must not get that client. For such a thread, `ServingNode` raises RuntimeError.
+    # handler has no `serving_run`, and must not get that client. Such a thread enters the branch below only to fail:
+    # `ServingNode(client)` raises RuntimeError there, before the shared client is replaced.
     blocking: ClusterClient | None = client._blocking  # noqa: SLF001 - private only for users
     if blocking is None or serving_run.get() is None:
         blocking = client._blocking = ClusterClient(ServingNode(client), None, None)  # noqa: SLF001 - as above
@@ -186,21 +187,23 @@ def save_file(
     blocks and calls ``progress``.
     """
 
+    # The async `save_file` runs as a *job* in a Trio thread, while this thread waits and serves the job's *mailbox*, a
+    # queue of functions. The next two functions run in Trio, once `job` and `taken` have been created below.
     def report(position: int) -> None:
-        if progress is not None:  # this runs in Trio, and passes the call to the waiting thread through its queue
+        if progress is not None:
             job.mailbox.put(partial(progress, position))
 
     def save() -> Any:
         return rpcnet.save_file(path, taken, start=start, sha256=sha256, progress=report)
 
-    # The async `save_file` runs as a job in a Trio thread, which the bridge reaches. A client that connects to nothing
-    # provides such a thread, and only starts it if `opened` is called.
+    # A *bridge* starts jobs in a Trio thread. `own` is a client that connects to nothing, and only serves to provide
+    # such a thread. `opened` starts the thread, and returns its bridge and a client. `NEVER` means no deadline.
     with closing(OwnConnection(nullcontext, "no server")) as own:
         # A handler uses the run of its own node, where a transfer can replace an earlier transfer that has stalled.
         bridge = serving_bridge() or own.opened(NEVER)[0]
-        bridge.check()
+        bridge.check()  # This raises if waiting would never end, as in the Trio thread itself.
         job = BridgedTask(bridge, "save_file", NEVER, save)
         with CallerIterator(job, blocks) as taken:  # lets Trio read `blocks`, which this thread iterates for it
             job.run()
-        while not job.mailbox.empty():  # deliver the last reports of progress
-            job.wait()
+        while not job.mailbox.empty():  # Deliver the last reports of progress.
+            job.wait()  # This calls the next function in the mailbox.

@@ -9,12 +9,13 @@ hosts. The *dispatcher* is the executor's thread, which sends tasks to the hosts
    An outcome is either a result (a ``Pickle``), or a function that returns an exception.
 3. When those files are back, :meth:`ProjectFiles.hand_over` releases the outcomes.
 
-A *round* lasts from the first task of an idle executor until no task is left.
+A *round* lasts from the first task of an idle executor until no task is left. A *batch* is one call of ``submit``, of
+``map`` or of joblib. A *group* consists of tasks with the same function, and belongs to one batch.
 
 The script must not go on with incomplete files, so no error of the mirror may get lost:
 
 * If a transfer fails, its error replaces the results whose files it may concern.
-* If hosts have made conflicting changes, that error replaces the last result of the round.
+* The mirror reports conflicting changes of the hosts when the round ends. That error replaces the round's last result.
 * An error is *unseen* until it has been raised in the script. ``shutdown`` raises the unseen errors. If the script does
   not wait for the shutdown, they are logged.
 """
@@ -47,7 +48,10 @@ _MAX_UNSEEN = 10
 
 
 class ProjectFiles:
-    """The files of one executor. Without ``mirror=``, it only warns of files that do not travel."""
+    """The files of one executor. Without ``mirror=``, it only warns of files that do not travel.
+
+    ``idempotent`` says whether lost tasks run again. Two runs then write the same files, which is not a conflict.
+    """
 
     def __init__(self, project: Project, *, idempotent: bool) -> None:
         self.mirror = _mirror_of(project, idempotent=idempotent) if project.mirrored else None
@@ -60,8 +64,10 @@ class ProjectFiles:
         self._errors: list[OSError] = []
         """The errors that may still be unseen."""
         self._deliveries: dict[Batch, int] = {}
-        """A *batch* is one call of ``submit``, of ``map`` or of joblib. For the two batches that have most recently
-        delivered an outcome, this has the moment of that delivery. The newest batch comes last."""
+        """For the two batches that have most recently delivered an outcome: the moment of that delivery.
+
+        The newest batch comes last.
+        """
 
     @property
     def is_in_round(self) -> bool:
@@ -99,7 +105,7 @@ class ProjectFiles:
 
         If fetching fails, the error replaces the last result in that parcel. Without such a result, it is logged.
         """
-        if self.mirror is None or self._outputs is None:
+        if self.mirror is None or self._outputs is None:  # Either both are None, or neither.
             return
         problems = _problems_of(self.mirror.end_round)
         self._outputs.end_round()
@@ -120,7 +126,8 @@ class ProjectFiles:
         if self.mirror is None:
             return tasks
         # The new tasks may need the outputs that the script has received so far, but only those of other batches. The
-        # tasks of one batch (such as one `map`) do not need each other's outputs.
+        # tasks of one batch (such as one `map`) do not need each other's outputs. So the mirror is told that the tasks
+        # need the outputs which were fetched before the latest delivery of another batch.
         of_others = [moment for batch, moment in self._deliveries.items() if batch is not group.batch]
         moment = self.mirror.note_submission(max(of_others, default=0), begins_batch=not group.batch.has_begun)
         group.batch.has_begun = True
@@ -148,7 +155,10 @@ class ProjectFiles:
         return frozenset(host for host, remote in self.mirror.remotes.items() if remote.is_left_out)
 
     def request_files(self, parcels: Iterable[Parcel]) -> None:
-        """Ask the mirror to fetch the files for which parcels wait."""
+        """Ask the mirror to fetch the files for which parcels wait.
+
+        A parcel has no ``remote`` if no files have to come back, as from a host that uses the script's own files.
+        """
         for parcel in parcels:
             if self.mirror is not None and parcel.remote is not None:
                 self.mirror.request_fetch(parcel.remote, parcel.moment)
@@ -170,7 +180,8 @@ class ProjectFiles:
     def _error(self, problems: list[str], *, is_wanted: bool = True) -> Callable[[], BaseException]:
         """Return an ``OSError`` in the form of an outcome.
 
-        If ``is_wanted`` is true, the error counts as unseen until it has been raised.
+        Normally the error counts as unseen until it has been raised. With ``is_wanted=False``, it does not, so
+        ``shutdown`` will not raise it.
         """
         error = OSError("\n".join(problems))
         self._errors = self._unseen()  # Forget the errors that the script has seen by now.
@@ -187,7 +198,11 @@ class ProjectFiles:
         return [error for error in self._errors if error.__traceback__ is None]
 
     def take_report(self, report: FileReport, outcomes: dict[int, Outcome]) -> None:
-        """Warn of the files that a chunk has used, and explain its ``FileNotFoundError``."""
+        """Warn of the files that a chunk has used, and explain its ``FileNotFoundError``.
+
+        A host that uses the script's own files writes its outputs *in place*. The mirror is told about these outputs,
+        so that it does not send them to the other hosts before a later batch begins.
+        """
         if self.mirror is not None and report.outputs:
             self.mirror.note_outputs_in_place(report.outputs)
         if self._outputs is not None and outcomes:
@@ -198,7 +213,7 @@ class ProjectFiles:
                     outcomes[position] = partial(_with_note, outcome, note)
 
     def stop_sending(self, *, is_stopped: bool) -> None:
-        """Interrupt the transfer for tasks that were cancelled, or allow transfers again."""
+        """With ``is_stopped``, interrupt the transfer for cancelled tasks. Without it, allow transfers again."""
         if self.mirror is None:
             return
         if is_stopped:
@@ -221,7 +236,7 @@ class ProjectFiles:
                 log.error("%s", text)
 
     def raise_unseen(self) -> None:
-        """Raise one ``OSError`` for all unseen errors and for files that were written too late, if there are any."""
+        """Raise one ``OSError`` for all unseen errors, and for files that a host has written after the last fetch."""
         errors = self._unseen()
         self._errors = []
         _raise(list(dict.fromkeys(map(str, errors))) + ([] if self.mirror is None else self.mirror.late_writes()))
