@@ -14,7 +14,8 @@ supervisor, which decides whether to restart it after a crash. A *pool* is a ``P
 processes, and the server forwards their calls.
 
 To *enter* and to *leave* a service object means to call its ``__aenter__`` and ``__aexit__``, or ``__enter__`` and
-``__exit__``.
+``__exit__``. The method ``ServerAssembly.leave`` is unrelated: it is named after a node that leaves its cluster, and in
+a server it only drains.
 
 To *drain* means to reject new calls and to wait for the running ones. Meanwhile, the server *hands back* waiting calls:
 it refuses them before they have started, so that their callers can safely send them to another node.
@@ -90,8 +91,8 @@ _MAX_EXPIRY_INTERVAL = 10.0
 _HAND_BACK_INTERVAL = 0.5
 """Seconds between two rounds of handing back calls during a drain.
 
-The first round assumes that no other node can take a call. Only after one interval is it known which other nodes are
-stopping too.
+Only after one interval is it known which other nodes are stopping too. So the first round assumes that no other node
+can take a call, and only refuses the calls that would not finish before the drain ends.
 """
 _BACKLOG_TIME = 1.0
 """Seconds within which callers notice a drain, and send the calls that have been waiting in their own queues."""
@@ -278,8 +279,9 @@ class ServerAssembly:
         self._before_start()
         # Entering `_lifetime` starts `run` in the background, and then awaits `_after_start`.
         self._lifetime = serving(self, self._after_start, self.name)
-        # The tasks of the services start in a clean context. `AppContext` records the context variables of the
-        # application that they inherit anyway, such as the precision of `decimal`.
+        # Handlers run in a clean context, so they inherit no context variables from here. The exceptions are the
+        # variables that `AppContext` notes now: the settings of `decimal` and numpy, or all variables of the
+        # application if an rpcnet command runs the process.
         inherited_context = AppContext(takes_all=self.is_command)
         inherited_context.note()
         token = app_context.set(inherited_context)
@@ -510,13 +512,13 @@ class ServerAssembly:
         While the drain lasts, waiting calls are handed back every ``_HAND_BACK_INTERVAL``.
 
         There is one exception to rejecting new calls. If a method with ``concurrency`` is busy, further calls wait at
-        their callers, in a *backlog*. When the drain begins, some of these calls may already be on their way. So such
-        methods, whose limits are in ``table.awaited``, accept calls until ``backlogs_end``, and the drain lasts at
-        least that long.
+        their callers, in a *backlog*. When the drain begins, some of these calls may already be on their way. So the
+        first ``_hand_back`` puts the slots of the busy methods into the set ``table.awaited``. These methods accept
+        calls until that set is cleared below, which is not before ``backlogs_end``.
         """
         backlogs_end = trio.current_time() + min(_BACKLOG_TIME, self.config.drain_timeout / 2)
         self._hand_back(elsewhere=())  # It is not known yet which other nodes keep running.
-        with trio.move_on_after(self.config.leave_timeout):
+        with trio.move_on_after(self.config.leave_timeout):  # A node also waits here for its membership task.
             await self._begin_draining()
         # Each round waits until the calls have ended and `backlogs_end` has passed, but for one interval at most. It
         # then hands back the calls for which the other nodes, as they are known by now, have the service.
@@ -528,7 +530,8 @@ class ServerAssembly:
             other_nodes = [node for node in nodes_of(self.bus) if node.name != self.name and node.is_usable]
             self._hand_back(elsewhere=sorted({service for node in other_nodes for service in node.services}))
         self.table.awaited.clear()  # From now on, the methods with `concurrency` reject new calls too.
-        # The handlers have ended, but their answers may not have reached the callers yet.
+        # The handlers have ended, but their answers may not have reached the callers yet. The timeout only applies to
+        # callers that acknowledge nothing.
         await self.endpoint.wait_answered(self.config.leave_timeout)
         await trio.lowlevel.checkpoint()
 
@@ -536,8 +539,8 @@ class ServerAssembly:
         """Refuse the waiting calls that another node can serve, or that would not finish before the drain ends.
 
         Args:
-            elsewhere: the services that other nodes have. None means that time is up, so waiting calls are refused even
-                if no other node has their service.
+            elsewhere: the services that other nodes have. If it is empty, only the calls that would not finish are
+                refused. None means that time is up, so calls are refused even if no other node has their service.
         """
         # If the application has called `drain()` without a shutdown, there is no time limit.
         began_at = math.inf if self._stop_began_at is None else self._stop_began_at

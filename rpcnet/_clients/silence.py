@@ -6,11 +6,12 @@ every ``TICK`` seconds.
 
 The rules of this file:
 
-* A node is *silent* if it acknowledges no data for two ticks and three round trips, or leaves a dial unanswered. It is
-  then *ejected*: the client avoids it until it answers. Its connection stays open, because a node whose event loop is
-  blocked for a while is silent too.
+* A node is *silent* if it acknowledges no data for longer than one tick plus three round trips, or leaves a dial
+  unanswered. It is then *ejected* for all methods: the client avoids it until it answers. Its connection stays open,
+  because a node whose event loop is blocked for a while is silent too.
 * All calls with the same routing *key* go to one node, which has the key's state. So they stay with a silent node for
-  two seconds. If the key is declared never to move to another node, they stay until gossip declares the node failed.
+  two seconds (``KEYS_STAY``). If a key is declared never to move to another node, ``Ejections.move_keys`` leaves it
+  alone, so its calls stay until gossip declares the node failed.
 * Silence is counted in ticks rather than in seconds, so that a stall of this process is not blamed on a node.
 * A node is only checked if it was called, and has not acknowledged everything since.
 """
@@ -58,7 +59,10 @@ class Silence:
         self._ejections = ejections
         self._waits: dict[str, _Wait] = {}
         self._rtt = math.inf
-        """The longest recent round trip, by which dials are judged."""
+        """The longest recent round trip to any node. Dials are judged by it, because they have measured none yet.
+
+        It is infinite before the first connection, so until then no dial counts as silent.
+        """
         self.called: dict[str, NodeInfo] = {}
         """The nodes that were called since the last tick, by id."""
 
@@ -68,7 +72,10 @@ class Silence:
         return max(min(pauses, default=math.inf), TICK)
 
     def tick(self, now: float) -> set[str]:
-        """Eject and restore nodes. Return the ids of the silent nodes whose calls may now have to go elsewhere."""
+        """Eject and restore nodes. Return the ids of the silent nodes whose running attempts ``Watch`` should check.
+
+        ``Watch`` lets an attempt that still waits for its dial choose another node, and reports short calls as overdue.
+        """
         called = self.called
         self.called = {}
         silent = set[str]()
@@ -81,7 +88,8 @@ class Silence:
                 if wait.session is not None and not wait.session.is_closed:
                     called.setdefault(node_id, wait.node)  # later data may still be unacknowledged
             elif wait.is_silent:
-                # The node has been reported before. Report it again if further calls can be given up now.
+                # The node has been reported before. Report it again if its calls with keys may now go elsewhere, or if
+                # it has got new calls.
                 if self._loses_keys(wait, now) or node_id in called:
                     silent.add(node_id)
             elif self._falls_silent(wait, now):
@@ -99,7 +107,10 @@ class Silence:
         return silent
 
     def _is_over(self, wait: _Wait, now: float) -> bool:
-        """Return whether a wait has ended: the node has answered, owes no answer, or has lost its connection."""
+        """Return whether a wait has ended: the node has answered, owes no answer, or has lost its connection.
+
+        If a silent node has lost its connection, this also records a failed dial.
+        """
         endpoint = self._endpoint
         session = wait.session
         key = (wait.node.address, wait.node.name)
@@ -131,7 +142,7 @@ class Silence:
         Return whether they moved just now.
         """
         ejection = self._ejections.get(wait.node, ALL_METHODS)
-        # `breaks` says which keys the ejection moves. With `Tie.NONE`, it has not moved any yet.
+        # `breaks` says which calls the ejection diverts. `Tie.NONE` means only the calls without a key.
         if ejection is None or ejection.breaks is not Tie.NONE or now < ejection.since + KEYS_STAY:
             return False
         self._ejections.move_keys(ejection)

@@ -125,8 +125,9 @@ def _keep_freed_memory() -> None:
 class Corkable:
     """Output that can be held back, as with ``TCP_CORK``, so that the writes of one task share a flush.
 
-    Only this file assigns :attr:`busy`; other files call :attr:`cork` and :attr:`uncork`. These two run for every call,
-    so they are ``partial`` objects, which are faster than methods because they need no Python frame.
+    So that ``busy`` has a single owner, only this file assigns it; other files call :attr:`cork` and :attr:`uncork`.
+    These two run for every call, so they are ``partial`` objects, which are faster than methods because they need no
+    Python frame.
     """
 
     def __init__(self) -> None:
@@ -185,13 +186,13 @@ class PortPump(Corkable):
         self._read = 0  # This and the next two are counters for `statistics`.
         self._dropped = 0
         self._flushes = 0
-        self._reader_taken = False  # Whether another task than the pump's own reader has the reading role.
-        self._parked_reader: trio.lowlevel.Task | None = None  # That reader, while it offers or has lent the role.
+        self._reader_taken = False  # This and the next attribute are the state of the reading role; see `take_reading`.
+        self._parked_reader: trio.lowlevel.Task | None = None
         self._parked_flusher: trio.lowlevel.Task | None = None  # The flusher, while it sleeps.
         self._expects_writers = False
-        """Whether :meth:`finish` should leave the flush to the flusher; see :meth:`expect_writers`."""
+        """A request to :meth:`finish`: leave the next flush to the flusher; see :meth:`expect_writers`."""
         self._waits_for_writers = False
-        """Whether the flusher should wait one more turn before its next flush."""
+        """The same request after :meth:`finish` has passed it on to the flusher: wait one more turn, then flush."""
         self._timer: DeadlineTimer | HostedPort = DeadlineTimer(quic.next_timer, self._on_timer)
         self._hosted: HostedPort | None = None
         self._serving = trio.CancelScope()  # Surrounds the tasks that serve the current socket; `rebind` cancels it.
@@ -347,7 +348,9 @@ class PortPump(Corkable):
         self.now = now = self.clock.current_time()
         after: list[Callable[[], None]] = []
         self.after_reading = after
-        # The native engine reads the packets of open connections from the socket by itself.
+        # The native engine reads the packets of open connections from the socket by itself, and returns whether more
+        # may be left to read. Any other engine reads nothing here, and returns True. After a flood, `_read_others` runs
+        # in any case, which is how `_is_crowded` gets cleared.
         has_other_datagrams = self._quic.read_open(now)
         if has_other_datagrams or self._is_crowded:
             self._read_others(now)
@@ -362,10 +365,11 @@ class PortPump(Corkable):
 
     def _read_others(self, now: float) -> None:
         """Read the datagrams that QUIC has not read by itself, and route each one by its first byte."""
-        receive = self._quic.reader(now)  # A function that returns the next datagram, or None. It takes `held` first.
+        # The native engine has taken the `held` datagrams from the socket, and left them to this loop. They must all be
+        # handled now, whatever the limit, because they no longer make the socket readable. `receive` returns them
+        # first, then further datagrams from the socket, and then None.
+        receive = self._quic.reader(now)
         quic_receive = self._quic.receive
-        # QUIC has taken these from the socket and left them to this loop. They must all be handled now, whatever the
-        # limit, because they no longer make the socket readable.
         held = self._quic.held
         is_crowded = self._is_crowded
         admits = self._unknown_sources.admits
@@ -421,7 +425,11 @@ class PortPump(Corkable):
     def take_reading(self) -> bool:
         """Try to take the reading role, and return whether that succeeded. Only its holder may call ``wait_and_read``.
 
-        The role is only available while the pump's own reader calls ``on_calls``.
+        The role goes through these states, as 1 -> 2 -> 1 or as 1 -> 2 -> 3 -> 1. It can only be taken in state 2.
+
+        1. The pump's own reader has the role: ``_parked_reader`` is None.
+        2. That reader offers the role, while it calls ``on_calls``: ``_parked_reader`` is its task.
+        3. Another task has the role: ``_reader_taken`` is True too. The reader sleeps until :meth:`release_reading`.
         """
         if self._reader_taken or self._parked_reader is None:
             return False
@@ -442,7 +450,9 @@ class PortPump(Corkable):
         try:
             while True:
                 await self.wait_and_read()
-                self.finish()  # No handler has run yet, so the answers to this burst go out with a later flush.
+                # `on_calls` only wakes the task or schedules the callback that runs the handlers. So their answers go
+                # out with a later flush.
+                self.finish()
                 if self.on_calls is not None:
                     # `on_calls` may call `take_reading`, which succeeds only while this attribute is set. If it does,
                     # this task sleeps until `release_reading`.

@@ -4,8 +4,8 @@ The frames are those of the wire protocol (``_core/calls/framing.py``). Each has
 ``a`` and ``b`` whose meaning depends on the kind, and a body:
 
 * A call has the number of its method in ``a``, and its body is a :class:`CallHeader` followed by the arguments. If the
-  call is routed by a key, the upper half of ``b`` is the hash of the key. The lower half then says how crowded a
-  process must be for the call to go to another process (``placement.py``).
+  call is routed by a key, the upper half of ``b`` is the hash of the key. The lower half is then the key's threshold
+  for *spilling over*: for going to another process because its own process has too many calls (``placement.py``).
 * A result has the run time of its handler in ``b``.
 * A STATE frame is a message about the process itself. Its ``a`` is a :class:`Message`, and its body is the argument.
 
@@ -61,7 +61,10 @@ RUN_TIME_UNIT = 1e-4
 
 
 class Message(enum.IntEnum):
-    """The messages about a worker process, in the order of its life. Each names its receiver and its argument."""
+    """The messages about a worker process. Each names its receiver and its argument.
+
+    The messages from ``START`` to ``STOP`` are in the order of the process's life.
+    """
 
     START = 0
     """To the worker process: what to load, and its limits."""

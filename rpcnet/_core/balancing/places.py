@@ -17,11 +17,22 @@ The words of this file:
   retried, no proof can ever come, so none is awaited.
 * A running job has *outlasted* the failures once it has run for twice as long as they took. It has then probably got
   past their cause, and counts as a success. So nobody has to wait for the end of a long job to see that a place works.
+* A place is *healthy* if it has never failed, or if a job that counts as a success has begun since its run began.
+  ``check_health()`` recomputes ``is_healthy`` by this rule, so it follows each change of the run or of the successes.
 
-The fields that this file uses are documented in ``place_record.py``. The main ones are times, with ``-inf`` for never:
-``run.since`` is the start of the first failed job, ``run.resumes_at`` the end of the pause, ``succeeded`` the start of
-the latest successful job, and ``outlasting`` the start of the latest job that has outlasted the failures.
-``retry_choice.py`` chooses places for retries.
+Each place has a ``PlaceRecord`` (``place_record.py``). Its main fields are times, with ``-inf`` for never::
+
+    run.since           the start of the first failed job of the run
+    run.resumes_at      the end of the pause; `failed` prepares a pause, which only applies while the place is to blame
+    succeeded           the start of the latest successful job
+    outlasting          the start of the latest running job that has outlasted the failures, by more than `_JITTER`
+    barely_outlasting   the same without that margin; it is known sooner, but does not make the place healthy
+    worked              the later of `succeeded` and `outlasting`
+    proven_at           when the latest proof against the place has come
+
+Two flags concern the proof. ``is_proven_broken`` says that a proof has come since the run began. ``run.lacks_proof``
+says that the pause waits for a proof. Both are true if one job has brought a proof, but a later job has turned out to
+be a bad input: the place then needs a new proof. ``retry_choice.py`` chooses places for retries.
 """
 
 from __future__ import annotations
@@ -139,9 +150,10 @@ class Places(Generic[K]):
         run.length += 1
         run.quickest = min(run.quickest, took)
 
-        # A retry tests a failing place for a repair once the place has had no failure for a while, from ``tried_at``.
-        # A bad input says little about the place, so it does not restart that wait. A retry seems to be a bad input if
-        # it got much further than the other failures here, or if it has already failed in two other places.
+        # Retries avoid a failing place, but it may get repaired. So once it has had no failure for a while, counted
+        # from `tried_at`, one retry goes there as a test. A bad input says little about the place, so it does not
+        # restart that wait. A retry seems to be a bad input if it got much further than the other failures here, or
+        # if it has already failed in two other places.
         got_further = bool(earlier) and took > max(2 * run.quickest + _JITTER, (self.job_seconds or 0.0) / 2)
         seems_bad_input = got_further or len({failure.place for failure in failed_elsewhere}) > 1
         if run.length == 1 or not seems_bad_input:
@@ -199,7 +211,8 @@ class Places(Generic[K]):
         for key, place in list(self.failing.items()):
             run = place.run
             if place.is_healthy and run.length > 1:
-                # The place has recovered. Shortening its run keeps the next review from ending the pauses again.
+                # The place has recovered, so the paused places get a trial. That must happen only once, although the
+                # place may stay in `failing`. With a length of 1, the next review skips this branch.
                 self._end_pauses_after_recovery(run.length, now)
                 run.length = 1
                 run.length_at_extra_trials = 0
@@ -250,7 +263,8 @@ class Places(Generic[K]):
             if now < rested_at:
                 due = min(due, rested_at)
             elif any(-inf < self._place(key).outlasting <= run.tried_at for key in keys):
-                # Some place is still busy with a job that it had begun before the latest of these failures.
+                # Some place still runs a long job (`outlasting` is its start), which it had begun before the latest
+                # failure here. The retries may be waiting behind that job.
                 place.proven_at = now
         return due
 
@@ -306,7 +320,7 @@ class Places(Generic[K]):
         """Now and then, give paused places an extra trial, because the place that does best keeps failing too.
 
         That place may have broken as well. The trials go to the places that have failed fewer jobs than are in its
-        ``best_run``, and whose failures may have been bad inputs.
+        ``best_run``, and that ``may_be_innocent``: they neither hang nor are proven broken.
         """
         if best_run.length < best_run.length_at_extra_trials + _FAILURES_PER_EXTRA_TRIAL:
             return
@@ -320,9 +334,10 @@ class Places(Generic[K]):
     def _to_blame(self, keys: Collection[K], now: float) -> set[K]:
         """Return the places that are to blame, and so pause. A place that is no worse than the rest loses its pause."""
         # Find out how well the best places do: when any place has last worked, whether the jobs time out everywhere,
-        # and the fewest failures of a place that has no pause.
+        # and the fewest failures of a place that has no pause. `may_have_worked_at` is the later of `worked` and
+        # `barely_outlasting`. For a healthy place it is infinite, so a healthy place outdoes every failing place.
         places = [self._place(key) for key in keys]
-        last_worked_at = max([place.may_have_worked_at for place in places], default=-inf)  # inf if any is healthy
+        last_worked_at = max([place.may_have_worked_at for place in places], default=-inf)
         all_hang = all(place.hangs for place in places)
         shortest_run = min([place.run.length for place in places if not (place.run.pause or place.hangs)], default=inf)
 
@@ -334,6 +349,7 @@ class Places(Generic[K]):
             # another place has worked since its failures began, or has failed far fewer jobs.
             is_outdone = last_worked_at >= run.since or run.length > _FAR_LONGER * shortest_run
             is_worse = not all_hang if place.hangs else is_outdone
+            # Only a usable place can be among the best. The only usable place always is.
             is_among_best = key in keys and not (is_worse and len(places) > 1)
             if is_among_best:
                 run.cancel_pause()
@@ -344,7 +360,8 @@ class Places(Generic[K]):
 
         if keys and set(blamed).issuperset(keys):
             # Pausing every place would achieve nothing, because jobs would then go to all of them again. So spare the
-            # place that is doing best: the one whose running job has most recently outlasted the failures.
+            # place that has set `last_worked_at` with a running job. That job has barely outlasted the failures, which
+            # is enough to outdo the other places, but not yet to make its own place healthy.
             blamed = [key for key in blamed if self.failing[key].barely_outlasting < last_worked_at]
         if not self._share_one_machine:
             return set(blamed)
@@ -423,9 +440,10 @@ class Places(Generic[K]):
     def delay_after(self, earlier: Sequence[Failure[K]]) -> float:
         """Return the seconds for which a job waits before its third attempt, given its ``earlier`` attempts.
 
-        A job waits for the time of one average job if it has failed first on a broken place, and then on a place that
-        used to work. Further places may have broken at the same moment. Other jobs find that out in the meantime, so
-        one wait is enough.
+        For example, a job fails on node b, which is proven broken, and then on node a, which used to work. So a may
+        just have broken too, and further nodes with it. An immediate third attempt could be wasted on such a node.
+        The job therefore waits for the time of one average job, in which other jobs find out which nodes still work.
+        So one wait is enough, and later attempts get no delay.
         """
         places = [self._place(failure.place) for failure in earlier]
         is_at_risk = len(places) == 2 and places[0].is_proven_broken and places[1].has_worked

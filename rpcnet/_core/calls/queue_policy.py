@@ -85,8 +85,9 @@ class QueuePolicy:
         self._free = 0
         """How many servers have been free since ``_counted_at``."""
         self._idle = 0.0
-        """The time that keeping the queue short has wasted, beyond ``_TOLERATED_IDLE``, in seconds of all servers. For
-        example, if 11 of 20 servers are free for 0.2 s, that adds (0.55 - 0.05) * 0.2 = 0.1."""
+        """The seconds that keeping the queue short has wasted for the average server, beyond ``_TOLERATED_IDLE``. For
+        example, if 11 of 20 servers are free for 0.2 s, that adds (0.55 - 0.05) * 0.2 = 0.1. The queue is no longer
+        kept short once this exceeds ``_SHORT_QUEUE``."""
         self._standing_timeout = 0.0
         """The longest timeout of the calls that a standing queue has refused; 0 if the queue is not standing."""
         self.review_at: float = -math.inf
@@ -110,7 +111,7 @@ class QueuePolicy:
         self._durations[0].assume(seconds, now)
 
     def longest(self, method: int) -> float:
-        """Return ``Durations.longest`` of a method."""
+        """Return the seconds of a method's longest recent call, ignoring outliers; 0 if it has had no call."""
         return self._durations[method].longest if method in self._durations else 0.0
 
     def on_empty(self, now: float, free: int = 1) -> None:

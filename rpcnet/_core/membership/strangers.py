@@ -36,7 +36,7 @@ def is_same_cluster(answer: bytes, roster: Roster) -> bool:
     # Tables are compared in *buckets* of records (``antientropy.py``). ``theirs`` are records of the differing buckets.
     differing, theirs = read_comparison(answer)
     if any(not is_in(record.id, differing) for record in roster.records()):
-        return True  # Both tables agree on a whole bucket of records, so they have these processes in common.
+        return True  # A known record is in a bucket that does not differ, so the other table has that process too.
     boot_ids = {(record.id, record.address): record.boot_id for record in roster.records()}
     if len(theirs) == 1:
         # The other node is alone. It may have restarted, so its boot id is not compared.
@@ -54,18 +54,22 @@ def without_stray_news(datagram: Datagram, roster: Roster) -> Datagram:
     local = roster.local
     match head:
         case ShortPing() if roster.by_key(head.key) is None and head.check != short_check(local):
-            # An unknown node expects a different node here.
+            # `key` abbreviates the sender's id, and `check` is a hash of the record that the sender has for its target.
+            # So an unknown node expects a different node here. It gets an answer, from which it learns the truth.
             return Datagram(head)
         case Ping() if head.target != local.id and _is_unknown(head.sender, roster):
             return Datagram(head)
         case Ack() if _is_unknown(head.sender, roster) and (head.asked or head.seq < FIRST_RELAY_SEQ):
-            # An unknown node answers a ping that was meant for a member: either it says so (``asked``), or the sequence
-            # number is one of this node's own probes, which only go to members.
+            # An unknown node answers a ping that was meant for a member. If it has noticed that, `asked` is the id of
+            # that member, and the head is kept because it shows that the member has lost its address. Otherwise the
+            # sequence number tells: numbers below FIRST_RELAY_SEQ are this node's own probes, which only go to members.
             return Datagram(head if head.asked else None)
         case PingReq() if _is_unknown(head.sender, roster) and _is_unknown(head.target, roster):
+            # A request to ping a third node. If either node were known, the sender could be of this cluster.
             return Datagram(None)
         case None if any(_is_unknown_predecessor(update.record, roster) for update in datagram.updates):
-            # Gossip says that an unknown node lives at this node's own address.
+            # A datagram without a head is pure gossip. This one says that an unknown node lives at this node's own
+            # address. That node is the previous owner of the address, or *predecessor*, in the other cluster.
             return Datagram(None)
     return datagram
 

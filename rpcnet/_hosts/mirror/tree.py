@@ -4,16 +4,16 @@ The mirror keeps files equal on the machine of the user's *script*, and on the *
 the absolute path of a file on the script's machine. On a host, the file is at the same path below a *prefix*; on the
 script's machine, the prefix is empty.
 
-A *stamp* is a summary of a file's ``stat`` (``stamps.py``). The caller first takes the stamp of a name, decides what to
-do, and passes that stamp to the method that reads or writes. If the file no longer has the stamp, the method raises
-``Refused(CHANGED)``, which is an ``OSError``. A *digest* is a hash of a file's content.
+A *stamp* is a string that summarizes a file's ``stat`` (``stamps.py``). The caller first takes the stamp of a name,
+decides what to do, and passes that stamp to the method that reads or writes. If the file no longer has the stamp, the
+method raises ``Refused(CHANGED)``, which is an ``OSError``. A *digest* is a hash of a file's content.
 
 The rules of this file:
 
 * Below the root of the project, only the symbolic links that ``mirror=`` lists are followed. To ensure that, each
   directory is opened from its parent, without following links.
-* A file is written as a *draft*, which gets its name when it is complete, unless the file is only appended to. A name
-  is only changed if it still has the expected stamp.
+* A file is written as a *draft*, which gets its name when it is complete. Only :meth:`Tree.append` writes into the
+  existing file. A name is only changed if it still has the expected stamp.
 * A virtual environment is not mirrored, unless ``mirror=`` lists it.
 * If a file grows while it is read, like a log, only the length in its stamp is read.
 * A write through a memory map only changes the stamp if the page was clean, that is, already on the disk. So an open
@@ -126,6 +126,7 @@ class Tree:
 
     def _open_directory(self, path: str, *, creates: bool) -> int:
         """Open a directory part by part from its root, without following links. Optionally create the missing parts."""
+        # The target of a followed link may be outside the project, so the directory above it counts as a root too.
         roots = [*self.project.roots, *map(os.path.dirname, self._followed.values())]
         root = self._prefix or next(candidate for candidate in roots if is_within(path, [candidate]))
         descriptor = os.open(root, _AS_DIRECTORY)
@@ -432,7 +433,8 @@ class Tree:
         descriptor = os.open(last, os.O_WRONLY | os.O_APPEND | NO_LINK, dir_fd=parent)
         try:
             before = os.fstat(descriptor)
-            # Appending would also change another hard link of the file, which is a separate file for the script.
+            # If the file has a second hard link here, the script has two separate files, and only one of them has
+            # grown. Appending would change both.
             if Stamp.of(before) != stamp or before.st_nlink > 1:
                 raise Refused(CHANGED)
             written = 0
@@ -476,6 +478,7 @@ class Tree:
         """Remove a file, a link, or a directory that holds nothing but bytecode."""
         if old.stamp.is_directory:
             shutil.rmtree("__pycache__", ignore_errors=True, dir_fd=self.descriptor_of(name))
+        # This comes second, because `descriptor_of` closes the descriptor of the previous directory.
         parent, last = self._parent(name)
         if old.stamp.is_directory:
             os.rmdir(last, dir_fd=parent)

@@ -133,6 +133,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         """
         if not self._running:
             return  # No call is in progress.
+        # `more` is never negative, because the dispatcher's `workers` is the most workers that it has ever had.
         more = self.effective_n_jobs(self._asked_n_jobs) - self._n_jobs
         if not more:
             return
@@ -188,6 +189,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         if self._latest_seconds is not None:
             # joblib doubles its batches while they take less than MIN_IDEAL_BATCH_DURATION. The duration is scaled, so
             # that this happens while they run for less than `least`.
+            # `chunk_seconds` is how long the chunks of `map` should run, which grows with the number of workers.
             least = max(_LEAST_SECONDS, chunk_seconds(self._n_jobs) / 2)
             duration = self._latest_seconds * self.MIN_IDEAL_BATCH_DURATION / least
         super().batch_completed(batch_size, duration)
