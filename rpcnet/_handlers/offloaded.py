@@ -78,7 +78,7 @@ class _Offloaded:
     """One offloaded call. Until the call gets a task, this object also stands in for its cancel scope."""
 
     __slots__ = ("_owner", "pending", "running")
-    cancel_called = False
+    cancel_called = False  # It is never true here, because cancelling gives the call a task with a real cancel scope.
 
     def __init__(self, owner: OffloadedCalls, running: RunningCall, pending: Pending) -> None:
         self._owner = owner
@@ -88,11 +88,12 @@ class _Offloaded:
     def on_change(self) -> None:
         """Answer the call if its work has ended, or give it the task that it needs."""
         captured = self.pending.take_outcome()
-        if captured is None:
+        if captured is None:  # The work needs a task: its thread calls into Trio, or its worker process has an error.
             self.give_task()
             return
         del self._owner.calls[self]
         self.pending.watch(None)
+        # The event loop may block briefly to wait for fast threads. That counts as time in which the call occupied it.
         self.running.later_seconds = self.pending.blocked_seconds
         self._owner.finish(self.running, captured)
 

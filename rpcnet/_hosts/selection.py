@@ -36,6 +36,9 @@ def checked_paths(argument: str, value: object, example: str) -> list[str]:
 def find_project(mirror: object, exclude: object, *, translate_text: object = False) -> Project:
     """Return the project around the working directory and the script.
 
+    With ``translate_text``, a ``str`` that has an absolute path of the mirror is translated to the path on the host,
+    as a ``pathlib.Path`` always is.
+
     Raises:
         ConfigError: an argument is wrong.
     """
@@ -51,7 +54,7 @@ def find_project(mirror: object, exclude: object, *, translate_text: object = Fa
     except (ValueError, re.error) as error:
         raise ConfigError(f"exclude = {patterns!r}: {error}") from None
 
-    # Find the roots, and turn the entries of `mirror=` into names without aliases. Then check each entry.
+    # Find the roots, and the aliases through which the script, `sys.path` or the entries of `mirror=` lead into them.
     script = running_script()
     scripts = [] if script is None else [os.fsdecode(script.path)]
     script_directories = [Path(path).resolve().parent for path in scripts if not _is_installed(path)]
@@ -59,6 +62,8 @@ def find_project(mirror: object, exclude: object, *, translate_text: object = Fa
     names = [os.path.abspath(os.path.expanduser(entry)) for entry in entries]
     aliases = _aliases([*scripts, *map(str, sys.path), *names], roots)
     project = Project(os.getcwd(), roots, aliases, exclude=patterns, translates_text=translate_text)
+
+    # Add the entries of `mirror=` to the project, as names without aliases. Then check each entry.
     names = list(map(project.without_alias, names))
     project = _with_links(project._replace(mirrored=_outermost(names)), names)
     for entry, name in zip(entries, names, strict=True):
@@ -70,11 +75,14 @@ def find_project(mirror: object, exclude: object, *, translate_text: object = Fa
 def _with_links(project: Project, names: list[str]) -> Project:
     """Return the project with its *followed* links: listed symbolic links for which hosts get a copy of the target.
 
-    A link that leads to another mirrored path is not followed. It is copied as a link.
+    With ``mirror=["data"]`` and ``data -> /mnt/data``, a host gets a real directory ``data``. But a link that lies
+    inside another mirrored directory and leads to a mirrored path is *carried*: it is copied as a link.
     """
     links = [name for name in names if os.path.islink(name) and not project.carries_link(name, os.readlink(name))]
     followed = {name: os.path.realpath(name) for name in links}
-    aliases = {real: name for name, real in followed.items() if os.path.isdir(real)}  # as from Path.resolve()
+    # Here the target becomes the alias, and the link is the project's own name. If the script calls `Path.resolve()`,
+    # it gets `/mnt/data/a.csv`, which must be recognized as the mirrored `data/a.csv`.
+    aliases = {real: name for name, real in followed.items() if os.path.isdir(real)}
     return project._replace(followed=followed, aliases={**project.aliases, **aliases})
 
 
@@ -86,6 +94,7 @@ def _is_installed(script: str) -> bool:
 def _root_above(directory: Path) -> Path:
     """Return the nearest directory with a mark of a project, except the home and its parents; or else ``directory``."""
     home = os.path.realpath(os.path.expanduser("~"))
+    # A directory that contains the home, or is the home, is no candidate.
     candidates = [candidate for candidate in (directory, *directory.parents) if not is_within(home, [str(candidate)])]
     return next(
         (candidate for candidate in candidates if any(os.path.exists(candidate / mark) for mark in _MARKS)), directory
@@ -99,7 +108,7 @@ def _outermost(names: Iterable[str]) -> list[str]:
 
 
 def _aliases(paths: Iterable[str], roots: list[str]) -> dict[str, str]:
-    """Return the real path of each alias through which one of the paths leads into a root."""
+    """Return the aliases through which the paths lead into a root, each with its real path."""
     aliases = {}
     for path in map(os.path.abspath, paths):
         if is_within(path, roots):

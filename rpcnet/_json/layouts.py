@@ -3,6 +3,12 @@
 pydantic, msgspec and dataclasses each declare this in their own way. :func:`layout_of` turns all of them into one
 :class:`Layout`, which the writers, the readers and the OpenAPI description share. A field or a class is *customised* if
 the application has defined a serializer for it. Only pydantic's *adapter* (its ``TypeAdapter``) may write it then.
+
+A layout depends on the gateway's *style*. With ``Style.FASTAPI``, responses show fields under their aliases, and with
+``Style.RPCNET`` under their names. Requests may use aliases in both styles.
+
+As a name in the code, ``written`` means an annotation as its author has written it in the source, with metadata such as
+serializers. The codecs see a simplified annotation.
 """
 
 from __future__ import annotations
@@ -44,7 +50,7 @@ class JsonField:
     field: Field
     """The field as the codecs see it."""
     written: Any
-    """The annotation of the field, with all its metadata."""
+    """The annotation of the field as in the source, with all its metadata."""
     key: str
     """The name of the field in responses."""
     aliases: tuple[str, ...] = ()
@@ -156,7 +162,8 @@ def _pydantic(cls: Any, fields: Mapping[str, JsonField], style: Style) -> Layout
         if name not in field_schemas:
             return attrs.evolve(field, is_excluded=True)
         settings = field_schemas[name]
-        # A field has a `delegate` if rpcnet has no converter for its type. A partly typed field is like `Filter | Any`.
+        # A field has a `delegate` if rpcnet has no converter for its type. A partly typed field is like `Filter | Any`:
+        # rpcnet treats it as plain data, but pydantic's validation may have put a `Filter` into it.
         needs_pydantic = field.field.delegate is not None or is_partly_typed(field.field.annotation)
         return attrs.evolve(
             field,
@@ -186,8 +193,8 @@ def _simple_aliases(alias: Any) -> tuple[str, ...]:
 def may_hide(annotation: Any, written: Any) -> bool:
     """Return whether the JSON of a value may leave out or mask some of its data, at any depth.
 
-    ``annotation`` is the value's type as the codecs see it. ``written`` is the same annotation as its author has
-    written it, with metadata such as serializers.
+    Callers use this to avoid revealing such data by another route, for example as a default in the OpenAPI description.
+    ``annotation`` is the value's type as the codecs see it, and ``written`` is the same annotation as in the source.
     """
     all_parts = list(parts(annotation))
     if any(map(is_secret, all_parts)) or customising_adapter(written) is not None:
@@ -204,7 +211,10 @@ def may_hide(annotation: Any, written: Any) -> bool:
 
 
 def hidden_fields(described: Annotation) -> frozenset[str]:
-    """Return the names of the fields of a class whose JSON may leave out or mask some of their data."""
+    """Return the names of the fields of a class whose JSON may leave out or mask some of their data.
+
+    If the message of an error is its repr, these fields are shown as ``...`` in the response.
+    """
     layout = layout_of(described, Style.RPCNET)
     return frozenset(
         name
@@ -247,6 +257,7 @@ def _class_of(described: Annotation, style: Style) -> JsonClass:
     aliases = {alias: name for name, field in fields.items() for alias in field.aliases if alias != name}
     if style is Style.RPCNET:  # In this style, a field's name means that field, even if it is another field's alias.
         aliases = {alias: name for alias, name in aliases.items() if alias not in fields}
-    # Computed fields are ignored under their names and under their aliases.
+    # A client may send back an object that it has received. So requests may contain computed fields, under their names
+    # or their aliases, and those keys are ignored.
     ignored = tuple(dict.fromkeys((*layout.computed, *layout.computed.values())))
     return JsonClass(aliases, ignored, layout.tag, layout.is_array)

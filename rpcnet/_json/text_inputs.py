@@ -17,7 +17,8 @@ The rules of this file:
 * Then the values of each other type are tried as objects. If a validator refuses or changes an object whose text it has
   accepted, it has a check for objects, and the outcome of that run is used.
 * A validator that only takes text fails on every object, so its failure says nothing about the value. A control run
-  with a meaningless ``object()`` in place of the value tells the two cases apart.
+  with a meaningless ``object()`` in place of the value tells the two cases apart. Inner models are replaced by an
+  ``_Unknown`` instead, which can still be iterated, as a model can.
 * Inner models also have two forms, and are given as dicts. If validators would refuse or change a value only when the
   inner model is an object, the request is refused.
 """
@@ -105,14 +106,16 @@ def read_in_both_forms(read: Callable[[Any], Any], data: Any) -> Any:
     all_objects = {text: text.value for objects in objects_by_type.values() for text in objects}
     needed: _Objects = {}  # The values that validators are known to need as objects. All later runs get them so.
     if objects_by_type:
-        # Validators may modify the objects in their input, so give each later run its own copies.
+        # Validators may modify the objects in their input. So `isolated` saves a copy of every object now, and gives
+        # each run after the first its own copies.
         read = isolated(read, filled(data, all_objects))
 
     def run(objects: _Objects) -> Any:
         """Return the outcome of a run that gets these values and the ``needed`` ones as objects, and others as text."""
         return outcome(read, filled(data, needed | objects))
 
-    # Try the text. If a validator cannot read it, find the types to blame: leave only one type as text at a time.
+    # Try the text first. If a validator cannot read it, find the types to blame: give all other types as objects, and
+    # see whether the error remains. The types that are to blame become `needed`.
     result = run({})
     if objects_by_type and _cannot_read(result):
         for value_type, objects in list(objects_by_type.items()):
@@ -170,7 +173,8 @@ def check_inner_objects(read: Callable[[Any], Any], data: Any, objects: dict[str
             raise SkippedCheck(with_objects.problem, with_objects.path)
         return
 
-    # Do they change a value in the objects that they have left alone in the dicts?
+    # Do they change a value in the objects that they have left alone in the dicts? `differences` yields each place at
+    # which the two results differ, and compares both results there with the value that was sent.
     sent = objects["root"] if is_root else objects
     changed = [
         place
@@ -180,8 +184,9 @@ def check_inner_objects(read: Callable[[Any], Any], data: Any, objects: dict[str
     # If stand-ins give the same result as the objects, the change does not depend on what the objects contain.
     if not changed or not differing_paths(with_objects, run(_unknown(objects))):
         return
-    # The change may only come from running the inner model's validators a second time, as after `model_dump()`. Dicts
-    # that are made from the validated objects show the same change in that case, and no check has been skipped.
+    # The change may be no check at all. Suppose that the inner model's validator multiplies a price by 100, and that an
+    # outer validator calls `model_dump()` on objects. The price of an object is then multiplied a second time. Dicts
+    # that are made from the validated objects give the same result in that case, and no check has been skipped.
     if any(place.was_sent for place in differences(with_objects, run(_as_dicts(objects)), sent)):
         raise SkippedCheck(
             f'validators change {changed[0].field!r:.40} in an object, but not in a dict; use the mode "after"'
@@ -233,9 +238,9 @@ def _has_check_for_objects(
     if isinstance(with_objects, Exception):
         return _refuses_values(with_objects, run, dict.fromkeys(objects, object()))
 
-    # Find the values that came through unchanged as text, but not as objects. `differing` has each place at which the
-    # two results differ, with the value from the run with text. If that value is one of the objects that were sent, as
-    # compared by `str`, a validator has changed it only in the run with objects.
+    # Find the values that came through unchanged as text, but not as objects. For example, a validator may move early
+    # `date` objects to the year 2000. The two results then differ at that place, and the result with text
+    # (`place.first`) still has the date that was sent. Values are compared by their `str`.
     differing = {place.path: str(place.first) for place in differences(with_text, with_objects)}
     if not differing:
         return False
@@ -244,8 +249,9 @@ def _has_check_for_objects(
         return False
 
     # The control run gives meaningless objects in place of the changed values. A real check either fails on such an
-    # object, or passes it on, so that pydantic refuses it. If neither happens, the validator simply replaces everything
-    # that is not text, whatever its value. That is not a check, and so the result with text is kept.
+    # object (`value.year` raises an AttributeError, one of the `LOOKUP_ERRORS`), or passes it on, so that pydantic
+    # refuses it. If neither happens, the validator simply replaces everything that is not text, whatever its value.
+    # That is not a check, and so the result with text is kept.
     meaningless = {text: object() for text, value in objects.items() if str(value) in changed}
     error = _cause(run(meaningless))
     refused_ids = {id(detail["input"]) for detail in error_details(error)}
@@ -265,7 +271,8 @@ def _refuses_values(error: Exception, run: Callable[[dict[Any, Any]], Any], mean
     A control run gets the ``meaningless`` objects instead. If that run gives the same kinds of errors, the validator
     refuses any object. The error is about the values only if it has a kind that the control run does not give.
     """
-    if isinstance(_cause(error), LOOKUP_ERRORS):  # The validator has treated an object like JSON data.
+    # A KeyError, TypeError or AttributeError for a *real* object shows that the validator only knows JSON data.
+    if isinstance(_cause(error), LOOKUP_ERRORS):
         return False
     if isinstance(run({}), Exception):  # Any repeated run fails, for example because a token is only valid once.
         return False

@@ -59,7 +59,7 @@ def _problems_in_class(
     for base, name, member in _members(cls):
         where = f"{base.__name__}.{name}"
         inner = _unbound(member)
-        # The mark may be on the member itself, or on a function that another decorator hides.
+        # The mark may be on the member itself, or on a function in the closure or the attributes of another decorator.
         layers = [inner, *hidden_functions(member, f"{base.__qualname__}.{name}")]
         decorator = next(filter(None, map(_decorator_of, layers)), None)  # The first decorator found, or None.
         if _is_middleware(inner):
@@ -75,7 +75,11 @@ def _problems_in_class(
 
 
 def _is_hidden(decorator: str | None, member: object) -> bool:
-    """Return whether ``@loaded`` or ``@around_calls`` is below another decorator, where its mark is not found."""
+    """Return whether ``@loaded`` or ``@around_calls`` is below another decorator, where its mark is not found.
+
+    Each test mirrors the code that looks for the mark: ``loaded.py`` accepts any member, and ``around.py`` only a plain
+    function. A hidden ``@periodic`` needs no warning, because ``periodic.py`` raises an error for it.
+    """
     if decorator == "@loaded":
         return not _has(member, LOADER)
     if decorator == "@around_calls":

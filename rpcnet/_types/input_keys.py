@@ -102,8 +102,10 @@ class InputKeys:
 
         Args:
             data: the input. Objects in it stay as they are.
-            is_by_name: whether the name of a field means that field, even if it is also the alias of another field.
-            keeps_names: whether to keep each name that pydantic can be told to read, and only rename the others.
+            is_by_name: decides about a key that is both the name of one field and the alias of another. If True, the
+                key means the field of that name, as in a call from another node. If False, the key means the alias.
+            keeps_names: whether the result is for a validation with pydantic's option ``by_name=True``. Only the names
+                that pydantic would misread or miss even with that option are then renamed; see ``_Shape._accepted``.
 
         Raises:
             ValueError: two values would get the same key.
@@ -112,7 +114,10 @@ class InputKeys:
         return self.with_keys(data, rename, is_by_name=is_by_name)
 
     def with_alias(self, data: Any, name: str) -> Any:
-        """Return data in which only the fields with this name are renamed to their alias."""
+        """Return data in which only the fields with this name are renamed to their alias.
+
+        ``spellings.py`` validates such data to find out whether a validator checks the alias of this one field.
+        """
 
         def rename(shape: _Shape, value: dict[Any, Any]) -> dict[Any, Any]:
             selected = {name: value.pop(name)} if name in value else {}
@@ -121,14 +126,15 @@ class InputKeys:
         return self.with_keys(data, rename)
 
     def by_names(self, data: Any) -> Any:
-        """Return data with each field under its name, as in the validated objects."""
+        """Return data with each field under its name, so that it can be compared with the validated objects."""
         return self.with_keys(data, _Shape.by_names)
 
     def with_both(self, data: Any, watch: Callable[[str, list[str]], str], *, adds_aliases: bool) -> Any:
         """Return a copy of the data in which each field is present under both its name and its alias.
 
-        ``spellings.py`` validates such data to find out which of the two keys a validator looks up. For that, it
-        replaces the original keys by *watched* keys, which record their lookups.
+        For example, ``{"size": 3}`` becomes ``{"size": 3, "Size": 3}``. ``spellings.py`` validates such data to find
+        out which key a validator looks up. pydantic reads the added key. The original key is replaced by a *watched*
+        key, an equal object of a subclass of ``str`` that records its lookups.
 
         Args:
             data: the input, with names if ``adds_aliases``, and otherwise with aliases.
@@ -236,27 +242,31 @@ class _Shape:
         self.in_text = schema.get("schema") if schema["type"] == "json" else None
         """For ``Json[...]``: the schema of the data in the text."""
         self._paths = {name: input_paths(name, field) for name, field in self.fields.items()}
-        """The paths of each field, in the order in which pydantic tries them."""
+        """The paths of each field, in the order in which pydantic tries them. They always include ``[name]``."""
         self.inner = self.fields | {
             path[0]: _around(self.fields[name], path[1:])
             for name, paths in self._paths.items()
             for path in paths
             if path != [name]
         }
-        """The schema for the value of each key, be it a name or an alias."""
+        """The schema for the value of each key, be it a name or an alias. For "at", it describes a list of ``x``."""
         self._keys = {name: {path[0] for path in paths} for name, paths in self._paths.items()}
         """For each field: the keys with which its paths begin."""
         self._known = set().union(*self._keys.values())
-        """All keys that belong to a field."""
+        """All names and all first keys of aliases."""
         self._aliases = {key for name, keys in self._keys.items() for key in keys - {name}}
-        """All keys that belong to a field with another name."""
+        """The first keys of all aliases, unless such a key is the name of its own field."""
         self._targets = {name: paths[0] for name, paths in self._paths.items() if paths[0] != [name]}
         """For each key that ``rename`` moves: the path to which its value goes."""
         # Paths with a negative index are moved to the end, so that they are filled when their lists are complete.
         from_end = [name for name, path in self._targets.items() if type(path[-1]) is int and path[-1] < 0]
         self._targets |= {name: self._targets.pop(name) for name in from_end}
         self._accepted = {name for name, path in self._targets.items() if path[0] not in self._paths} - self._aliases
-        """The names that pydantic can be told to read, without confusing them with another field."""
+        """The names that pydantic reads correctly with ``by_name=True``, and that therefore need not be renamed.
+
+        Suppose that the field ``a`` has the alias ``"b"``, which is also the name of a field. Then neither name is
+        accepted: pydantic tries aliases first, so it would give the value under the key ``"b"`` to the field ``a``.
+        """
         self._follow_settings(owner)
 
     def _follow_settings(self, owner: Schema) -> None:
@@ -302,6 +312,7 @@ class _Shape:
         """
         fields_by_key: dict[str, list[str]] = {}
         for name, keys in self._keys.items():
+            # With `names`: the field's name, if `rename` moves it. Otherwise: the first keys of the field's aliases.
             watched_keys = (self._targets.keys() & {name}) - self._aliases if names else keys - self.fields.keys()
             for key in watched_keys:
                 fields_by_key.setdefault(key, []).append(name)
@@ -330,7 +341,8 @@ class _Shape:
                 moved[key] = data.pop(key)
         for key, value in moved.items():
             first, *rest = self._targets[key]
-            if rest or first in data:  # The value goes into a container, or its key is taken.
+            # The value goes into a container, or its key is taken. `_with_value` raises if two values conflict.
+            if rest or first in data:
                 data[first] = _with_value(data.get(first, _gap()), rest, value)
             else:
                 data[first] = value
@@ -414,8 +426,8 @@ def _with_value(place: Any, path: Sequence[Any], value: Any) -> Any:
         items = [] if place is gap else place.copy()
         items += [gap] * (max(step + 1, -step) - len(items))  # Make the index valid.
         if step < 0 and not rest and items[step] not in (gap, value):
-            # The position, counted from the end, holds the value of another field. Extend the list, so that the
-            # negative index points to a new gap.
+            # The position, counted from the end, holds the value of another field. For example, a field with the index
+            # 0 has made the list `[1]`, and this field has the index -1. Extend the list to `[1, gap]`.
             items += [gap] * -step
         items[step] = _with_value(items[step], rest, value)
         return items

@@ -5,6 +5,7 @@ For example, ``Point(x=1, y=2)`` is packed into ``{"x": 1, "y": 2}``. This works
 
 ``conversion.py`` provides the ``Conversion`` of each field. It has the functions ``pack`` and ``unpack``, which raise
 ``Mismatch`` for a wrong value, and the set ``exact``: the types whose values are sent as they are, without a call.
+Every ``unpack`` takes a second argument, which the functions in this file ignore.
 
 The rules of this file:
 
@@ -54,7 +55,7 @@ def class_conversion(
         of: returns the conversion of an annotation.
         extra: converts the dict of the extra fields; None if the class allows none.
         copier: copies and compares the fields, to find out whether the code of the class changes them.
-        lists_unset: whether ``UNSET_KEY`` is sent.
+        lists_unset: whether ``UNSET_KEY`` is sent; False for callers with an earlier version of rpcnet.
     """
     cls = described.type
     fields = fields_of(described)
@@ -91,6 +92,7 @@ def _with_remedy(field: Field, conversion: Conversion) -> Conversion:
                 )
             raise
 
+    # `declared` is only set if rpcnet has replaced the field's annotation: by narrowing it, or by delegating the field.
     is_narrowed = field.declared is not None and field.delegate is None
     return Conversion(conversion.exact, pack, conversion.unpack) if is_narrowed else conversion
 
@@ -111,7 +113,7 @@ def _packer(
     ]
     derived = [(field.name, conversion.pack) for field, conversion in members if field.argument is None]  # init=False
     finish = _finisher(members, rebuilder)
-    coerce = rebuilder.coerced if model.knows_unset else None
+    coerce = rebuilder.coerced if model.knows_unset else None  # `knows_unset` is only true for pydantic's classes.
 
     def pack(value: Any) -> dict[str, Any]:
         if is_dict:
@@ -122,7 +124,7 @@ def _packer(
         content: Any = _guarded(cls, model.content, value) if has_content else None
         # `content` has the declared fields by name. The extra fields are in a dict of their own, under EXTRA_KEY.
 
-        # First come the fields that the constructor takes.
+        # First come the fields that the constructor takes. Only in a `content` may one be absent, as in a typed dict.
         packed = {}
         for name, may_be_absent, exact, pack_field in arguments:
             if not may_be_absent or name in content:
@@ -158,7 +160,10 @@ def _packer(
 
 
 def _flattened(packed: dict[str, Any]) -> dict[str, Any]:
-    """Move the extra fields out of their own dict, to the end of the other fields."""
+    """Move the extra fields out of their own dict, to the end of the other fields.
+
+    This is the last step of packing, because the check of the round trip looks up each packed key in the ``content``.
+    """
     packed.update(packed.pop(EXTRA_KEY, ()))
     return packed
 

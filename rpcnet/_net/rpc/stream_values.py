@@ -9,8 +9,8 @@ The rules of this file:
   other tasks. So reading and writing are checkpoints at least once every ``CHUNK`` values.
 * The function that sends values also closes their iterator, in the same task, however sending has ended. The iterator
   has ``CLOSE_TIMEOUT`` seconds to close, even if the task is cancelled.
-* If an asyncio task yields the values, that task encodes them, and sends the values that need not wait. Only the
-  waiting is left to Trio.
+* An asyncio application yields its values in an asyncio task. That task encodes them, and sends the values that need
+  not wait. Only the waiting is left to Trio; see :func:`converting_at_source`.
 * *Bulky* values, which have very many objects, are encoded and decoded in a thread; see ``codec_threads.py``.
 * Plain (not async) iterators may block, so they run in a thread. Only the elements of a list or another builtin
   collection are read directly. An open binary file is sent in blocks, not in lines.
@@ -59,7 +59,7 @@ So large values reach a checkpoint sooner, and the connection can carry them whi
 _CHUNK_BYTES = 64 << 10
 """How many bytes of values a reading thread gets at a time, not counting the first and the last value."""
 TAKEN = object()
-"""Stands for a value that its producer has already sent; see :func:`converting_at_source`."""
+"""Tells a producing task (``_asyncio/host.py``) to skip a value that is sent already; see ``converting_at_source``."""
 
 
 class Encode(Protocol):
@@ -243,7 +243,7 @@ async def send_from_thread(
         stream: the stream.
         start: the function.
         encode: turns a value into bytes, in the thread.
-        limiter: limits how many threads run, or is the thread.
+        limiter: a ``CapacityLimiter`` for a thread of Trio's pool, or the ``HomeThread`` that must run the function.
         on_error: sees an error of the function or its iterator first, in the thread.
         around: surrounds the function and its iterator, in the thread.
     """
@@ -324,7 +324,7 @@ def converting_at_source(
         try:
             outcome = convert(value, may_block=False)
         except Bulky:
-            return OuterCopy().of(value)  # A thread converts the copy later.
+            return OuterCopy().of(value)  # A quick copy of the value's outer containers, which a thread converts later.
         return TAKEN if take(outcome) else _Converted(outcome)
 
     values.on_yield = on_yield

@@ -14,16 +14,16 @@ A join is a tree of tasks, and the first seed that answers cancels all of them::
 The rules of this file:
 
 * All seeds are contacted concurrently, and the first answer is enough. Each seed is retried with exponential backoff
-  and jitter until the timeout, unless it has refused permanently or there is no route to it. When no seed is left,
-  joining fails immediately. The error contains the last answer of each seed.
+  and jitter until the timeout, unless it has refused permanently or there is no route to it. If all sources are plain
+  addresses and no seed is left, joining fails immediately. The error contains the last answer of each seed.
 * The sources are also queried concurrently and repeatedly, so a source that hangs or fails does not delay the others.
   An address is contacted for as long as a source lists it.
 * If all seeds of a node lead to the node itself, it is the first node of its cluster, and counts as joined.
 * At first, a joining node only reads the seed's records. If they contain a live node with the same name at another
   address, that node is contacted directly. If it answers, this node does not join, and has disturbed nothing. Only
   after this check does the node send its own record.
-* With the first answer, the node also takes over the seed's key ring if that is newer. So it can decrypt the cluster's
-  datagrams from the moment at which other nodes know it.
+* With the first answer, the node also takes over the seed's key ring if that is newer (``_net/key_exchange.py`` does
+  that). So it can decrypt the cluster's datagrams from the moment at which other nodes know it.
 * After the join, :class:`SeedTask` queries the sources every ``heal_interval``, plus or minus a fifth. Membership
   decides when to contact these addresses, which is how it finds the other side of a partition again. The latest
   addresses are also posted as a snapshot, for a restarted membership task.
@@ -280,8 +280,9 @@ class Joiner:
             _IsSelf: the seed is this node itself.
             NameConflict: another live node has this node's name.
         """
-        # Connect. If the seed has this node's identity, and this node has accepted a connection from its own name, then
-        # the node has dialled itself.
+        # Connect, without the endpoint's pause after a failed dial, because the caller has its own backoff. The node
+        # has dialled itself if the seed has its identity. But a namesake that started in the same millisecond has that
+        # identity too, so this node must also have accepted a connection from its own name.
         local = self._own_record()
         session = await self._endpoint.connect(seed, pause=Pause.IGNORE)
         hello = session.peer_hello
@@ -427,6 +428,6 @@ class SeedTask:
         task_status.started()
         while True:
             resolved = SeedsResolved(tuple(await self._seeds.addresses()), at=trio.current_time())
-            self._bus.post(resolved)
-            self._bus.publish(resolved)
+            self._bus.post(resolved)  # Keeps it as the latest snapshot, which a restarted membership task reads.
+            self._bus.publish(resolved)  # Delivers it to the running membership task.
             await trio.sleep(self._config.heal_interval * self._rng.uniform(1 - _HEAL_JITTER, 1 + _HEAL_JITTER))

@@ -67,7 +67,7 @@ class FirstRun(NamedTuple):
     error: Outcome
     """The outcome that the task gets if there is no host for its second run."""
     verdict: Verdict | None
-    """The report of this failure to the client's scheduler, which pauses hosts that keep failing."""
+    """Tells the client's scheduler, which pauses hosts that keep failing, whether this run counts as a failure."""
 
 
 class Task(NamedTuple):
@@ -79,8 +79,8 @@ class Task(NamedTuple):
     """The pickle of either the tuple ``args`` for the group's function, or the list ``[function, args, kwargs]``. In
     such a list, a function of None means the group's function."""
     supplement: tuple[int, ...] | None = None
-    """If the arguments need classes that the function's own pickle lacks: the indices of the pickles in
-    ``Group.function`` that have those classes. Such a further pickle is called a *supplement*."""
+    """The indices of further pickles in ``Group.function`` that this task needs, which are called *supplements*. For
+    example, an item of a ``map`` may be an object of a class of the script that the function's own pickle lacks."""
     refused_by: frozenset[str] = frozenset()
     """The hosts that cannot load the task, or on which its first run has failed."""
     is_alone: bool = False
@@ -95,7 +95,10 @@ class Task(NamedTuple):
     """With ``mirror=``: the moment of submission on the mirror's clock. The task needs the files of that moment."""
 
     def for_sending(self, *, in_files: bool) -> Task:
-        """Return the task in the form that is sent. Keep it until the call ends, because it holds its files open."""
+        """Return the task in the form that is sent. Keep it until the call ends, because it holds its files open.
+
+        With ``in_files``, the long parts of the pickle are put into files where possible, and otherwise into memory.
+        """
         if self.arguments.size < SHARED_BYTES:  # A short pickle is sent as it is.
             return self
         return self._replace(arguments=self.arguments.for_sending(in_files=in_files))
@@ -116,7 +119,7 @@ class Batch:
     """Identifies one ``submit``, one ``map`` or one call of joblib.
 
     With ``mirror=``, a task gets the files that earlier batches have written. But the tasks of one batch do not need
-    each other's files.
+    each other's files. The mirror tells the two cases apart by comparing the ``Batch`` objects of groups.
     """
 
     has_begun = False
@@ -222,8 +225,8 @@ def chunk_seconds(workers: int) -> float:
 
 
 CALL = FunctionPickles((TaskPickler().pickled(call),))
-"""The function of every ``submit`` group without ``keep_globals``: the pickle of ``call(function, args, kwargs)``.
-So the user's function travels as the first argument of the task."""
+"""The function of a ``submit`` group: the pickle of ``call(function, args, kwargs)``. So the user's function travels as
+the first argument of the task. This is not used with ``keep_globals=True``, where workers keep the function loaded."""
 
 
 class Submission(Group):

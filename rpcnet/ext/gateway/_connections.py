@@ -8,7 +8,8 @@ The rules of this file:
 
 * A connection counts against the limit from the moment it is accepted, before its TLS handshake.
 * At the limit, a new connection replaces the oldest *idle* connection, as in nginx. If no connection is idle, the new
-  connection is closed. ``_Connection.is_idle`` has the definition.
+  connection is closed. A connection is idle if none of its requests has passed the guard, or if it has nothing to read,
+  run or send. ``_Connection.is_idle`` makes exceptions for connections that are very new.
 * A connection that is closed to make room starts no call, because its client gets no response and may try again.
 * A connection without a request in progress is closed if it makes no progress for ``IDLE_TIMEOUT``, whether or not it
   has sent a token. Once its client has read a whole response, the keep-alive timeout applies instead.
@@ -70,11 +71,13 @@ class _Connection(HttpConnection):
     """Closes itself if the client sends its headers too slowly, stops reading, or sends no further request.
 
     The base class speaks HTTP. Its ``is_running`` says whether a request is in progress, ``answered`` counts the
-    responses, and ``idle_since`` is the time of the last response if nothing has arrived since.
+    responses, and ``idle_since`` is the time of the last response if nothing has arrived since. It has three ways to
+    end a connection: ``shutdown`` waits for the running request, ``close`` only for the unsent bytes (``is_closing``
+    is then true), and ``abort`` for nothing.
     """
 
     is_made = False
-    """Whether the transport exists and the timers run."""
+    """Whether the transport exists and the timers run: from ``connection_made`` until the connection ends."""
     _stage = _Stage.ACCEPTED
 
     def __init__(self, app: ASGIApp, tasks: set[asyncio.Task[None]], keep_alive: float) -> None:

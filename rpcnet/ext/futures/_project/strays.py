@@ -7,7 +7,14 @@ file, and logs a warning with the remedy. For example::
     a task on gpu1 has read 'data/a.csv', which only the script's machine has; with mirror=['data'], hosts get ...
 
 The *project* is the script's own directories, and ``mirror=`` lists the parts of it that are copied to the hosts and
-back. In an access, ``name`` is the path on the script's machine, and ``path`` is the path on the host.
+back. An :class:`Access` has these fields:
+
+* ``name`` is the path on the script's machine, and ``path`` is the path on the host.
+* ``use`` says whether the task has looked for, read, listed or written the path.
+* ``area`` is ``MIRROR`` if the task has used the host's copy of a mirrored file, ``OUTSIDE`` for a path outside the
+  project, and otherwise ``PROJECT``. So a mirrored file has the area ``PROJECT`` if the task has missed the copy.
+* ``found`` describes the host's file. It is None if there is no file, an ``Identity`` (inode, size, time) after a write
+  outside the project, and otherwise a *fingerprint*: a small summary of the content.
 """
 
 from __future__ import annotations
@@ -56,7 +63,8 @@ class Strays:
         warned = self._warned.setdefault((access.use is Use.WRITE, access.area), set())
         if len(warned) >= _MAX_WARNINGS:
             return
-        # A warning covers everything below its subject. The project's directory only covers the files directly in it.
+        # A warning covers everything below its subject. The exception is the project's directory, which only covers
+        # the files directly in it. For that subject, the test of `_subject` below prevents a second warning.
         if is_within(access.name, warned - {self._project.directory}):
             return  # An earlier warning covers this file.
         problem = self._problem(host, access)
@@ -69,7 +77,7 @@ class Strays:
         if access.area is Area.OUTSIDE:
             return os.path.dirname(access.name)
         top = os.path.normpath(os.path.join(self._project.directory, self._entry(access.name)))
-        # One warning covers all files that are written directly into the project's directory.
+        # `top` is the file itself if it lies directly in the project's directory. One warning covers all such outputs.
         return self._project.directory if access.use is Use.WRITE and top == access.name else top
 
     def _entry(self, name: str) -> str:
@@ -80,24 +88,23 @@ class Strays:
 
     def _problem(self, host: str, access: Access) -> str:
         """Return what is wrong with an access, as a clause for the warning; or an empty string if it is harmless."""
-        # `access.found` describes the host's file. It is None if there is no file, an `Identity` (inode, size, time)
-        # after a write outside the project, and otherwise a fingerprint (a small summary of the content).
         if access.area is Area.MIRROR:
-            return ""
+            return ""  # The mirror keeps this file equal. Such accesses are only reported for `outputs.py`.
         if isinstance(access.found, Identity):
             # The task has written outside the project, which is fine on a file system that both machines share.
             return "which stays there" if _stays_behind(access.found, identity(access.name)) else ""
         if access.area is Area.OUTSIDE and access.use is not Use.READ and access.found is not None:
             return ""  # It exists, and is expected to differ, such as a listing of /tmp.
         if access.use is Use.WRITE:
-            # The output is gone again, is not a regular file, or is one that `exclude=` keeps on the host.
+            # The output is gone again (None), is not a regular file (the fingerprint "no file"), or is a file that
+            # `exclude=` keeps on the host.
             is_harmless = access.found in (None, "no file") or self._project.excludes(access.name)
             return "" if is_harmless else f"which stays there as {access.path!r}"
         ours = fingerprint(access.name, access.use)
         if ours in (None, access.found):
             return ""  # The script lacks the file too, or has an equal file.
         if access.found is not None and LOCKED in (ours, access.found):
-            return ""  # Both have the file, but it cannot be compared.
+            return ""  # Both have the file, but one of them has a record lock, and so was not read for a comparison.
         return "which only the script's machine has" if access.found is None else "which differs from the script's"
 
     def _text(self, host: str, access: Access, problem: str) -> str:
@@ -131,4 +138,5 @@ def _stays_behind(theirs: Identity, ours: Identity) -> bool:
     if ours.inode is None:
         # A network file system may show a new file late. So only another directory proves that the file stays behind.
         return ours.directory_inode != theirs.directory_inode
+    # Both machines have a file there. An equal inode, or an equal size and time, makes it count as the same file.
     return ours.inode != theirs.inode and ours.size_and_time != theirs.size_and_time
