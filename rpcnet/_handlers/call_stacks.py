@@ -10,8 +10,8 @@ example, this asyncio handler has three stacks::
 The rules of this file:
 
 * Nothing is recorded in advance, so calls pay nothing for this. A Trio task or a thread belongs to the call that is in
-  its context variable ``served_call``. Python 3.11 hides the context of an asyncio task, so asyncio tasks are found by
-  following what a coroutine awaits.
+  its context variable ``served_call``. Python 3.11 hides the context of an asyncio task, so asyncio tasks are found
+  through the coroutine that waits for them: in what it awaits, or in its variables, as with a ``TaskGroup``.
 * A stack has only file names, line numbers and function names. No code of the application runs, not even a ``repr``.
 * This may run in another thread, so that it works while the event loop is blocked. But the loop may go on at any time,
   so each list or set of the loop is copied in one step before it is read.
@@ -93,7 +93,10 @@ class StackFinder:
                 return
 
     def stacks_of(self, call: IncomingCall, running: RunningCall | None) -> list[list[str]]:
-        """Return the stacks of a call, as lines. ``running`` is None unless its handler has suspended.
+        """Return the stacks of a call, as lines.
+
+        ``running`` is the node's record of the call, which has the handler's coroutine. It is None unless the handler
+        has suspended.
 
         Only stacks with code of the application are returned. If there are none, one stack inside rpcnet is.
         """
@@ -122,7 +125,11 @@ class StackFinder:
         return [list(lines) for lines in distinct][:MAX_STACKS]
 
     def _follow(self, awaited: Any, futures: deque[Any]) -> _Frames:
-        """Return the frames of a chain of awaits, and append the futures that the chain waits for to ``futures``."""
+        """Return the stack of a coroutine, by following its chain of awaits to the innermost frame.
+
+        In each iteration, ``awaited`` is the next link of the chain. ``futures`` is the queue of the search in
+        :meth:`stacks_of`. The futures and tasks that a link waits for are appended to it, and get their own stacks.
+        """
         frames: list[FrameType] = []
         while awaited is not None:
             # Collect the variables of the coroutine, including the contents of closure cells.
@@ -180,6 +187,7 @@ def _owners_of(frame: FrameType) -> Sequence[object]:
         case "rpcnet", "RunningCall.take_first_step":  # a handler blocks the event loop before it first suspends
             return [frame.f_locals.get("call")]
         case "outcome", "capture":  # the thread of a plain def, which calls `capture(context.run, ...)`
+            # `sync_fn` is that bound method `context.run`, so its `__self__` is the context.
             return _served_in(getattr(frame.f_locals.get("sync_fn"), "__self__", None))
         case "trio", name if name.endswith(".worker_fn"):  # `trio.to_thread.run_sync`
             return _served_in(frame.f_locals.get("context"))
@@ -189,7 +197,7 @@ def _owners_of(frame: FrameType) -> Sequence[object]:
 
 
 def _served_in(context: object) -> Sequence[IncomingCall]:
-    """Return the call that a context serves, or the calls of its batch."""
+    """Return the call that a context serves, or all calls of a *batch*, which one run of a handler serves together."""
     served = context.get(served_call) if isinstance(context, Context) else None
     if isinstance(served, IncomingCall):
         return [served]

@@ -7,6 +7,9 @@ For example, ``concurrency=2`` in 4 processes gives 8 slots, or 5 if ``method_li
 ``SlotKeeper`` and its *scheduler* use the results to offer free slots to callers. Calls normally wait for such an offer
 at their callers, whereas a *held* call waits at this node. In this file, ``room`` is the number of further calls that
 the limits applied so far would allow.
+
+``ActiveCalls`` asks :meth:`MethodSlots.free` whether an arriving call can start immediately. The scheduler needs more
+numbers, and gets them from :meth:`MethodSlots.capacity`.
 """
 
 from __future__ import annotations
@@ -45,19 +48,22 @@ class RunLimit:
 Usage = tuple[int, int, int, int, int | None]
 """The state of the processes that run a method, the node's own or those of a pool, in a plain tuple for speed:
 
-* ``processes``: how many processes take calls;
-* ``threads``: the calls that have a thread in those processes, or wait for one;
-* ``aside``: a correction that is added to ``concurrency * processes``. It rises for each call that counts as running
-  but uses no slot, such as a call that is queued for the process of its key. It falls for each slot that must stay
-  empty;
-* the same correction, for the ``concurrency`` of the whole service;
-* ``vacant``: the processes without a call, if each call needs a process of its own; otherwise None.
+0. ``processes``: how many processes take calls.
+1. ``threads``: the calls that have a thread in those processes, or wait for one.
+2. ``correction``: by how much the calls that the processes can hold now differ from ``concurrency * processes``. It
+   rises for each call that counts as running but uses no slot, such as a call that is queued for the process of its
+   key. It falls for each free slot that cannot be used, as in a process that is paused because its calls keep failing.
+3. ``service_correction``: the same, for the ``concurrency`` of the whole service.
+4. ``vacant``: the processes without a call, if each call needs a process of its own; otherwise None.
 """
 
 
 @attrs.define(eq=False, kw_only=True)
 class MethodSlots:
-    """The slots of one method with ``concurrency``, or the slots that methods with the same other limits share."""
+    """The slots of one method.
+
+    Methods without ``concurrency`` share one object if they compete for the same processes, threads and limits.
+    """
 
     config: RpcConfig
     concurrency: int | None
@@ -71,10 +77,14 @@ class MethodSlots:
     """Set if the whole service has a ``concurrency``. Its methods then share those slots, and one scheduler."""
     scheduler: SlotScheduler[IncomingCall, ServerSession]
     policy: QueuePolicy = attrs.Factory(lambda self: QueuePolicy(1, self.scheduler.durations), takes_self=True)
-    """Refuses the held calls that would be late."""
+    """Refuses the held calls that would be late. ``SlotKeeper`` replaces the 1 with the current number of slots."""
 
     def rule(self, processes: int) -> SlotRule | None:
-        """Return the slots that the node announces to callers; None if callers should send calls without waiting."""
+        """Return the slots that the node announces to callers; None if callers should send calls without waiting.
+
+        The ``SlotKind`` tells a caller which limit applies: the method's ``concurrency``, else ``method_limits``
+        (``LIMIT``), else the limits that all methods of the node share (``SHARED``).
+        """
         config = self.config
         slots = self._size(processes)
         timeout = math.inf if config.queue_timeout is None else config.queue_timeout
@@ -104,11 +114,11 @@ class MethodSlots:
 
     def _free(self, room: int, usage: Usage) -> int:
         """Reduce ``room`` to what each of the method's own limits still allows."""
-        processes, threads, aside, _, vacant = usage
+        processes, threads, correction, _, vacant = usage
         if self.uses_threads and (left := self.config.max_threads * processes - threads) < room:
             room = left
         if self.concurrency is not None:
-            room = min(room, self.concurrency * processes + aside - self.running)
+            room = min(room, self.concurrency * processes + correction - self.running)
         for limit in self.limits:
             room = min(room, limit.most - limit.running)
         return room if vacant is None else min(room, vacant)
@@ -116,17 +126,22 @@ class MethodSlots:
     def own_capacity(self, room: int, usage: Usage | None = None) -> Capacity:
         """Return the capacity of this method alone, given what ``max_running_handlers`` and its service allow.
 
-        A ``Capacity`` counts all slots, the free slots, and the calls that ``concurrency`` alone would still allow.
-        So ``own_capacity(0).slots`` is simply the number of slots. ``usage`` saves asking for it again.
+        The result has the number of slots, the free slots, and the calls that ``concurrency`` alone would still allow.
+        ``room`` only affects the free slots, so a caller that wants the number of slots may pass 0. A caller that
+        already has this method's ``usage`` may pass it, to save computing it again.
         """
         usage = usage or self.usage()
-        processes, _, aside, _, _ = usage
+        processes, _, correction, _, _ = usage
         # How many more calls `concurrency` alone would allow.
-        allowed = math.inf if self.concurrency is None else self.concurrency * processes + aside - self.running
+        allowed = math.inf if self.concurrency is None else self.concurrency * processes + correction - self.running
         return Capacity(self._size(processes), self._free(room, usage), allowed)
 
     def capacity(self, room: int) -> Capacity:
-        """Return the capacity for the scheduler. If the service has a ``concurrency``, this is the whole service's."""
+        """Return the capacity for the scheduler, given how many more calls ``max_running_handlers`` allows.
+
+        If the service has a ``concurrency``, one scheduler serves all its methods. The result is then the capacity of
+        the whole service, with the function ``of_method``, from which the scheduler gets the capacity of each method.
+        """
         if (service := self.service) is None:
             return self.own_capacity(room)
         usage = self.usage()
@@ -137,6 +152,7 @@ class MethodSlots:
         def of_method(number: int) -> Capacity:  # cached by hand, because functools.cache is slow to set up
             if number not in by_number:
                 slots = service.methods[number]
+                # `usage` is that of this method. Any other method has to compute its own.
                 by_number[number] = slots.own_capacity(free, usage if slots is self else None)
             return by_number[number]
 
@@ -160,5 +176,5 @@ class ServiceSlots:
 
     def allowed(self, usage: Usage) -> int:
         """Return how many calls could start now as far as ``concurrency`` is concerned, given any method's usage."""
-        processes, _, _, aside, _ = usage
-        return self.concurrency * processes + aside - sum([slots.running for slots in self.methods.values()])
+        processes, _, _, correction, _ = usage
+        return self.concurrency * processes + correction - sum([slots.running for slots in self.methods.values()])

@@ -70,7 +70,7 @@ class NodeLog:
     def diverting(self) -> Iterator[None]:
         """Divert records during a block, and write those that are left at its end."""
         self._handler.addFilter(self._divert)
-        on_confirmation.append(self._confirm)
+        on_confirmation.append(self._confirm)  # `logs.py` calls the functions in this list for each confirmation.
         try:
             yield
         finally:
@@ -88,6 +88,7 @@ class NodeLog:
 
     def _divert(self, record: logging.LogRecord) -> bool:
         """Filter the records of the node's handler: return False for a record that is diverted. Runs in any thread."""
+        # `is_received` is true for a record that came from a worker process, which must not be sent back.
         if not self._is_wanted or is_received.get():
             return True
         self._token.run_sync_soon(self._add, record)
@@ -97,6 +98,7 @@ class NodeLog:
         """Number a diverted record, and send it to a worker process. Runs in the event loop."""
         number = next(self._numbers)
         entry = _Entry(record, trio.current_time() + CONFIRM_TIMEOUT)
+        # The block of `diverting` may have ended since `_divert` has scheduled this call.
         if not self._is_wanted or len(self._waiting) >= MAX_WAITING:
             self._write(entry)
             return

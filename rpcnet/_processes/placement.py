@@ -1,9 +1,9 @@
 """Moves a key to another worker process if its loaded value keeps being evicted in its own process.
 
-Calls with the same key, such as the name of a model, go to the same worker process, the key's *owner*. Keys are hashed
-to *slots*, and each slot has an order of the processes, with the owner first. If the owner has too many calls, further
-calls *spill over* to the next process in that order. A ``@loaded`` method loads costly values, such as models, and
-caches a limited number of them in each process.
+Calls with the same key, such as the name of a model, go to the same worker process, the key's *owner*. The node only
+knows a key by its hash, the key's *slot*. Each slot has an order of the processes, with the owner first, and moving a
+key means changing that order. If the owner has too many calls, further calls *spill over* to the next process in the
+order. A ``@loaded`` method loads costly values, such as models, and caches a limited number of them in each process.
 
 Suppose that the busy models A and B both belong to process 0, whose cache holds one value. Each call then evicts the
 other model, which is called *thrashing*, while the cache of process 1 is empty. Process 0 reports the thrashing to the
@@ -12,13 +12,16 @@ node, and process 1 reports that it has room. The node then makes process 1 the 
 The rules of this file:
 
 * A key only moves if it is an argument of the ``@loaded`` method. Any other key, such as the id of a conversation, may
-  have state in its process that would be lost. For the same reason, a key that never spills over does not move either.
-* A process has *room* for a key if its cache is not full, or has a value that was not used between the last two loads
-  of the key.
-* After a move, earlier loads and earlier room no longer count in the two processes. So A moves, but B does not follow.
+  have state in its process that would be lost. For the same reason, a key does not move if its method forbids
+  spill-over. Such calls have no ``affinity`` in the worker process, so :func:`movable_slots` ignores them.
+* A process has *room* if its cache is not full, or has a value that is not in use. It has had that room since the last
+  use of that value, or for ever if the cache is not full. A key only moves to room that is older than the key's
+  previous load, so it displaces no value that is used as often as the key itself.
+* In the example, B is reported as thrashing too, but must not follow A. So after a move, the two processes start
+  afresh: a load before the move is no evidence of thrashing, and room only counts from the time of the move.
 * If a thrashing key cannot move, the service has a *shortage* of room. A busy key that spills over would then evict the
   values of other keys. So from then on, the calls of the service only spill over to *spare* processes: processes that
-  have had room for a while since the shortage.
+  have had room for a while since the shortage. A shortage never ends, but a later shortage replaces it.
 """
 
 from __future__ import annotations
@@ -54,7 +57,8 @@ def movable_slots(entry: Entry) -> list[int]:
     texts = map(key_text, cast("tuple[object, ...]", entry.key))
     argument_slots = {slot_of(text) for text in texts if text is not None}
     direct_uses = list(entry.uses)
-    # If the load of another value uses this value, then the calls that wait for that other value count too.
+    # Suppose that the load of a model uses this value, a tokenizer. `use.loading` is then the model's entry, and the
+    # calls that wait for the model count too.
     indirect_uses = [outer for use in direct_uses if use.loading is not None for outer in list(use.loading.uses)]
     routing_slots = set()
     for use in direct_uses + indirect_uses:
@@ -103,7 +107,7 @@ class Placement:
         Args:
             service: the name of the service.
             index: the index of the process.
-            room_since: since when the process has had room, by ``@loaded`` method.
+            room_since: since when this one process has had room, by ``@loaded`` method.
             now: the time.
         """
         shortage = self.shortages[service]
@@ -122,7 +126,7 @@ class Placement:
             key_slot: the slot of the key.
             source: the index of the process that has just loaded the key's value again.
             loaded_at: when that process had loaded the value before.
-            room_since: since when each ready process has had room, by index.
+            room_since: since when each ready process has had room in the cache of the key's value, by index.
             now: the time.
         """
         order = self.order(service, key_slot)

@@ -21,15 +21,16 @@ These words concern partitions:
 
 * A node is *writable* if it is on the side of a partition that may continue. Otherwise it is *halted*.
 * Nodes exchange *standings* to find out which of them has the newer list of the members that count towards a quorum.
-* With some strategies, a node is only writable while it has a *proof*: recent answers from a quorum of nodes.
+* With some strategies, a node is only writable while it has a *proof*: recent answers from a quorum of nodes. The
+  *prover*, a part of the partition machine, keeps that proof up to date.
 * With ``LeaseQuorum``, the side that holds a *lease* from an external system, such as a database, is writable.
 
 The rules of this file:
 
-* While the task runs, datagrams are not queued. The task that reads the UDP socket calls
-  :meth:`MembershipTask._receive_datagram` directly, which saves an iteration of Trio's scheduler for each datagram. An
-  error in that call is passed to the membership task and raised there, so that the supervisor restarts the membership
-  task.
+* The port only queues datagrams while this task is not running, as during a restart. Otherwise, the task that reads the
+  UDP socket calls :meth:`MembershipTask._receive_datagram` directly, which saves an iteration of Trio's scheduler for
+  each datagram. An error in that call is passed to the membership task and raised there, so that the supervisor
+  restarts the membership task.
 * The port's other input is queued. The task takes many waiting items in one iteration of the scheduler. If it took only
   one, a busy node would process fewer items than arrive, and would fall further and further behind.
 * Effects are performed immediately and in order. Effects that need a QUIC stream run in background tasks, whose number
@@ -197,7 +198,7 @@ class MembershipTask:
             user=self._user,
             started=local.boot_id,
         )
-        # Connect the machine with the port and the bus. A sync also compares the hash of the port's secret keys.
+        # Connect the machine with the port and the bus. A sync compares the key hash; a join reads `was_pinged`.
         self._swim.roster.hash_of_keys = port.hash_of_keys
         port.was_pinged = lambda: self._swim.was_pinged
         self._routes = membership_routes(self._swim)
@@ -322,7 +323,8 @@ class MembershipTask:
                 return ()
             case SelfIsolated():  # This concerns the partition machine, and also the SWIM machine below.
                 self._bus.publish(*self._watch.take([event], now))
-        # `_routes` has the function of the SWIM machine for each remaining class of events.
+        # `_routes` has the function of the SWIM machine for `SelfIsolated`, and for every class not matched above. The
+        # mailbox subscribes to all of its keys. `EventsDropped` needs no subscription: it reports a full mailbox.
         return self._routes[type(event)](event, now)
 
     # --- commands
@@ -400,7 +402,10 @@ class MembershipTask:
     # --- effects
 
     def _perform(self, effects: Sequence[Effect | user.UserEffect], at: float | None = None) -> None:
-        """Carry out the effects of the machines, and then bring everything that depends on their state up to date."""
+        """Carry out the effects of the machines, and then bring everything that depends on their state up to date.
+
+        ``at`` is the current time, if the caller has read the clock already.
+        """
         now = trio.current_time() if at is None else at
         # Events and the messages for single nodes are collected, and everything else is done immediately.
         events: list[ClusterEvent] = []
@@ -453,7 +458,10 @@ class MembershipTask:
         self._proof_messages.clear()
 
     def _announce_halt(self, now: float) -> None:
-        """Tell other nodes if ``writable`` has changed here, and send the waiting messages of the partition machine."""
+        """Send all output of the partition machine to other nodes.
+
+        That is the news that this node has halted or is writable again, and the messages about standings and proofs.
+        """
         snapshot = self._bus.latest(PartitionSnapshot)
         if snapshot is None:
             return
@@ -463,22 +471,26 @@ class MembershipTask:
             self._perform(effects, now)
 
     def _deliver(self, delivery: Deliver, now: float) -> list[ClusterEvent]:
-        """Pass each string from a datagram to the machine that it is meant for, and return the events to publish."""
+        """Pass each string from a datagram to the machine that it is meant for, and return the events to publish.
+
+        This runs inside :meth:`_perform`, which updates the snapshots before it publishes the events. So the effects of
+        user events and queries are handled here, and not by a nested :meth:`_perform`.
+        """
         events: list[ClusterEvent] = []
         unicasts: list[user.Send] = []
-        for text in delivery.strings:
-            kind = text[0:1]
+        for string in delivery.strings:
+            kind = string[0:1]
             try:
                 if kind == LOADS:
-                    events += self._swim.loads.receive(text, now)
+                    events += self._swim.loads.receive(string, now)
                     continue
                 if kind in STANDING_KINDS:
-                    self._watch.hear(text)
+                    self._watch.hear(string)
                     continue
                 if kind in PROOF_KINDS:
-                    self._proof_messages.append((decode_proof_message(text), delivery.source))
+                    self._proof_messages.append((decode_proof_message(string), delivery.source))
                     continue
-                effects = self._user.handle(text, delivery.source, now)
+                effects = self._user.handle(string, delivery.source, now)
             except MessageError as error:
                 self._drop_malformed(error)
                 continue
@@ -605,7 +617,7 @@ class MembershipTask:
 
     async def _ask(self, effect: AskOverStream) -> None:
         """Ask a silent node for a sign of life, with an exchange of no records. Any answer shows that it is alive."""
-        empty = AskerExchange.show(self._swim, ())
+        empty = AskerExchange.show(self._swim, ())  # An exchange that sends these records, and asks for none.
         await self._port.exchange(effect.address, empty.start(trio.current_time()), effect.name)
         self._bus.publish(PeerHeard(effect.node_id, at=trio.current_time()))
 
@@ -646,7 +658,7 @@ class PartitionWatch:
         last = bus.latest(PartitionSnapshot)
         self.machine = PartitionMachine(
             local=swim.local.info(),
-            renews=lambda node_id: renews_voters(swim, node_id),
+            renews=lambda node_id: renews_voters(swim, node_id),  # False for nodes of older releases.
             config=config.partition,
             detector=config.detector,
             gossip=config.gossip,
@@ -702,6 +714,7 @@ class PartitionWatch:
             prover.begin_request(began)
             has_lease = await self._acquire(self._strategy)
             now = trio.current_time()
+            # The prover records for how long the lease is valid. It must know that before the machine decides.
             prover.end_request(now, has_lease=has_lease)
             self._bus.publish(*self._post(self.machine.lease(now, has_lease=has_lease), now))
             self._rearm()
@@ -724,7 +737,10 @@ class PartitionWatch:
         return False
 
     def _post(self, events: list[ClusterEvent], now: float) -> list[ClusterEvent]:
-        """Post the machine's snapshot after a step. Return the events of that step, plus any ``WritableChanged``."""
+        """Finish a step of the machine: post its snapshot, start or stop the lease requests, and log the step's events.
+
+        Returns those events, plus any ``WritableChanged``, for the caller to publish.
+        """
         machine = self.machine
         before = self._bus.latest(PartitionSnapshot)
         snapshot = machine.snapshot()

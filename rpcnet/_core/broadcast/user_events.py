@@ -86,7 +86,7 @@ class UserState:
     """The state that outlives the machine, and that the node reads."""
 
     boot_id: int
-    """This node's boot id, which grows whenever it starts, at the time of the events in ``recent``."""
+    """The boot id under which the events in ``recent`` were published. A node's boot id grows whenever it starts."""
     number: int = 0
     """The number of the last published event."""
     waiting: tuple[tuple[Key, Waiting], ...] = ()
@@ -255,7 +255,7 @@ class UserEventMachine:
         return self._deliver(delivered, now)
 
     def _send_again(self, missing: Missing, source: str, now: float) -> list[UserEffect]:
-        """Answer a request for missing events."""
+        """Answer a request for missing events. This node's own events are kept apart from those of other senders."""
         is_own = missing.identity.sender == self._local().id and missing.identity.boot_id == self._boot_id
         return [*self._repair.repair(missing, source, now, is_own=is_own)]
 

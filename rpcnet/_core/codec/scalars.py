@@ -21,8 +21,8 @@ What is sent:
   bytes arrive here as a ``memoryview`` of the message, and are only copied where the annotation demands ``bytes``.
 * Arrays are sent as a ``TypedArray``, which has their element type, shape and memory; see ``_types/arrays.py``.
 
-A ``pack`` function takes the value. An ``unpack`` function takes the packed value and a second argument, which every
-conversion ignores, and for which callers pass None.
+A ``pack`` function takes the value. An ``unpack`` function takes the packed value and a second argument, which remains
+from the time when these functions were hooks of cattrs. Every conversion ignores it, and callers pass None.
 """
 
 from __future__ import annotations
@@ -427,8 +427,9 @@ def any_conversion(max_depth: int, sizer: MessageSizer, *, is_forwarded: bool) -
 
     Args:
         max_depth: how deep containers may nest.
-        sizer: counts and measures the message that is being packed.
-        is_forwarded: whether the value is only passed on to a worker process, so that its arrays do not need numpy.
+        sizer: counts the values of the message that is being packed, and checks its size; see :func:`_large_plain`.
+        is_forwarded: whether the value is only passed on to a worker process. Its arrays then stay encoded if this
+            process has not imported numpy. Otherwise they become ndarrays.
     """
     convert_other = functools.partial(
         _other, make_or_keep_array if is_forwarded else functools.partial(make_array, None)
@@ -450,6 +451,7 @@ def any_conversion(max_depth: int, sizer: MessageSizer, *, is_forwarded: bool) -
             raise Mismatch(f"nests deeper than {max_depth} levels, the limit of max_depth")
 
         # The value is a container. The sender adds its elements to `tally`, the count of values in the whole message.
+        # The condition only saves a call: it lists the three cases in which `_large_plain` has something to do.
         if is_sent:
             sizer.tally.count += len(value)
             if sizer.tally.count > sizer.max_count or sizer.is_for_bulky or len(value) > _LONG:
@@ -483,9 +485,14 @@ def any_conversion(max_depth: int, sizer: MessageSizer, *, is_forwarded: bool) -
 
 
 def _large_plain(value: Any, sizer: MessageSizer) -> Any:
-    """Check the size of a container that is long or belongs to a bulky message, and return the container to send.
+    """Apply the limits on packing to a container inside ``Any``, and return the container to send.
 
-    A *bulky* message has so many elements that it is packed in a thread; see ``bulky.py``.
+    A *bulky* message has so many values that packing it would block the event loop. Packing begins in the event loop,
+    gives up after ``sizer.max_count`` values, and starts again in a thread; see ``bulky.py``.
+
+    Raises:
+        Bulky: the message has to be packed in a thread.
+        TooLarge: this container alone exceeds the size limit of a message.
     """
     if sizer.tally.count > sizer.max_count:
         raise Bulky  # Packing is taking too long for the event loop, and will start again in a thread.
@@ -510,7 +517,13 @@ def drop_unset_key(fields: dict[Any, Any]) -> None:
 def _other(make: Callable[[TypedArray], Any], value: Any, *, is_sent: bool) -> Any:
     """Pack or unpack a value inside ``Any`` that is neither a plain scalar nor a container.
 
-    ``make`` creates an array that has arrived. An array that is sent stays as it is until the message is written.
+    ``make`` creates an array that has arrived. The cases are:
+
+    * Received: a ``memoryview`` of the message becomes ``bytes``, and a ``TypedArray`` becomes an array.
+    * Sent: a buffer of the application is packed, and a number of numpy becomes a builtin. An array stays as it is
+      until the message is written.
+
+    Only a ``memoryview`` has a different meaning in each direction, so only its case tests ``is_sent``.
     """
     if type(value) is memoryview and not is_sent:
         return bytes(value)

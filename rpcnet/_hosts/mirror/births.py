@@ -3,18 +3,22 @@
 A *host* runs tasks for the user's *script*, in groups called *chunks*. The mirror brings the files of a chunk to the
 script together with the chunk's results, while other chunks still run.
 
-Suppose that a running task has just created ``tmp.dat``. No result needs that file yet. It may also be a *scratch
-file*, which the task deletes again, and whose name the tasks of other hosts use too. So the mirror holds it back. Such
-a file, which was created after the latest chunk ended, is called a *birth*. The worker process adds it to the list, and
-the end of any chunk deletes the list.
+Suppose that a running task has just created ``tmp.dat``. It may be a *scratch file*, which the task deletes again, and
+whose name the tasks of other hosts use too. No result needs that file yet, so the mirror holds it back. But once any
+chunk ends, that chunk may have used the file, and its result may need it. So only a file that was created after the
+latest chunk ended is held back. Such a file is called a *birth*.
 
-inotify shows most births, even those of subprocesses. The list is needed for the others: in a new directory, on a host
-without inotify, and on a host that works *in place*, in the script's own directory, where the script creates files too.
-File times cannot replace the list: a network file system may date a file after the end of its task, whose result would
-then arrive without that file.
+The list is a file that all worker processes of a host share (``marks.py``). A worker process appends a path before its
+task creates that path, and deletes the whole list when its chunk ends. The mirror reads the list before it sends files.
 
-A second list of the same form has the *discards*: the births that their own tasks are about to delete or rename. If
-such a file has reached the script with the result of another task, the script need not keep a copy when it is deleted.
+The mirror learns of most births from inotify, and needs the list for the others: in a new directory, on a host without
+inotify, and on a host that works *in place*, in the script's own directory, where the script creates files too. File
+times cannot replace the list: a network file system may date a file after the end of its task, whose result would then
+arrive without that file.
+
+``marks.py`` also uses :func:`add_path` and :func:`read_paths` for a second list, the *discards*: the files that a task
+has created, and is about to delete or rename. The script normally keeps a backup of a file that a host has deleted, but
+usually needs none of a discard.
 """
 
 from __future__ import annotations
@@ -24,27 +28,28 @@ import os
 from collections.abc import Callable, Collection, Iterable
 
 _MAX_BYTES = 1 << 20
+"""A list of this size is full. Further paths are left out, so the list does not hold their files back."""
 _ATTEMPTS = 10
 _open = os.open
 """The original function. A worker process later wraps ``os.open``, to watch its tasks."""
 
 
 def add_birth(births: str, path: str) -> bool:
-    """Add a path to the list of births unless the path exists. Return True if it does not exist.
-
-    In place, the path stays a birth even if the script creates the same name afterwards. ``Agent._scratch_names`` makes
-    an exception for newly submitted tasks, which may need a birth such as a checkpoint.
-    """
+    """Add a path to the list in the file ``births``, unless the path exists. Return True if it does not exist."""
     if os.path.lexists(path):
         return False
-    # `add_path` checks again after it has opened the list. If another process creates the path and ends its chunk after
-    # that, it deletes the list, so the wrong entry is harmless.
+    # Another process may create the path and end its chunk right now. The path is then no birth, because that chunk's
+    # result needs it. So `add_path` checks again after it has opened the list. If the path only appears after that
+    # check, the end of the other chunk deletes the opened list, and the wrong entry with it.
     add_path(births, path, only_if_free=True)
     return True
 
 
 def add_path(listing: str, path: str, *, only_if_free: bool = False) -> None:
-    """Add a path to a list, unless that is full."""
+    """Append a path to the list in the file ``listing``, unless the list is full.
+
+    With ``only_if_free``, a path that exists after the list has been opened is left out.
+    """
     with contextlib.suppress(OSError):
         descriptor = _open(listing, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
         try:
@@ -71,8 +76,10 @@ def read_paths(listing: str) -> set[str]:
 def find_scratch(names: Collection[str], prefix: str, born: Callable[[Collection[str]], Iterable[str]]) -> set[str]:
     """Return the new names that are births, or that no longer exist.
 
-    A scratch file that each chunk creates again is missing from the list between two chunks. So its absence from the
-    list only counts if the file has not changed while the list was read. Otherwise it is checked again.
+    Suppose that each chunk creates and deletes ``tmp.dat``. The mirror sees the file of chunk 1. That chunk ends, so
+    the mirror reads an empty list. Then chunk 2 creates the file again, and the mirror would send it. So a name that
+    is not on the list is checked again if its file has changed while the list was read. After ``_ATTEMPTS`` checks,
+    the name is taken not to be a birth.
 
     Args:
         names: the names to check.

@@ -195,7 +195,8 @@ class HttpConnection(asyncio.Protocol):
         self._unwritten: deque[memoryview] = deque()
         """The slices that TLS has not taken yet."""
         self._has_tls = self._is_closed = self._is_aborted = False
-        """``_is_closed`` is set by :meth:`close`, even while the transport stays open for the unwritten slices."""
+        """``_is_closed`` is set by :meth:`close`, even while the transport stays open for the unwritten slices.
+        ``_is_aborted`` is set by :meth:`abort`, and makes ``connection_lost`` keep a prepared reset."""
         self.is_paused = False
         """Whether reading from the socket is paused."""
         self.drained: asyncio.Event | None = None
@@ -213,6 +214,7 @@ class HttpConnection(asyncio.Protocol):
         self._has_tls = transport.get_extra_info("sslcontext") is not None
         if self._has_tls:
             self.transport.set_write_buffer_limits(_TLS_SLICE_BYTES)
+        # The part of the ASGI scope that is the same for all requests of this connection.
         self._scope = {
             "type": "http",
             "asgi": _ASGI,

@@ -30,7 +30,8 @@ _T = TypeVar("_T")
 _CanTravel: TypeAlias = Callable[[object], bool]
 """Tests whether a value can be pickled."""
 _is_second_attempt = ContextVar("is_second_attempt", default=False)
-"""Set by :func:`despite_annotations`. The picklers reach it deep inside, through the other functions of this file."""
+"""True during the second attempt of :func:`despite_annotations`. The functions of this file that picklers call read
+it."""
 
 
 def despite_annotations(pickle: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
