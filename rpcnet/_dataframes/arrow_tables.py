@@ -54,7 +54,8 @@ def _written(table: pa.Table) -> memoryview:
     sink = pa.BufferOutputStream()
     options = pa.ipc.IpcWriteOptions(use_threads=False)  # without options, environment variables choose the format
     with pa.ipc.new_stream(sink, table.schema, options=options) as writer:
-        if table.num_columns:  # without rows, write_table would write no batch, and so no dictionaries
+        if table.num_columns:
+            # For a table without rows, `write_table` would write no batch, and so no dictionaries.
             arrays = list(map(_own_values, table.columns, table.column_names))
             writer.write_batch(pa.record_batch(arrays, schema=table.schema))
         else:
@@ -74,7 +75,7 @@ def decode_table(data: memoryview) -> pa.Table:
 
 
 def validate(table: pa.Table, *, full: bool = False) -> None:
-    """Check each column of a table, as :func:`check_sizes` does; if ``full``, also every offset and all text."""
+    """Check the sizes of a table's buffers and nested arrays; if ``full``, also check every offset and all text."""
     try:
         table.validate(full=full)
     except pa.ArrowException:  # Its message only has the number of the column. Check again to get the name.
@@ -114,7 +115,11 @@ def check_sizes(values: pa.ChunkedArray | pa.Array) -> None:
 
 
 def viewed_bytes(values: pa.Table | pa.ChunkedArray | pa.Array) -> int:
-    """Return the total size of the values in views. It can far exceed their memory, because views may overlap."""
+    """Return the total size of the values in views. It can far exceed their memory, because views may overlap.
+
+    This is a lower bound of the encoded size, by which a table that is too large is refused before it is encoded. Views
+    inside dictionaries and maps are not counted.
+    """
     if isinstance(values, pa.Table):
         kinds = enumerate(values.schema.types)
         return sum(viewed_bytes(values.column(index)) for index, kind in kinds if kind.num_fields or kind.id in _PLAIN)
@@ -151,7 +156,10 @@ def fields_in(field: pa.Field) -> Iterator[pa.Field]:
 
 
 def _own_values(column: pa.ChunkedArray, name: str) -> pa.Array:
-    """Return a column as one array. A slice is copied, because the writer would pad it with the rows that follow."""
+    """Return a column as one array.
+
+    A slice is copied. The writer would otherwise pad it with the rows that follow, which were not meant to be sent.
+    """
     if not column.num_chunks:
         return pa.nulls(0, column.type)
     with naming(f"column {name!r:.60}"):

@@ -11,10 +11,12 @@ The rules of this file:
 
 * The thread that logs a record also sends it, on a socket that is only used for logs, so that the record is not lost in
   a crash.
-* If the application configures logging in the worker process, its configuration applies, and nothing is sent.
+* Sending is only the *default* log handler (``default_log.py``). If the application configures logging in the worker
+  process, its configuration applies instead, and nothing is sent.
 * The node does not import the application, so it cannot unpickle the application's types. The fields of a record keep
   their types if these are common types of the standard library. Any other value becomes a string.
-* If both processes have an exporter, such as OpenTelemetry's handler, only the process that logs a record exports it.
+* An *exporter* is a root handler that was there before the default handler and works beside it, such as
+  OpenTelemetry's. If both processes have the same exporter, only the process that logs a record exports it.
 * An exception is rebuilt with the same name, text, causes and traceback, but without local variables.
 """
 
@@ -152,7 +154,7 @@ class _Sender(logging.Handler):
         super().__init__()
         self._socket = sock
         self._pid = os.getpid()
-        self.addFilter(LogFields())
+        self.addFilter(LogFields())  # This adds the node, the call and the trace to each record.
 
     def emit(self, record: logging.LogRecord) -> None:
         if os.getpid() != self._pid:  # the records of a fork would mix with those of its parent

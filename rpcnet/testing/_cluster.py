@@ -5,7 +5,14 @@ The test's own async function is called the *scenario*. Every simulated *host* h
 user that opens its own nodes, servers or clients. A ``SimulatedNode`` is the handle of a host in both cases.
 
 The class inherits most of its methods. ``_host_faults.py`` has the faults of hosts, ``_network_faults.py`` has the
-faults of the network, and ``_processes.py`` explains how a process lives and dies.
+faults of the network, and ``_processes.py`` explains how a process lives and dies. This file uses these inherited ones:
+
+* ``_bring_up`` starts a process, and waits until its node has joined or its program has begun. ``_kill`` ends it.
+* ``_check_goes_on`` raises RuntimeError after the run. ``_note`` adds an entry to the trace. ``_note_fault`` does both.
+* ``_notify`` wakes the tasks that wait for the event ``_changed``.
+
+A host is *starting* during ``_bring_up``, then *running* (``is_running``), and *down* once its event ``ended`` is set.
+``bounce`` takes a host from down back to starting.
 
 The rules for nodes:
 
@@ -253,7 +260,7 @@ class SimulatedCluster(Processes, NetworkFaults):
             if node.name != name and (node.program is None or node.environment.process.nodes)
         ]
         seeds = [node.address for node in others if node.is_running]
-        if not seeds:
+        if not seeds:  # The hosts that are neither running nor down are starting.
             seeds = [node.address for node in others if not node.ended.is_set()]
         return seeds[:_MAX_SEEDS]
 
@@ -301,7 +308,7 @@ class SimulatedCluster(Processes, NetworkFaults):
         self._note_fault(node.name, "starts again with an empty disk" if wipe else "starts again")
         if wipe:
             node.disk.files.clear()
-        # Reset the handle for the new process.
+        # Reset the handle for the new process: its root task, the cancel scope around that task, and its end.
         node.node = next_node
         node.task = None
         node.scope = trio.CancelScope()
@@ -348,7 +355,7 @@ class SimulatedCluster(Processes, NetworkFaults):
         """
         check_node(node, self._network, "run_on")
         self._check_goes_on()
-        if node.tasks is None:
+        if node.tasks is None:  # This nursery only exists while the node is running.
             raise trio.BrokenResourceError(f"{node.name} does not run")
         job = Job(function, args)
         node.tasks.start_soon(job.run, node.environment, name=f"{node.name}: {function!r}")
@@ -411,7 +418,8 @@ class SimulatedCluster(Processes, NetworkFaults):
         non_members = self._programs_without_port()
         for node in non_members:
             node.environment.process.may_open_node = False
-        # If the wait was only for such programs, the cluster has converged. In any other case, it has not.
+        # The cluster has converged if the wait was only for such programs, and all views agree. Without such programs,
+        # the nodes themselves were too late, even if their views agree by now.
         views = "\n".join(self._disagreements())
         if views or not non_members:
             raise AssertionError(f"not converged within {within} virtual seconds:\n{views}")
@@ -422,6 +430,7 @@ class SimulatedCluster(Processes, NetworkFaults):
         With some quorum strategies, a node is only writable after the members of its quorum have confirmed that it
         reaches them. These answers are called *proofs*.
         """
+        # Each wait ends by itself after `PROOF_PATIENCE`. The deadline keeps the waits of many nodes from adding up.
         deadline = trio.current_time() + PROOF_PATIENCE
         for node in self._expected():
             if not node.is_paused and trio.current_time() < deadline:
@@ -460,7 +469,8 @@ class SimulatedCluster(Processes, NetworkFaults):
         """Return for each member the nodes that it should see as alive, as a mapping from id to name."""
         members = [node for node in self.running if node.program is None or node.environment.process.member]
         # Programs may form several clusters, which differ in the cluster name of their security settings. All members
-        # of one cluster share one dict of expected nodes, which the loop fills.
+        # of one cluster share one dict of expected nodes, which the loop fills. Without programs, all nodes count as
+        # one cluster, whatever their security settings.
         has_programs = any(node.program for node in members)
         clusters: dict[str, dict[str, str]] = {}
         expected = {}
@@ -586,7 +596,8 @@ class ActiveFaults:
         """
         cluster = self._cluster
         ends = (source, destination)
-        # `begin` takes the name of a field of `LinkSettings`, and a function that writes a new value to that field.
+        # `begin` takes the name of a field of `LinkSettings`, a function that writes a new value to that field, and the
+        # `value` that the fault wants, which is True by default.
         begin = partial(self._begin_on_link, source, destination)
         match fault:
             case Block() | Partition():
@@ -896,4 +907,4 @@ class _Player:
         await self._cluster.bounce(node, wipe=wipe)
 
     def _note(self, node: SimulatedNode, what: str) -> None:
-        self._cluster._note(node.name, what)  # noqa: SLF001 - part of the cluster, in a file of its own
+        self._cluster._note(node.name, what)  # noqa: SLF001 - the player is a part of the cluster

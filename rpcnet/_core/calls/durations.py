@@ -8,7 +8,8 @@ So :class:`Durations` has several estimates:
 * ``cost`` is for refusing calls that would be late. A needless refusal is worse than a late call, so this estimate is
   low. It is 0 until a few calls have been measured, and again after an idle minute. The slowest call is ignored. If the
   latest calls were much faster than the rest, only they count.
-* ``longest`` is high. It is for deciding whether a call will end before its node stops.
+* ``longest`` is high: the slowest recent call, apart from outliers. It is for deciding whether a call will end before
+  its node stops.
 """
 
 from __future__ import annotations
@@ -38,7 +39,8 @@ class Durations:
 
     Args:
         first_weight: for how many calls the first call counts. Each later call moves the average by ``1 / weight`` of
-            the difference, and the weight grows with each call, up to 8. A first weight above 8 never changes.
+            the difference, and the weight grows with each call, up to 8. A first weight above 8 never changes, which
+            gives an average that is steady from the start.
     """
 
     def __init__(self, first_weight: int = 1) -> None:
@@ -51,7 +53,7 @@ class Durations:
 
     def record(self, seconds: float, now: float) -> None:
         """Record a call that has just ended."""
-        if now - self._ended_at > _FORGET_AFTER + seconds:
+        if now - self._ended_at > _FORGET_AFTER + seconds:  # The time of the call itself was not idle.
             self._samples.clear()
         self._samples.append(seconds)
         self._ended_at = now

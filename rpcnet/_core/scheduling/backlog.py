@@ -12,6 +12,9 @@ A :class:`Backlog` holds the waiting calls that can use the same workers. A :cla
 one method on one node, and several backlogs may ask it. A node's *room* is its slots plus a few short calls that it
 accepts in advance. An *early* offer is for a slot that is still busy, so that large arguments can travel meanwhile.
 
+A waiting call is a ``Job``. Each ``Job.move(state, slots)`` also counts the job in the ``in_flight`` of the given
+slots, and no longer in that of its previous slots. So a job counts against a node from its offer until its end.
+
 The rules of this file:
 
 * A caller sends a node no more calls than it has room for. While any calls wait for a node, its slots are only reached
@@ -86,7 +89,7 @@ class Workers(Protocol):
         """
 
     def slots_under_repair(self) -> int:
-        """Return the slots of broken workers, which the calls could still use after a repair."""
+        """For a backlog of retries, return the slots of the workers that keep failing these calls; otherwise 0."""
 
     def admits(self, job: Job, node: NodeInfo) -> bool:
         """Return whether the upload of a call with a deadline may begin now; if so, it counts as begun."""
@@ -136,7 +139,7 @@ class RemoteSlots:
         rule: the limit that the node has announced for the method.
         send: sends a demand to the node.
         link: the connection to the node.
-        goes_early: whether the method can use early offers.
+        goes_early: whether the method can use early offers. A node only makes them if the demand has an upload time.
     """
 
     def __init__(self, rule: SlotRule, send: Callable[[Demand], None], link: Link, *, goes_early: bool = True) -> None:
@@ -150,13 +153,13 @@ class RemoteSlots:
         self.room: int = rule.slots
         self.cost: float = 0.0
         self.in_flight: int = 0
-        """The calls that count against the room; see ``Job.move``."""
+        """The calls that count against the room: those that have an offer or have been sent."""
         self.request_bytes: int = 0
         """The size of the latest call that has got an offer."""
         self.backlogs: dict[Backlog, NodeInfo] = {}
         """The backlogs that wait for offers from these slots, each with the node as that backlog knows it."""
         self._told = Demand(0)
-        """The demand that the node last got, without its one-time counts."""
+        """The demand that the node last got, without ``declined`` and ``refused``, which are only reported once."""
 
     @property
     def has_room(self) -> bool:
@@ -179,7 +182,7 @@ class RemoteSlots:
         if not left:  # An offer for no calls says that the node is full.
             for backlog in list(self.backlogs):
                 backlog.on_full()
-        for backlog in list(self.backlogs):
+        for backlog in list(self.backlogs):  # A backlog that can no longer use this node leaves ``self.backlogs`` here.
             backlog.check_workers()
 
         # Each iteration either uses an offer, or makes one backlog stop asking these slots.
@@ -188,7 +191,7 @@ class RemoteSlots:
             node = self.backlogs[backlog]
             job = backlog.oldest()
             # The last ``early`` offers are for busy slots. Without a known cost, nobody can tell when these are free,
-            # and another worker may be idle meanwhile.
+            # and another worker may be idle meanwhile. A call could then miss a deadline that it would have met there.
             is_risky = left <= early and not self.cost and backlog.has_unused_slots(besides=self)
             if backlog.workers.is_at_limit(node):
                 backlog.on_worker(node)  # This withdraws the backlog's demand from a worker at the client's limit.
@@ -200,7 +203,9 @@ class RemoteSlots:
                 self.request_bytes = len(job.body)
                 left -= 1
                 backlog.remove(job)
-                job.move(JobState.EARLY if left < early else JobState.OFFERED, self)
+                job.move(
+                    JobState.EARLY if left < early else JobState.OFFERED, self
+                )  # ``left`` now excludes this offer.
                 backlog.workers.wake(job, node)
 
         # The node must hear of declined offers and of the end of the demand. With large requests, the demand also
@@ -210,7 +215,10 @@ class RemoteSlots:
             self.tell(declined=left)
 
     def probe(self) -> None:
-        """Ask for an offer, only to see how soon it comes; see ``Path`` in ``transfers.py``."""
+        """Ask for an offer, only to see how soon it comes; see ``Path`` in ``transfers.py``.
+
+        If no call waits when the offer arrives, :meth:`on_offer` declines the offer and ends this demand.
+        """
         if not self._told.wanted:
             self._told = Demand(1)
             self._send(self._told)
@@ -304,7 +312,7 @@ class Backlog:
         heapq.heappush(self._heap, call.order)
         if call.deadline != math.inf:
             self._with_deadline += 1
-            # The best pace is remembered for a share of the time that calls have until their deadline.
+            # The best pace is remembered for a fifth (``GRACE``) of the time that calls have until their deadline.
             self._best_pace.period = GRACE * (call.deadline - now)
         if not self.wanted:
             # This is the first call.
@@ -319,7 +327,7 @@ class Backlog:
                 slots.tell()
 
         # Each new call brings in its preferred worker, or else two random ones. Calls that do not wait for slots have
-        # no policy, and consider all workers.
+        # no policy, and consider all workers. Even if ``_widen`` adds no worker, it serves the direct ones.
         if preferred is not None:
             self._consider(preferred)
         self._quick_width = len(self._considered) + _QUICK_WIDTH
@@ -327,7 +335,7 @@ class Backlog:
         self._widen(len(self._nodes) if self._policy is None else width)
 
     def remove(self, call: Job) -> None:
-        """Take a call out of the queue."""
+        """Take a call out of the queue. It is ``NEW`` again, which means that it neither waits nor has a slot."""
         del self._calls[call.order]
         call.move(JobState.NEW)
         if call.deadline != math.inf:
@@ -395,7 +403,8 @@ class Backlog:
         self._nodes = self.workers.usable()
         nodes = [node for node, _ in self._considered.values()]
         if self._calls and before != self._nodes:
-            # Drop the workers that have gone, and add the ones that have joined.
+            # Drop the workers that have gone, and add the ones that have joined. If very many have joined, the reviews
+            # add the rest.
             known = {node.id for node in before}
             current = {node.id for node in self._nodes}
             for node in nodes:
@@ -518,8 +527,8 @@ class Backlog:
         # The best recent pace counts, because one long job, or a moment in which other callers have the slots, says
         # little about a long wait.
         _, servers, cost = self._best_pace.including(_Pace(servers / cost, servers, cost), now)
-        # For retries, the slots of broken workers count too. Refusing a retry would lose a job that a repair could have
-        # saved.
+        # A backlog of retries also counts the slots of the workers that keep failing its calls, because refusing a
+        # retry would lose a job that a repair could have saved. The policy sees no calls run, so it is told the pace.
         policy.assume(servers + self.workers.slots_under_repair(), cost, now)
         # The policy needs the method (always 0) and the start of each running call. Assume evenly spaced starts.
         running = [(0, now - cost * (index + 1) / servers) for index in range(servers)]

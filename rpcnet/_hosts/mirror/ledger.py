@@ -13,12 +13,17 @@ Meanwhile the old version is *pending*: it waits in a separate directory (``asid
         +-- one fails, or the host is lost --> the old version is kept, and a retry may replace the new version
 
 A deleted file is always kept, because a deletion by a task looks the same as a deletion by somebody who cleans the
-host's cache. The exception is a *scratch file*, which one task has both created and deleted. It is only pending while
-other files of its host are missing, because it may be a checkpoint whose successor has not arrived.
+host's cache. The exception is a *scratch file*, which one task has both created and deleted. For example, a task writes
+``step1.ckpt``, which comes back with the result of another chunk. The task then writes ``step2.ckpt``, and deletes
+``step1.ckpt``. The script's copy of ``step1.ckpt`` is pending only while files of that host have yet to come back.
 
 A *name* is the path of a file on the script's machine. A *stamp* is a summary of a file's ``stat``, and a *digest* is a
-hash of its content. An ``Origin`` says how likely a version is to be incomplete; ``FINISHED`` is the best. A *round*
-lasts from the first task of an idle executor to its last result. A host that shares the script's disk works *in place*.
+hash of its content. A *round* lasts from the first task of an idle executor to its last result. A host that shares the
+script's disk works *in place*.
+
+An ``Origin`` says why a version may be incomplete. It is an integer, and a higher value deserves less trust. The lowest
+is ``FINISHED``: nothing has failed. ``INTERRUPTED`` means that a task on the host was lost or has timed out. The still
+higher ``REPEATED`` means that a failed task has changed this very file, and will run again.
 """
 
 from __future__ import annotations
@@ -85,9 +90,15 @@ class Ledger:
         self.now = itertools.count(1).__next__
         """Returns a new *moment*. Moments order the submissions, the results and the transfers of an executor."""
         self.in_place = Origin.FINISHED
-        """The worst failure of this round on the hosts that work in place. It may concern any file of the script."""
+        """The worst failure of this round on the hosts that work in place.
+
+        Their tasks may have written any file of the script, so this is the origin of every file that was not fetched.
+        """
         self.merged: set[str] = set()
-        """The files to which several machines have given the same new content in this round."""
+        """The files to which several machines have given the same new content in this round.
+
+        When the round ends, ``outputs.py`` warns if tasks have appended to one of them.
+        """
         self._lock = threading.RLock()
         """Guards the containers below. :meth:`flush` does not hold it while it waits for the disk."""
         self._flushing = threading.Lock()
@@ -137,7 +148,7 @@ class Ledger:
             self._arriving.discard(name)
 
     def is_arriving(self, name: str) -> bool:
-        """Return whether a new file is inside :meth:`arriving`, and :meth:`add` has not recorded it yet."""
+        """Return whether a name is inside :meth:`arriving`, and the ledger has no fetched version of it yet."""
         return name in self._arriving and name not in self._fetched
 
     def add(self, name: str, fetched: Fetched, running: frozenset[str], held: Held | None) -> None:
@@ -162,7 +173,7 @@ class Ledger:
             self._extend(trial, name, [] if held is None else [held])
 
     def note_arrival(self, path: str, digest: str, stamp: Stamp) -> None:
-        """Note a file that must be flushed before its host relies on it.
+        """Note a file that has come back, so that :meth:`flush` writes it to the disk before its host gets ``Commit``.
 
         Its digest and stamp are remembered, so that ``_give_up`` can recognize it as a deleted file under a new name.
         """
@@ -238,7 +249,7 @@ class Ledger:
             self._scratch.setdefault(remote, []).append(held)
 
     def release_scratch(self, remote: Remote, *, except_for: list[Held]) -> None:
-        """Release the pending scratch files of a host, except for the given ones."""
+        """Release the pending scratch files of a host, except for the newest ones, which the caller has just held."""
         with self._lock:
             self._released += set(self._scratch.pop(remote, [])).difference(except_for)
             if except_for:
@@ -263,10 +274,7 @@ class Ledger:
                     self._save(held)
 
     def _doubt(self, name: str, remote: Remote, origin: Origin) -> None:
-        """Lower the trust in the script's version of a name, if that version has come from the given host.
-
-        A higher ``Origin`` deserves less trust, so the version keeps the higher of its old origin and the given one.
-        """
+        """Lower the trust in the script's version of a name, if that version has come from the given host."""
         fetched = self._fetched.get(name)
         if fetched is not None and fetched.source is remote:
             self._fetched[name] = fetched._replace(origin=max(fetched.origin, origin))
@@ -274,7 +282,7 @@ class Ledger:
                 self._interrupted.add(name)
 
     def _save(self, held: Held) -> None:
-        """Keep a pending version for good, and add it to the warning."""
+        """Keep a pending version for good: move it to the subdirectory ``replaced``, and add it to the warning."""
         path = self.aside.keep(held.path, held.name, "replaced")
         self._unflushed.add(path)
         self._saved.append(f"that of {self._project.shown(held.name)} is {self._project.shown(path)}")
@@ -309,7 +317,8 @@ class Ledger:
 
     def _give_up(self, held: Held) -> None:
         """Delete a released version. If a task has deleted its name, and not merely renamed it, keep it instead."""
-        # A renamed file has come back under another name, with the same content and modification time.
+        # A renamed file has come back under another name, its `twin`, with the same content and modification time. If
+        # no such file has arrived, `twin` is the old name itself.
         twin = self._arrived.get((held.digest, held.stamp.modified), held.name)
         is_renamed = twin != held.name and os.path.lexists(twin)
         if held.is_deleted and not is_renamed:

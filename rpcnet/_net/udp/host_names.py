@@ -43,7 +43,7 @@ _NO_SUCH_NAME = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NON
 _FRESH_SECONDS = 30.0
 """Seconds after which a name that datagrams are sent to is looked up again."""
 _MAX_LOOKUPS = 4
-"""How many of these lookups run concurrently."""
+"""How many of the lookups for datagrams run concurrently."""
 _MAX_NAMES = 4096
 """The limit of cached names; beyond it, the oldest is dropped, and looked up again when needed."""
 
@@ -212,7 +212,9 @@ class HostNames(Lookups):
         super().remember(host, self._usable(found))
 
     async def resolve(self, host: str, turn: int = 0) -> str:
-        """Return an IP address of a host; an IP address is returned unchanged. A checkpoint.
+        """Return an IP address of a host. A checkpoint.
+
+        If ``host`` is an IP address, it is returned itself, with this machine's interface if it is link-local.
 
         Args:
             host: a name or an IP address.
@@ -221,7 +223,7 @@ class HostNames(Lookups):
         Raises:
             OSError: the name is unknown, or the resolver does not answer and no address is known.
         """
-        if is_literal(host):
+        if is_literal(host):  # The environment makes no lookup then, but provides the checkpoint.
             ips: Sequence[str] = self._usable(await self._environment.resolve(host))
         else:
             ips = await self.addresses_of(host)

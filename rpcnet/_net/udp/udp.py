@@ -77,7 +77,7 @@ _NEVER_FRAGMENT = 3  # IP_PMTUDISC_PROBE
 _MEMORY_INFO = struct.Struct("=9I")  # The result of SO_MEMINFO. Its last number is SK_MEMINFO_DROPS.
 # An entry of the error queue is a sock_extended_err, followed by the socket address of the host that reported it.
 _ERRORS = (_IP_RECVERR, _IPV6_RECVERR)
-_EXTENDED_ERROR = struct.Struct("=IB11x2x")  # errno and origin
+_EXTENDED_ERROR = struct.Struct("=IB11x2x")  # errno and origin; skips the other fields and the address family
 _ORIGINS_OF_NETWORK = (2, 3)  # ICMP and ICMPv6
 _OFFENDERS_IPV4 = slice(20, 24)  # Where the IP address of the reporting host is.
 _OFFENDERS_IPV6 = slice(24, 40)
@@ -116,13 +116,13 @@ class UdpPort:
         self._received_bytes = 0
         self._sent = 0
         self._sent_bytes = 0
-        self._refused = 0  # Datagrams that the local kernel did not accept.
+        self._refused = 0  # Datagrams that the local kernel did not accept. These are unrelated to refusals.
         self._refusals = 0  # Reports from the network that nothing listens at a port.
         self._network_errors = 0  # All other reports in the error queue.
         self._overflowed = 0  # Datagrams that the kernel has dropped, because the receive buffer was full.
         self._overflowed_before = 0  # The same count for the sockets before the last `rebind`.
         self._refused_at: dict[Address, None] = {}
-        """The addresses that the next call of :meth:`refused` returns."""
+        """The addresses from which refusals have come. The next call of :meth:`refused` returns them."""
         if self._is_ipv4:  # The level and the number of the socket option that controls IP fragmentation.
             self._fragmentation = (socket.IPPROTO_IP, _IP_MTU_DISCOVER)
         else:
@@ -143,12 +143,14 @@ class UdpPort:
         self._has_error_queue = _enable_error_queue(sock)
         self._received_when_woken = -1
         """The value of ``_received`` when the reader was last woken. If it is unchanged when the socket turns out to
-        be empty, no datagram has woken the reader, and so an entry in the error queue must have."""
+        be empty, no datagram has woken the reader, and so an entry in the error queue must have. ``_received`` does not
+        count the engine's reads, so the error queue is read whenever a lent socket turns out to be empty."""
 
     def rebind(self) -> None:
         """Replace the socket with a socket on another port number; keep the old socket if that is impossible.
 
-        No task may wait for the port meanwhile. The counters continue.
+        A client does this if its handshakes get no answer, because a NAT or a load balancer chooses a new target only
+        for a new source port. No task may wait for the port meanwhile. The counters continue.
         """
         if self._closed:
             return
@@ -197,7 +199,7 @@ class UdpPort:
         self._lent_traffic = user.traffic()
 
     def read_lent(self, read: Callable[..., T], *args: float) -> T | None:
-        """Call a function that reads the socket, and return its result; None if nothing waits.
+        """Call ``read(*args)``, which reads the socket, and return its result; None if nothing waits.
 
         The socket stays readable until its error queue is empty. So this method empties that queue after an error, and
         whenever the reader was woken without a datagram. :meth:`receive` uses this method too, for a socket that is not
@@ -217,7 +219,7 @@ class UdpPort:
         return None
 
     def source_of(self, name: tuple[Any, ...], ancillary: list[tuple[int, int, bytes]]) -> Address:
-        """Return the source of a datagram from the lent socket, by its name and control messages."""
+        """Return the source of a datagram that the engine has read and passed on, given the results of ``recvmsg``."""
         source = from_socket(name)
         return source if self._local_addresses is None else self._local_addresses.learn(source, ancillary)
 
@@ -280,6 +282,8 @@ class UdpPort:
     def _send_again(self, sendto: Callable[[bytes, Any], int], data: bytes, address: Address, error: OSError) -> int:
         """Send a datagram a second time after ``error``, which may have belonged to an earlier datagram.
 
+        If the address names an interface, as ``fe80::1%eth0`` does, this attempt also passes the interface's number.
+
         The engine switches IP fragmentation off on a lent socket, so a membership datagram may also have failed because
         it exceeds the MTU of its path. Fragmentation is therefore switched on for the second attempt.
         """
@@ -294,7 +298,10 @@ class UdpPort:
             return sendto(data, to_socket(address))
 
     def send_probe(self, data: bytes, address: Address) -> int:
-        """Send a probe of path MTU discovery, which is lost if it is too large; return 1 if the kernel accepted it."""
+        """Send a probe of path MTU discovery, which is lost if it is too large; return 1 if the kernel accepted it.
+
+        This is only used while the socket is not lent, so :meth:`_send_again` never fragments a probe.
+        """
         with self._fragmenting(_NEVER_FRAGMENT):
             return self.send([(data, address)])
 
@@ -441,6 +448,8 @@ class RealEnvironment:
 
     async def resolve(self, host: str) -> list[str]:
         """Return the IP addresses of a host, the best first; an IP address is returned unchanged. A checkpoint.
+
+        This asks the system's resolver, whereas :meth:`lookup` queries DNS for the records of a name.
 
         Raises:
             OSError: the name is unknown or the resolver does not answer.

@@ -6,6 +6,7 @@ short report that a node is still alive.
 
 Three counters say how new a record is, and together they are its *position*. The *boot id* grows when the subject
 restarts, the *incarnation* when the subject refutes a suspicion, and the *metadata version* when its tags change.
+The last two counters are independent of each other, so each is compared separately, together with the boot id.
 
 The invariants:
 
@@ -15,6 +16,7 @@ The invariants:
 * The events that a node reports about one subject are in order. ``NodeJoined`` comes before all others, and the
   position of the subject never goes back.
 * In a cluster of N nodes, no member waits longer than ``2N - 1`` probe intervals for a probe from another member.
+* No datagram has more than ``MAX_PAYLOAD_BYTES`` before it is *sealed*, which means encrypted.
 
 A broken invariant ends the run with :class:`InvariantBroken`, whose message names the invariant, the node and the time.
 The checks read private parts of the state machines, which no other code may do. Each check takes constant time, so that
@@ -201,7 +203,8 @@ class Order:
             # The position of a known node must not go back.
             boot_id, incarnation, meta_version = before
             is_right = (node.boot_id, node.incarnation) >= (boot_id, incarnation)
-            # The metadata version is not compared after a restart, which resets it, nor for a `NodeJoined`.
+            # The metadata version is not compared after a restart, which resets it, nor for a `NodeJoined`. A known
+            # node gets that event again when it returns after it has left, or restarts after it has failed.
             if not isinstance(event, NodeJoined) and node.boot_id == boot_id:
                 is_right = is_right and node.meta_version >= meta_version
         # The class of the event must agree with the node that it carries.

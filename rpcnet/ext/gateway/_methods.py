@@ -5,8 +5,8 @@ method. During an upgrade, nodes may give different descriptions, and each of th
 
 There are two ways in which a result becomes JSON:
 
-* Usually, the node serializes results and errors as JSON, and the gateway passes that text on as a ``JsonText``. The
-  reason is that models, such as pydantic's, can hide fields and secrets, and only a process with their classes knows.
+* Usually, the node serializes results and errors as JSON, and the gateway passes that text on as a ``JsonText``. Models
+  such as pydantic's can hide fields and secrets, and only a process that has their classes knows what to hide.
 * An *older node* runs an rpcnet that cannot do so. Its values are converted here, according to its description of the
   method, and nothing is hidden.
 """
@@ -61,12 +61,15 @@ class Method:
         self.service: JsonService = service or json_service_of(description, style)
         self.json = self.service.methods[description.name]
         """The JSON schemas of the method's parameters, result and errors."""
+        # `for_programs` makes the objects in results have exactly the described fields. `has_bare_unions` shows the
+        # members of unions without their tags.
         self.values = Values(
             description, for_programs=True, classes=self.service.classes, has_bare_unions=style is Style.FASTAPI
         )
         """Converts between JSON data and the method's values."""
 
-        # The functions that turn the parts of a request into arguments. Only older nodes refuse skipped ones.
+        # The functions that turn the parts of a request into arguments. A request may omit an argument before one that
+        # it gives. `fills_gaps` says that the node fills such a gap with its own default, which older nodes cannot do.
         reader = RequestReader(description, self.values, self.json, fills_gaps=not self.is_of_older_node)
         self.signature = reader.signature
         self.arguments_from_body = reader.from_body
@@ -77,7 +80,8 @@ class Method:
         if self.is_of_older_node:
             self._contract = described_service(data)
         else:
-            # If the client has middleware that sees results, the JSON has to be parsed for it.
+            # If the client has middleware that sees results, the JSON has to be parsed for it, so a result is plain
+            # data instead of a `JsonText`. `as_json` names the parameters whose JSON the node reads itself.
             parses = cluster._caller.shows_results  # noqa: SLF001 - a part of the same package
             self._contract = json_contract(data, style, self.json.as_json, values=self.values, parses=parses)
         self._without_metadata: Any = getattr(cluster.stub(self._contract), description.name)
@@ -90,7 +94,8 @@ class Method:
         """
         if not metadata:
             return cast("Callable[..., Any]", self._without_metadata)
-        # Stubs belong to Trio, so asyncio usually gets their methods in a wrapper. `passed` removes that wrapper.
+        # The gateway runs in asyncio, but stubs belong to Trio. So the gateway usually gets their methods in a wrapper,
+        # which `passed` removes.
         method: RemoteMethod = passed(self._without_metadata)
         target = method.target.changed(metadata=encode_metadata(metadata, method.config.max_metadata_bytes))
         # The new method needs the wrapper too, unless there was none, as in an asyncio service. The wrapper is a
@@ -108,11 +113,12 @@ class Method:
         if type(result) is JsonText:
             return result.text
         with JsonBudget(self.description.full_name):
+            # The result of a newer node is already plain data, which was parsed for the middleware.
             data = self.values.to_json(result, self.description.result) if self.is_of_older_node else result
             return json_text(data, self.style)
 
     def explained(self, error: rpcnet.ApplicationError) -> Exception:
-        """Convert an error that the method declares into the error for the client, with its fields as JSON."""
+        """Convert an error that the method declares into the error for the HTTP client, with its fields as JSON."""
         fields = vars(error).get(JSON_FIELDS)
         if fields is None:  # The node has not converted the fields.
             declared = self.description.errors[type(error).__name__].fields
