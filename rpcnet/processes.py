@@ -86,9 +86,12 @@ class ProcessPool:
 
     # Other parts of rpcnet, such as the command line and the executor, override the following defaults.
     _node_handler: logging.Handler | None = None
-    """A log handler of the node, whose records are forwarded to the log of the worker processes."""
+    """A log handler of the node. While the pool runs, a worker process writes its records, into that process's log."""
     _read_variables: Sequence[str] = ()
-    """The environment variables that ``rpcnet run`` has read. Setting them in a worker process has no effect."""
+    """The environment variables that ``rpcnet run`` has already read.
+
+    A worker process warns if the application sets one of them while it is imported, because that has no effect.
+    """
     _waits_for_all = False
     """Whether entering the node waits for all processes, instead of only for the first."""
     _kill_cancelled_after = math.inf

@@ -5,26 +5,37 @@ calls (``caller.py``, ``hedging.py``).
 
 Terms:
 
-* A *worker* is a node that advertises the service. A node is *degraded* if its event loop has stalled lately.
-* A node is *ejected* while this client avoids it, because it has failed too many calls; see ``watch.py``.
-* A call may have a *key*. All calls with that key go to one node, its *owner*, unless the owner is so busy that they
-  *spill over* to another node.
+* A *worker* is a node that advertises the service. It is *ready* unless it says that it should get no calls, and
+  *degraded* if its event loop has stalled lately.
+* A node is *ejected* while this client avoids it, because it has failed too many calls. ``self.watch`` (``watch.py``)
+  observes the calls, and decides that.
+* A call may have a *key*, from its stub (``target.key``) or from its arguments; ``target.keys`` covers both. All calls
+  with that key go to one node, its *owner*, unless the owner is so busy that they *spill over* to another node.
 * A *slot* is a worker's capacity for one call. A *job* is a call of a method that declares ``concurrency``.
-* A *loose* call could go to any worker. If all are full, it waits in this client until a worker *offers* a slot.
+* A *loose* call could go to any worker. If all are full, it waits in this client until a worker *offers* a slot. If it
+  goes to a worker that turns out to be full, it ends with ``Returned``, which is no failure, and is queued again.
 * A *place* is where a job runs, as far as its failures are concerned: a node, or one of the node's worker processes.
-* A *target* describes the method that is called, with the options of its stub. An *attempt* is one try of a call.
+* A *target* describes the method that is called, with the options of its stub. ``target.name[0]`` is the service, and
+  ``target.node`` is set if the stub is *pinned* to one node. An *attempt* is one try of a call.
 
-The workers of a call are narrowed down in steps::
+Several methods return the nodes that match a call's service and selector. If there are no better nodes, they fall back
+to the nodes that they would leave out for their health::
 
-    `workers_of`, `_matching`, `_serving`: by service, selector, health and version
-    `_candidates`:                         without the ejected nodes
-    `_select`:                             without the full, tried and unreachable nodes; then the strategy chooses
-    `_place`:                              takes a slot on that node or on another, or queues the call
+                        degraded nodes    incompatible versions    ejected nodes
+    `workers_of`        included          included                 included
+    `_serving`          included          left out                 included
+    `_matching`         left out          left out                 included
+    `_with_degraded`    included          left out                 left out, by `watch.usable`
+    `_candidates`       only for keys     left out                 left out, by `watch.usable`
+
+A new call starts from ``_candidates``. ``_select`` leaves out the full, tried and unreachable nodes, and lets the
+strategy choose. ``_place`` then takes a slot on that node, or finds another node, or queues the call.
 
 The rules of this file:
 
 * The balancing strategy chooses among the workers that match the stub's selector.
-* A call with a key goes to the key's owner instead, unless the strategy declares ``uses_keys``.
+* A call with a key goes to the key's owner instead. There are two exceptions, in which the strategy gets the key and
+  chooses: the strategy declares ``uses_keys``, or the application has set both the strategy and the stub's key.
 * If the chosen node has no free slot, the strategy chooses again among the nodes that have one. If all are full, the
   call waits; see ``waiting.py``.
 * Healthy nodes are preferred to degraded nodes. A node that is ejected, is not ready, or was unreachable a moment ago
@@ -32,7 +43,7 @@ The rules of this file:
 * The state of a key is at its owner. So a degraded node keeps its keys, and a suspected node keeps them for two
   seconds.
 
-An overriding method without a docstring is documented in ``peer_choice.py`` or ``hedging.py``.
+An overriding method without a docstring is documented in ``peer_choice.py``, ``caller.py`` or ``hedging.py``.
 """
 
 from __future__ import annotations
@@ -196,9 +207,11 @@ class ClusterCaller(HedgingCaller):
     # --- counting
 
     def _begin(self, peer: NodeInfo) -> None:
+        """Count the start of an attempt on a node."""
         self._active[peer.id] = self._active.get(peer.id, 0) + 1
 
     def _end(self, peer: NodeInfo, error: StatusError | None) -> None:
+        """Count the end of an attempt on a node; ``error`` is None for a result."""
         active = self._active
         node_id = peer.id
         counts = self._counts.get(node_id) or self._count_for(node_id)
@@ -262,6 +275,7 @@ class ClusterCaller(HedgingCaller):
         return view
 
     def workers_of(self, target: Target) -> Nodes:
+        """Return the ready workers of a target, including degraded, incompatible and ejected nodes."""
         return self._registry.snapshot().ready_workers(target.name[0], target.where, degraded=True)
 
     def _candidates(self, target: Target, body: bytes) -> Nodes:
@@ -323,7 +337,7 @@ class ClusterCaller(HedgingCaller):
                 self.watch.on_overload(target)  # all are full, so ejected nodes may get another chance
                 nodes = self.waiting.below_limit(self._candidates(target, body), self._limit)
         if state is not None:
-            nodes = state.candidates(nodes)
+            nodes = state.candidates(nodes)  # the untried nodes, or all if none is untried
         if self._endpoint.redialling.unreachable and target.node is None:
             nodes = self._reachable(nodes)
         if len(nodes) < 2:
@@ -351,7 +365,7 @@ class ClusterCaller(HedgingCaller):
         return self._compatibility.compatible_nodes(target.contracted, n_arguments, nodes)
 
     def usable(self, target: Target, n_arguments: int) -> Nodes:
-        """Return the matching workers whose version is compatible, as far as is known."""
+        """Return the workers whose version is compatible, as far as is known, whether or not they are ready."""
         snapshot = self._registry.snapshot()
         service = target.name[0]
         nodes = self.compatible(target, n_arguments, snapshot.workers(service, target.where))
@@ -396,6 +410,7 @@ class ClusterCaller(HedgingCaller):
         return self.waiting.is_job(target)
 
     def connections(self, target: Target) -> list[ClientSession | None] | None:
+        """Return the connection to each worker, or None where there is none; no list for pinned or keyed calls."""
         if target.node is not None or target.keys.are_used:
             return None
         return [self._endpoint.session(node.address, node.name) for node in self.workers_of(target)]
@@ -405,7 +420,11 @@ class ClusterCaller(HedgingCaller):
 
         A *rule* says which kind of slots a method has, as far as this client has learnt from its workers. The kind
         ``SHARED`` means that the method has no ``concurrency``, and uses the node's common threads or handlers.
-        ``attempt.move`` changes the attempt's ``JobState``, which decides how it is counted.
+        This client only queues such a call if it is far from its deadline, because the node is better at shedding
+        load. That is why ``is_loose`` needs the time.
+
+        An attempt's ``JobState`` starts as ``NEW``: it has no slot and is in no queue. ``attempt.move`` changes that
+        state. A ``BOUND`` attempt waits at its node, so this client does not count it against the node's slots.
         """
         target = attempt.target
         waiting = self.waiting
@@ -428,7 +447,7 @@ class ClusterCaller(HedgingCaller):
             # The peer cannot take the call. If `_take` has made the peer `preferred`, the peer has room and the call
             # only needs an offer from it, so there is no need to look for another node.
             if attempt.preferred is None and (other_node := self._other_with_room(attempt, peer)) is not None:
-                return other_node
+                return other_node  # `_take_slot` takes the slot there, just before the call is sent
         waiting.add(attempt, attempt.preferred)
         return None
 
@@ -445,9 +464,11 @@ class ClusterCaller(HedgingCaller):
         attempt.begun = self.pump.clock.current_time()
         attempt.preferred = None
         self._launch(attempt, node, is_first=False)
-        if attempt.session is None:  # it could not be sent immediately, so its owner continues it in `finish`
+        if attempt.session is None:
+            # It could not be sent immediately. Resume the task that makes the call, which continues in `finish`.
             attempt.hand_back()
-        elif attempt.request is not None:  # It comes from `_start_in_turn`, whose task only waits for this start.
+        elif attempt.request is not None:
+            # It was sent. A task in `_start_in_turn` waits for this start, and must go on while the attempt runs.
             attempt.wake()
 
     def _has_room(self, node: NodeInfo, slots: RemoteSlots | Reach) -> bool:
@@ -506,14 +527,14 @@ class ClusterCaller(HedgingCaller):
         if not self.waiting.is_loose(attempt.target, slots.rule, time_left):
             return
         if not self._take(attempt, attempt.peer, slots):
-            attempt.move(JobState.DONE)
+            attempt.move(JobState.DONE)  # `DONE` also stands for an attempt that has found no room.
             raise Returned
 
     def _goes_back(self, attempt: Attempt[NodeInfo], peer: NodeInfo, error: StatusError) -> bool:
         """Return whether a call goes back to the queue after an error, without counting the attempt."""
         target = attempt.target
         if attempt.state not in (_NEW, _BOUND):  # the call has had a slot, or has tried to take one
-            self.waiting.note_work(target)  # This records that the method has had a worker until now.
+            self.waiting.note_work(target)  # If all workers vanish now, the wait for new workers counts from here.
             if isinstance(error, Returned):
                 # The node was full. Choose the node that the call asks first when it is back in the queue.
                 if attempt.preferred is None and not self.waiting.has_backlog(target):
@@ -526,8 +547,9 @@ class ClusterCaller(HedgingCaller):
         is_gone = isinstance(error, Unavailable) and self._endpoint.session(peer.address, peer.name) is None
         if not (is_gone and error.never_ran):
             return False
-        # It then goes back if it is allowed to wait for a new worker. Either it was already waiting, with
-        # `wait_for_worker`, and has only tried a draining node meanwhile, or such calls wait out an outage anyway.
+        # It then goes back if it is allowed to wait for a new worker, which is so in two cases:
+        # 1. It was already waiting, with `wait_for_worker`, and has only tried a draining node meanwhile.
+        # 2. It is a job far from its deadline, and workers are expected, as when they ran such jobs a moment ago.
         has_waited = attempt.waits_since is not None
         was_last_resort = has_waited and target.wait_for_worker > 0 and self.waiting.is_draining(peer)
         return was_last_resort or self.waiting.survives_outage(target, attempt.deadline)
@@ -552,13 +574,17 @@ class ClusterCaller(HedgingCaller):
             return Prospect.JOB
 
         # The job has run and failed, because of its input or because of its place. By default, it therefore gets one
-        # attempt for each place. A policy with more attempts than the default insists on using all of them.
+        # attempt for each place: with two workers of one process each, it gives up after it has failed on both. A
+        # policy with more attempts than the default insists on using all of them. `outlier_detection=False` is
+        # documented to turn these retries off too.
         workers = self.workers_of(target)
         has_untried_place = any(tried.count(node.id) < self._places_on(target, node) for node in workers)
         # Count the job's failures on nodes that are still workers. The first item of a place is the id of its node.
         runs = sum([any(node.id == failure.place[0] for node in workers) for failure in request.failures])
         if tried.count(peer.id) > 1 and self.watch.places_of(target).judge.was_broken(place_of(peer)):
-            runs -= 1  # the trial of a node that was broken does not use up an attempt
+            # Other jobs have failed on this node and then succeeded elsewhere, so a repeated try here is only a trial
+            # of the node, and does not use up an attempt.
+            runs -= 1
         # Is `runs` below the number of all places? Each worker has at least one, so `runs + 1` workers decide that.
         has_attempt_left = runs < sum([self._places_on(target, node) for node in workers[: runs + 1]])
         is_useful = is_insistent(self._retry) or (has_untried_place and has_attempt_left)
@@ -567,24 +593,28 @@ class ClusterCaller(HedgingCaller):
     def _places_on(self, target: Target, node: NodeInfo) -> int:
         """Return in how many processes a node may run a job, at most."""
         entry = self.watch.entry_of(target, node)
-        # Only a method in worker processes takes keys, and each of these processes has at least one slot.
+        # `takes_key` shows that the method runs in worker processes, since only then does the node want to receive a
+        # call's key. Each of these processes has at least one slot, so the slots bound their number.
         if entry is not None and entry.slots is not None and entry.takes_key:
             return max(entry.slots.slots, 1)
         return 1
 
     def waiting_retries(self, target: Target) -> int:
+        """Return how many jobs of a method have failed, and wait for a slot or for their next outcome."""
         places = self.watch.places_of(target)
         retries = self.waiting.count_retries(target) + places.count_retries()
         # With a timeout, report no more retries than one slot could run in a quarter of that time.
         return retries if target.timeout is None else int(min(retries, places.jobs_in_time(target.timeout)))
 
     def broken_connections(self, target: Target) -> set[ClientSession | None]:
+        """Return the connections to the workers that keep failing the jobs of a method."""
         return {self._endpoint.session(node.address, node.name) for node in self.watch.places_of(target).broken()}
 
     def has_backlog(self, target: Target) -> bool:
         return self.waiting.has_backlog(target)
 
     async def _back_off(self, request: Request, error: StatusError, peer: NodeInfo, seconds: float) -> None:
+        """Wait before the next attempt. Meanwhile, a job counts as retrying, and a long wait is logged."""
         if not self.is_job(request.target):
             await trio.sleep(seconds)
             return
@@ -593,6 +623,7 @@ class ClusterCaller(HedgingCaller):
             await places.back_off(request, seconds)
 
     async def _retry_in_turn(self, request: Request, error: StatusError, peer: NodeInfo) -> Attempt[NodeInfo] | None:
+        """Wait for a slot for a failed job, and start its next attempt; None if the call is not a job, or gets none."""
         target = request.target
         if not self.is_job(target):
             return None
@@ -634,6 +665,7 @@ class ClusterCaller(HedgingCaller):
         return node
 
     async def _peer_for_retry(self, target: Target, body: bytes) -> NodeInfo | None:
+        """Wait for a worker on which to retry, or for room below the ``LoadLimit``; None if the wait is in vain."""
         if self._limit is None or not self._matching(target, body):
             return await super()._peer_for_retry(target, body)
         with suppress(NoWorkers, ResourceExhausted):  # the error of the previous attempt says more

@@ -43,7 +43,10 @@ from .supervisor import PoolSupervisor
 
 T = TypeVar("T")
 _plain = str.__str__
-"""Returns the text of a subclass of ``str``, such as an enum among the node's own tags, as a plain ``str``."""
+"""Returns the text of a subclass of ``str``, such as an enum among the node's own tags, as a plain ``str``.
+
+A ``CallHeader`` is serialized with ``marshal``, which refuses or garbles subclasses.
+"""
 
 
 class _InProcess:
@@ -116,8 +119,13 @@ class Forwarder:
         return self.pool.usage(self._route)
 
     def invoking(self, capture: Capture[T]) -> Invoke[T]:
-        """Return a function that passes a call on in a task."""
-        # `capture.awaited` runs `_forward(call, None)`, and turns its result or its error into the call's outcome.
+        """Return a function that passes a call on in a task.
+
+        The dispatcher gives that function a call and its decoded arguments, as for any handler. The arguments are
+        ignored here and in :meth:`offloading`, because only the worker process decodes the call.
+        """
+        # `awaited(function, call, arguments)` awaits `function(*arguments)`, here `_forward(call, None)`, and turns its
+        # result or its error into the call's outcome.
         return lambda call, _: capture.awaited(self._forward, call, [call, None])
 
     def offloading(self, encoding: Encoding) -> Offload:
@@ -135,6 +143,7 @@ class Forwarder:
             if process is None:
                 return None
             sent = process.start_call(self._route, self._header, call, self._config.max_request_bytes)
+            # None means that too much waits for this process. A task then tries again in `_send`, or refuses the call.
             return None if sent is None else _InProcess(sent, resume)
 
         return offload
@@ -185,7 +194,7 @@ class Forwarder:
                 # The handler may take a while to react to the cancellation, and the call keeps counting as running
                 # until its response ends. If the caller has cancelled or the deadline has passed, this task waits for
                 # that. Otherwise the node's middleware has given up on the call, and its answer is sent immediately.
-                call.forwarded = response
+                call.forwarded = response  # The dispatcher stops counting the call when this response has ended.
                 if call.is_cancelled or trio.current_time() >= call.deadline:
                     with trio.CancelScope(shield=True), suppress(RpcNetError):
                         await response.wait_end()
@@ -200,7 +209,7 @@ class Forwarder:
                 await self._relay(call, stream)
             return await stream.wait_end()
         finally:
-            stream.finish()
+            stream.finish()  # This stops reading and sending at the node's end.
 
     def _header(self, call: IncomingCall, claim: int) -> CallHeader:
         """Return what the worker process needs to know about a call and its caller.
@@ -271,6 +280,7 @@ async def _copy(source: CallStream, sink: CallStream) -> None:
         if body is None:
             return
         body = bytes(body)
+        # If `send_nowait` returns False, the value may just have to wait. Only False from `send` is final.
         if not sink.send_nowait(body) and not await sink.send(body):
             return
         count += 1

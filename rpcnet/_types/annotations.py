@@ -10,7 +10,8 @@ questions about an annotation, and they get the answers from this module. For ``
 
 The file has three sections: unions, the fields of classes, and the walk through all levels. They call each other
 recursively, which is why they share a file. ``levels.py`` defines :class:`Annotation`, and describes the annotations
-that need no recursion. A *part* of an annotation is the annotation itself, or any type inside it.
+that need no recursion. ``forms.py`` lists the forms: for example, ``PLAIN`` is an int or a str, ``LEAF`` a date or a
+UUID, and ``CUSTOM`` a registered class. A *part* of an annotation is the annotation itself, or any type inside it.
 
 A type that is too vague for serializing is rejected when the service is declared, by :func:`check_annotation`. The
 error names the place. The main rules are:
@@ -118,7 +119,8 @@ def union_members(union: Any) -> list[Any]:
     members = _with_one_list(list(_flattened(union, ())))
     literals = [member for member in members if typing.get_origin(strip(member)) is typing.Literal]
     non_literals = [member for member in members if member not in literals]
-    # These are the types of the Literals' values. The members stay as they are if no other member has such a type.
+    # `kinds` are the types of the Literals' values. The members only change if such a type occurs twice: in two
+    # Literals, as in `Literal["a"] | Literal["b"]`, or as a member itself, as in `Literal["a"] | str`.
     kinds = [kind for literal in literals for kind in runtime_types(literal)]
     literals_overlap = len(set(kinds)) < len(kinds)
     if not literals_overlap and not any(kind in non_literals for kind in kinds):
@@ -171,8 +173,8 @@ def _all_fit(annotation: Any, values: list[Any]) -> bool:
         else:
             classes += (float, int) if part.type is float else runtime_types(member)  # An int is accepted as a float.
 
-    # Most values are accepted by their class alone, so only the other classes stay in `kinds`. A bool does not count
-    # as an int.
+    # Most values are accepted by their class alone. Remove those classes from `kinds`, and keep the values of the other
+    # classes in `remaining`. A subclass is accepted too, except that a bool does not count as an int.
     kinds = set(map(type, values))
     kinds -= {kind for kind in kinds if (kind in classes if kind is bool else issubclass(kind, tuple(classes)))}
     remaining = [value for value in values if type(value) in kinds] if kinds else []
@@ -186,7 +188,7 @@ def _all_fit(annotation: Any, values: list[Any]) -> bool:
         return True
     if len(item_types) == 1:
         return _all_fit(item_types[0], [item for value in lists for item in value])
-    return bool(item_types)  # A union of several lists has a check of its own.
+    return bool(item_types)  # For a union of several lists, `_with_one_list` has added a check of its own.
 
 
 def _flattened(union: Any, above: tuple[Any, ...]) -> Iterator[Any]:
@@ -312,8 +314,10 @@ def runtime_types(annotation: Any) -> tuple[type, ...]:
 # 1. rpcnet cannot convert a part of the annotation. Users often cannot change a class, for example one from an SDK, so
 #    one exotic field should not make it unusable. There are two remedies, which `delegation.py` implements:
 #    * The field is *narrowed*: the exotic members of its unions are left out, so `str | Callable` is sent as `str`.
-#      A type is *opaque* if not even pydantic can serialize it, like that function.
+#      A type is *unknown* if rpcnet has no conversion for it, and *opaque* if pydantic has none either, like that
+#      function. A plain class leaves out all unknown types. A pydantic class only leaves out the opaque types.
 #    * In a pydantic class, the field is *delegated*: it is sent as the JSON data that pydantic writes for it.
+#    After either remedy, `Field.declared` has the annotation that the class declares.
 #
 # 2. Nodes of different rpcnet versions call each other. If a released version narrows or delegates a field, this
 #    version must do the same, even if it has since learned to convert the field. That is the *released encoding*.
@@ -321,8 +325,11 @@ def runtime_types(annotation: Any) -> tuple[type, ...]:
 #    * The *library types* are classes of other libraries that rpcnet converts: data frames and the like, the scalars
 #      of numpy and pandas, and protobuf messages.
 #    * The *recent* types are those that 0.4.0 could not send: the library types, and arrays of text.
+#    * 0.5.0 can send frames, but neither scalars nor messages. 0.9.0 still leaves messages out of unions.
 #
-# A *plain class* is a class with fields that is not one of pydantic's, such as a dataclass.
+# A *plain class* is a class with fields that is not one of pydantic's, such as a dataclass. If such a class loses an
+# unknown type, its field gets the flag `is_partial`. A pydantic class that contains the plain class then delegates it,
+# because pydantic may be able to write that type.
 #
 # The functions below call `without_opaque(annotation, predicate)`, which removes the types that the predicate selects
 # from all unions. They call its result `rest`. If nothing was removed, `rest` is the same object as the annotation. If
@@ -353,6 +360,8 @@ def fields_of(described: Annotation) -> Mapping[str, Field]:
     token = _adapting.set((*_adapting.get(), described))
     try:
         if is_typed_dict(described.type):
+            # The opaque members go first, without setting `is_partial`, since pydantic could not write them either.
+            # The second step then removes the other unknown members, as for a plain class.
             fields = {name: _key_without_opaque(field) for name, field in fields.items()}
             return {name: _with_known_members(field) for name, field in fields.items()}
         fields = {name: _pydantic_field(described, field) for name, field in fields.items()}
@@ -381,7 +390,7 @@ def _is_pydantic(described: Annotation) -> bool:
 
 
 def _key_without_opaque(field: Field) -> Field:
-    """Return a field of a typed dict without the opaque members of its unions.
+    """Return a field of a typed dict, which is one of its keys, without the opaque members of its unions.
 
     A field that cannot be sent is returned unchanged, so that :func:`check_annotation` reports it.
     """
@@ -402,7 +411,8 @@ def _pydantic_field(owner: Annotation, field: Field) -> Field:
     A field that cannot be sent is returned unchanged, so that :func:`check_annotation` reports it.
     """
     if _has_converter(field.annotation):
-        # rpcnet can convert the whole field. It is still delegated if the class has its own way for a recent type.
+        # rpcnet can convert the whole field. But if the class has a serializer of its own for a recent type, such as a
+        # data frame, then 0.4.0 delegates the field, and so must this version.
         if _has_own_conversion(owner, field):
             return delegated(owner.type, field)
         return _with_released_unions(field)
@@ -470,7 +480,8 @@ def older_annotation(owner: Annotation, field: Field) -> Any:
             return type(None)
         return Any if field.is_optional and _is_pydantic(owner) else None
     if _is_pydantic(owner):
-        # The field may contain plain classes that 0.4.0 cannot send. The recursive call asks that of each field.
+        # The field may contain plain classes that 0.4.0 cannot send. The recursive call asks that of each inner field
+        # that is opaque for 0.4.0. For such a field, a result of None can only mean that 0.4.0 cannot send it.
         plain_classes = (part for part in _outside_models(rest) if part.form is Form.CLASS and not _is_pydantic(part))
         for part in plain_classes:
             for inner in fields_of(part).values():
@@ -590,6 +601,7 @@ def _also_unusable_types(field: Field, is_left_out: Callable[[Any], bool]) -> Ca
 
     def is_unusable(annotation: Any) -> bool:
         try:
+            # `annotation` is one member of a union. Whether it is in the way only shows in the whole field.
             if is_library_scalar(annotation) or is_message_type(annotation):
                 list(_outside_classes(field.annotation))  # This raises if the field cannot be sent.
         except ConfigError:
@@ -653,7 +665,8 @@ def extra_of(described: Annotation) -> Any:
             return with_constraints(written, described.class_name, converts=False, default=attrs.NOTHING) or written
         if _has_converter(written):
             return written
-    # rpcnet cannot convert the extra fields. pydantic may, unless a peer could make that take endless time.
+    # rpcnet cannot convert the extra fields. pydantic may, unless a peer could make that take endless time, for example
+    # with a set whose elements all have the same hash.
     is_delegated = model.is_validated and not has_costly_extra(described.type)
     return Any if is_delegated else type(None)  # With NoneType, objects without extra fields can still be sent.
 

@@ -8,7 +8,8 @@ a *trial* call, which either restores it or ejects it again::
        +--------------------------(failure)----------------------------+
 
 ``outliers.py``, ``places.py``, ``failing.py``, ``breaker.py`` and ``_clients/silence.py`` decide which nodes to eject,
-and judge their trials. This table times the pauses, and tells the client which nodes it may call.
+and judge their trials: they call ``restore`` after a success, and ``add`` again after a failure. This table times the
+pauses, and tells the client which nodes it may call.
 
 An ejection is *timed* if this table grants its trials and ends it. The code that adds an *untimed* ejection does both
 itself, as ``places.py`` does for the nodes that fail long-running calls.
@@ -26,7 +27,7 @@ The rules of this file:
   nodes is skipped for being slow: the nodes that were ejected first (Envoy's "panic threshold" and "outlier
   detection").
 * Bad requests can eject healthy nodes. So when the remaining nodes are overloaded, the ejected nodes get their trials
-  immediately.
+  immediately, through :meth:`Ejections.reconsider`.
 * A call may have a *key*, which routes it to the one node that has the key's state, the key's *owner*. Most ejections
   do not apply to such a call; see :class:`Tie`.
 * An ejection belongs to a *boot id*, which changes whenever the node starts. So a restarted process is not ejected.
@@ -54,6 +55,7 @@ _FORGET_AFTER = 60.0
 """Seconds after which a node that was offered a trial, and has not been called, is forgotten."""
 _MAX_EJECTIONS = 4096
 _MAX_SETS = 256
+"""For how many sets of nodes the result of :meth:`Ejections.usable` is cached."""
 
 
 class Reason(enum.StrEnum):
@@ -69,7 +71,10 @@ class Reason(enum.StrEnum):
 
 
 _BROKEN = (Reason.ERRORS, Reason.REFUSALS, Reason.ANNOUNCED)
-"""The reasons that overload cannot explain. All nodes that are ejected for them are skipped, not just a share."""
+"""The reasons that overload cannot explain. All nodes that are ejected for them are skipped, as are all silent nodes.
+
+The remaining reasons, ``TIMEOUTS``, ``SLOW`` and ``BREAKER``, count as *slow*: only a share of those nodes is skipped.
+"""
 
 
 class Tie(enum.IntEnum):
@@ -108,7 +113,8 @@ class Ejection:
     """When :meth:`Ejections.on_time` must look at this ejection next. That depends on its state:
 
     * During the pause (no ``trials``, infinite ``restored_at``), it is the end of the pause.
-    * While a trial is offered (``trials`` above 0), it is when the unused offer expires.
+    * While a trial is offered (``trials`` above 0), it is when the unused offer expires. This also holds for a further
+      offer to a node that is on trial already.
     * On trial (finite ``restored_at``), it is the time of the next trial, or the end of the probation if that is first.
     """
     trials: int = 0
@@ -176,7 +182,8 @@ class Ejections:
         ]
 
         # Sort the ejected nodes into three groups: silent, broken and slow. An untimed ejection for one method is a
-        # pause from ``places.py``, for a node that fails long-running calls, so that node counts as broken too.
+        # pause from ``places.py``, for a node that fails long-running calls, so that node counts as broken too. An
+        # untimed ejection for all methods is that of a silent node.
         silent = {ejection.node.id for ejection in in_force if ejection.reason is Reason.SILENT}
         broken = {
             ejection.node.id
@@ -222,7 +229,11 @@ class Ejections:
             self._note_change()
 
     def restore(self, ejection: Ejection, now: float) -> None:
-        """End an ejection because the node has recovered, and offer trials where the cause may have been the same."""
+        """End an ejection because the node has recovered, and offer trials where the cause may have been the same.
+
+        Ejections for ``ALL_METHODS`` get no early trial. They come from the circuit breaker, which sets its own pause,
+        or belong to a silent node, and are untimed.
+        """
         self.remove(ejection)
         for remaining in self.current.values():
             is_related = remaining.method == ejection.method or remaining.node.id == ejection.node.id

@@ -13,7 +13,8 @@ The rules of this file:
 * Only a node itself raises its four numbers. It outbids news about itself that differs from its own record: suspect,
   failed, or a higher number.
 * If a new incarnation cannot outbid the news (the news has a higher boot id, or no incarnation is left), the node
-  raises its boot id. It does so at most once a second, so that two processes with one name do not cause a storm.
+  raises its boot id. It does so at most once a second, so that two processes with one name do not cause a storm. Such
+  news is not refuted if it arrives sooner.
 * Every change is news, except for network coordinates and for most stalls: gossip about the stalls of all nodes would
   keep an overloaded machine busy.
 * Regular refreshes report that the node is still alive. One in 32 is sent as news instead, so that every node can
@@ -209,7 +210,7 @@ class OwnRecord:
         """Store new vitals, and publish them as news, as a refresh, or not yet, depending on how urgent they are."""
         old = self._roster.local
         if attrs.evolve(old.vitals, coordinates=vitals.coordinates) == vitals:
-            # At most the coordinates have changed. They go out with the next answer or refresh.
+            # The vitals are equal apart from the coordinates, which go out with the next answer or refresh.
             self._roster.set_local(attrs.evolve(old, vitals=vitals))
             return []
         local = _with_new_epoch(attrs.evolve(old, vitals=vitals))
@@ -218,7 +219,8 @@ class OwnRecord:
             self._roster.set_local(local)
             # A node with stalls of ``DEGRADED_STALL`` or more is *degraded*: callers avoid it. In a large cluster, a
             # shorter stall waits for the next regular refresh. One pause of a shared machine would otherwise fill the
-            # probes of all nodes for minutes.
+            # probes of all nodes for minutes. Such a pause causes one report per member, so "large" means more members
+            # than ``MUCH_NEWS``, the number of updates that counts as a long queue.
             if self._roster.n_present <= MUCH_NEWS or max(old.vitals.stall, vitals.stall) >= DEGRADED_STALL:
                 self._refreshes.put(local.id, encode_refresh(local), now)
         else:
@@ -231,6 +233,7 @@ class OwnRecord:
         Other nodes must learn it soon if the stall has grown and is at least ``DEGRADED_STALL``, because callers then
         avoid this node. Even that can wait while much other news is queued.
         """
+        # The comparison with `max` holds if the stall has shrunk, or is still below ``DEGRADED_STALL``.
         can_wait = new.stall < max(old.stall, DEGRADED_STALL) or len(self._queue) > MUCH_NEWS
         return can_wait and attrs.evolve(new, stall=old.stall, coordinates=old.coordinates) == old
 
@@ -240,8 +243,9 @@ class OwnRecord:
 
     def on_timer(self, now: float) -> None:
         """Send the refresh that is due; the first one is postponed if the cluster has grown."""
-        # The first refresh is due after a random part of the interval, which grows as the node learns of more members.
-        # After the first refresh, this gives a time in the past, so the refresh below always happens.
+        # The first refresh is due after a random part of the interval. The interval grows as the node learns of more
+        # members, so compute that time again: it may now be in the future. For all later refreshes, `_first_part` is 0,
+        # so the result is the node's start, and the refresh happens now.
         self.refresh_at = self._started_at + self._first_part * self.refresh_interval
         if now >= self.refresh_at:
             self.refresh(now)
@@ -319,7 +323,7 @@ class OwnRecord:
         # This node keeps the name, so its record must win against the record of the other node.
         self.refute(claim.status, now)
         if claim.status.boot_id == self._roster.local.boot_id and now >= self._may_reboot_at:
-            # With equal boot ids, other nodes could not tell the two records apart.
+            # Even after `refute`, both records have the same id and boot id, so other nodes could not tell them apart.
             self._may_reboot_at = now + _REBOOT_INTERVAL
             self._set(_with_new_boot(self._roster.local), now)
         effects: list[Effect] = []
@@ -356,7 +360,7 @@ class OwnRecord:
 
 def _with_new_metadata(record: MemberRecord, outbid: int) -> MemberRecord:
     """Return the record with a meta version above ``outbid``."""
-    if outbid < MAX_INCARNATION:
+    if outbid < MAX_INCARNATION:  # This is also the largest meta version.
         return attrs.evolve(record, meta_version=outbid + 1)
     return _with_new_boot(attrs.evolve(record, meta_version=outbid))
 
@@ -374,6 +378,7 @@ def _with_new_boot(record: MemberRecord) -> MemberRecord:
     """
     if record.boot_id == MAX_BOOT_ID:
         return record
-    # The epoch starts again, but keeps its high bits, which announce the features of this version.
+    # Each version of rpcnet starts its epochs at a higher number, from which other nodes infer its features. This
+    # version starts at `PROVING_EPOCH`. The mask keeps those high bits, and restarts the count in the low bits.
     vitals = attrs.evolve(record.vitals, epoch=record.vitals.epoch & PROVING_EPOCH)
     return attrs.evolve(record, boot_id=record.boot_id + 1, incarnation=0, meta_version=0, vitals=vitals)

@@ -12,7 +12,9 @@ The rules of this file:
 * Nodes that have heard of a member's departure no longer count it, while the other side may still count it. That cannot
   give both sides a majority: the departure takes a whole vote from the member's own side, but lowers the required
   number only by half a vote.
-* ``StaticQuorum`` counts all present nodes, whether or not they are voters: its number is the safeguard.
+* ``StaticQuorum`` counts the present nodes that match its selector, whether or not they are voters: its number is the
+  safeguard.
+* ``LeaseQuorum`` needs a lease from outside the cluster, but only once a voter is lost.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ class Side:
     lost: Collection[str]
     """The voters that are not on this side."""
     n_matching: int = 0
-    """How many nodes on this side count towards a static quorum, including those that joined since."""
+    """How many nodes on this side match the selector of ``StaticQuorum``, whether or not they are voters."""
     has_lease: bool | None = None
     """Whether this side holds the outside lease of ``LeaseQuorum``; None while that is unknown."""
 

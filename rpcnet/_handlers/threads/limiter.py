@@ -76,7 +76,10 @@ _MAX_ASIDE = 1000
 """How many threads there may be beyond ``max_threads``."""
 _WARNING_INTERVAL = 3600.0
 _DEADLOCK_AFTER = 30.0
-"""Seconds without progress after which a handler goes on above the limit, in case the others wait for it."""
+"""Seconds without progress after which a deadlock is suspected.
+
+This is the default length of a stall, and the time after which a returning handler goes on above the limit.
+"""
 
 
 @attrs.define(eq=False)
@@ -156,7 +159,8 @@ class ThreadLimiter:
         self.queued: Sized | None = None
         """The calls of the server that have not been started; None if the event loop must never block for a handler.
 
-        The code that serves calls sets this to its own queue. This class only reads it, like the next two flags.
+        The code that serves calls sets this attribute and ``claims_calls``. The *dispatcher*, which starts the queued
+        calls, sets ``is_paced``, and reads ``has_short_calls`` and ``is_crowded``, which this class sets.
         """
         self.claims_calls = False
         """Whether this is a worker process. Such a process *claims* a call by starting it. Until then, its node can
@@ -227,8 +231,8 @@ class ThreadLimiter:
             stalls_at = self._stuck_since() + self._stall_seconds
             if stalls_at <= trio.current_time():
                 # The nested calls that would end the stall may be waiting at their callers. So report fewer calls, to
-                # let some more in. Each call that has joined the queue since the stall uses up a part of that room:
-                # `lendable` includes these calls, so they are added back.
+                # let some more in: the calling handlers and the queue, which are `lendable`, no longer count. Only the
+                # calls that have joined the queue since the stall still count, or the room would never be used up.
                 arrived_since = sum((use.waits_since or 0.0) >= stalls_at for use in self._waiting)
                 used += arrived_since - self.lendable
         return 1, used, 0, 0, None
@@ -333,9 +337,11 @@ class ThreadLimiter:
         most = self._config.max_threads
         if self.queued is None or not self.has_free_thread() or not uses_trio_threads():
             return None
+        # In a worker process, a call may crash the process, and the node cannot take back the calls that were claimed
+        # by then. So while more calls are queued, this path is only used if the dispatcher starts them one by one.
         if self.claims_calls and self.queued and not self.is_paced:
-            return None  # the call may crash the process, so the next one is only claimed in a later iteration
-        # A worker process starts calls singly, so blocking for each would keep them from overlapping.
+            return None
+        # Blocking the event loop for each of these single calls would keep them from overlapping.
         may_block = not (self.claims_calls and (self._running or self.queued))
         now = trio.current_time()
         use = ThreadUse(call.number, method, call.deadline, False, now, id(call), call.note.depth)  # noqa: FBT003 - keywords are slower
@@ -366,8 +372,9 @@ class ThreadLimiter:
     async def while_blocked(self, call: object, *, interleave: bool) -> AsyncIterator[None]:
         """Count a call's thread as blocked during a ``with`` block, or let the call step aside.
 
-        A blocked handler may hold a lock, so it normally keeps its place. It only steps aside once half of
-        the threads are blocked or calling, or always with ``interleave``, which is the option of ``@loaded``.
+        Stepping aside lets another handler start while this handler may still hold a lock. So a blocked handler
+        normally keeps its place. It only steps aside once half of the threads are blocked or calling, or always with
+        ``interleave``, which is the option of ``@loaded``.
 
         A call that has stepped aside waits at the end of the block until there is room for it again. It then returns
         ahead of the queue.
@@ -545,6 +552,7 @@ class ThreadLimiter:
             self._leave_queue(use)
         elif self._aside:
             # The handler may end while it is aside, if the wait is that of a thread that the handler has started.
+            # `_return` does nothing for a handler that is not aside.
             self._return(use)
         begun = self._running.pop(use, None)
         if begun is None:
@@ -552,7 +560,7 @@ class ThreadLimiter:
 
         # Record what the call has cost, so that later waits can be predicted.
         self._calling.pop(use, None)
-        if len(self._running) + 1 == self._config.max_threads:
+        if len(self._running) + 1 == self._config.max_threads:  # With this call, all threads were in use.
             self._full_at = now
         self._released_at = self._last_ended[use.method] = now
         self._policy.record(use.number, now - begun, now)
@@ -563,6 +571,7 @@ class ThreadLimiter:
             limit.running -= 1
             seconds = now - begun
             is_late = now > use.deadline
+            # The waits inside a thread are not known, so its whole duration counts as work.
             limit.record(use.ahead, seconds, now, work=seconds, is_late=is_late, was_full=self._full_at > begun)
 
         # Pass the thread on.
@@ -648,7 +657,7 @@ class ThreadLimiter:
                 with trio.move_on_at(min(timeout_at, review_at, check_stall_at)):
                     await lot.park()
             now = trio.current_time()
-            is_reviewed = True
+            is_reviewed = True  # The wakeup for reason 1 is only needed once.
 
     def _check_timeout(self, use: ThreadUse, since: float, now: float, *, is_own: bool) -> float:
         """Refuse a call that has waited too long, and return when to check again.
@@ -659,8 +668,9 @@ class ThreadLimiter:
         timeout = self._config.queue_timeout
         if timeout is None:
             timeout = DEFAULT_QUEUE_TIMEOUT
-            # A nested call normally gets an extra thread. It cannot if it comes from the only handler that may run,
-            # or if the extra threads are used up.
+            # Below, `since` becomes the time from which that default timeout counts.
+            # A nested call normally passes the queue, and gets an extra thread. With `max_threads=1`, it gets none,
+            # which is a deadlock if the one handler has made the call. Otherwise the extra threads may be used up.
             cannot_pass = is_own if self._config.max_threads == 1 else not self._can_grow()
             if self._streams >= self._config.max_threads:  # streams may keep their threads forever
                 since = max(since, self._released_at)

@@ -1,10 +1,15 @@
 """The protocol of ``mirror=`` between the script and the agent on a host. Both have the same version of rpcnet.
 
 The *script* is the user's program, and a *host* runs its tasks on copies of its files. The host's *agent* begins with a
-:class:`Greeting`, and then answers one request at a time. The usual requests are:
+:class:`Greeting`, and then answers one request at a time. The response is an :class:`Answer`, unless it is named here:
 
-* to send files: :class:`Remove`, :class:`Store` and :class:`Append`;
-* to bring files back: :class:`Look`, :class:`Fetch`, :class:`Settle`, and later :class:`Commit`.
+* To send files: :class:`Remove`, :class:`Store` and :class:`Append`.
+* To bring files back: :class:`Look` (for a :class:`Report`), :class:`Hash` (for :class:`Hashes`), :class:`Fetch`,
+  :class:`Settle`, and later :class:`Commit`.
+* To hold back temporary files: :class:`ListUsed` (for :class:`Used`) and :class:`ListBirths` (for :class:`Births`).
+  If a task writes ``tmp.dat`` directly on the script's disk, the file looks like a new input. But it must not be sent
+  to another host, whose tasks may have a ``tmp.dat`` of their own. So the script asks the receiving host which of the
+  new names its tasks use, and then asks the hosts that share its disk which names their running tasks have created.
 
 A message travels as JSON, and is checked against its annotations. rpcnet's own codec is not used, because importing it
 would delay the start of each host.
@@ -49,7 +54,10 @@ class Look(NamedTuple):
     is_early: bool
     """Whether tasks may be running, so that the files which they are still writing are left out."""
     follows_crash: bool = False
-    """Whether a worker process has died with results, and so could not mark the end of its chunk."""
+    """Whether a worker process has died before it could mark the end of its chunk.
+
+    The agent then sets that mark itself, because the finished tasks of the chunk need their files.
+    """
 
 
 class Version(NamedTuple):
@@ -71,9 +79,9 @@ class Activity(NamedTuple):
     running: Sequence[str] = ()
     """The chunks that have not ended before the host looked at its files."""
     doubt: Origin = Origin.FINISHED
-    """The worst failure."""
+    """The worst failure of a task; ``FINISHED`` if none has failed. No change in the report gets a better origin."""
     repeated: Sequence[str] = ()
-    """The files that failed tasks have begun to write, if those tasks get a second run."""
+    """The files that failed tasks have begun to write, if those tasks run again. They get the origin ``REPEATED``."""
 
 
 class Report(NamedTuple):
@@ -89,7 +97,7 @@ class Report(NamedTuple):
     open_files: Sequence[str] = ()
     """The changed files that are held back, because a process has them open for writing."""
     scratch: Sequence[str] = ()
-    """The deleted names that one task has both created and deleted."""
+    """The names in ``deleted`` that one task has both created and deleted. The script usually keeps no copy of them."""
     is_partial: bool = False
     """Whether some changes wait for a later report, because running tasks have just made them or still write them."""
 
@@ -113,7 +121,7 @@ class ListBirths(NamedTuple):
     """Asks a host that works in place for its :class:`Births`."""
 
     contested: Used
-    """New names that the tasks of another host use too."""
+    """New names that the tasks of the receiving host use too. They are held back even for a new batch."""
     is_for_new_batch: bool
     """Whether the files are sent for a new ``map`` or ``submit``, whose tasks may need the files of earlier tasks."""
 
@@ -125,7 +133,7 @@ class Births(NamedTuple):
 
 
 class Hash(NamedTuple):
-    """Asks for the :class:`Hashes` of reported files. A report leaves the digest of a new file ``UNREAD``."""
+    """Asks for the :class:`Hashes` of reported files. For a new file, a report only has the placeholder ``UNREAD``."""
 
     names: Sequence[str]
 
@@ -137,7 +145,7 @@ class Hashes(NamedTuple):
 
 
 class Fetch(NamedTuple):
-    """Asks for reported files. They come before the :class:`Answer`."""
+    """Asks for reported files. The host sends their contents first, and then the :class:`Answer`."""
 
     names: Sequence[str]
 
@@ -153,7 +161,7 @@ class Commit(NamedTuple):
     """Says that the script has flushed the settled files to its disk, so they would survive a power cut there."""
 
     is_last: bool
-    """Whether no further commit follows in this run."""
+    """Whether no further commit follows in this run. What the host writes later is then not blamed on failed tasks."""
 
 
 class Remove(NamedTuple):

@@ -51,7 +51,10 @@ class ReducedClass(NamedTuple):
     state: Any
     """The attributes, which ``set_state(cls, state)`` sets on the empty class."""
     hooks: dict[str, Any]
-    """The methods from ``_HOOKS`` that the class defines, by name."""
+    """The methods from ``_HOOKS`` that the class defines, by name.
+
+    They are loaded before the other attributes, which may contain instances of the class; see ``hooks.py``.
+    """
 
 
 def corrected_class(cls: type, reduced: Reduced, can_travel: Callable[[object], bool]) -> ReducedClass:
@@ -61,7 +64,7 @@ def corrected_class(cls: type, reduced: Reduced, can_travel: Callable[[object], 
     """
     # cloudpickle's `args` are (metaclass, name, bases, body, ..., key, extra). Its state begins with the attributes.
     make, args, state, _, _, set_state = reduced
-    body = args[3]  # The namespace with which the empty class is created.
+    body = args[3]  # The namespace with which the empty class is created. Changing it below changes `args`.
     key = args[-2]
     attributes = state[0]
     attributes.pop("__slotnames__", None)  # pickle caches this, so the second pickle would differ from the first
@@ -79,7 +82,7 @@ def corrected_class(cls: type, reduced: Reduced, can_travel: Callable[[object], 
         # Slots only work if they are in the body when the class is created. Python then makes their descriptors, so
         # the old descriptors are removed from the attributes. The original `__slots__` is restored afterwards.
         slots = [name for name, value in vars(cls).items() if type(value) is MemberDescriptorType]
-        slots = [name for name in slots if vars(cls)[name].__name__ == name]  # the others are aliases
+        slots = [name for name in slots if vars(cls)[name].__name__ == name]  # `alias = x` in a class is not a new slot
         slots += [name for name in ("__dict__", "__weakref__") if name in vars(cls) and name not in body]
         body["__slots__"] = tuple(slots)
         attributes["__slots__"] = vars(cls)["__slots__"]
@@ -97,7 +100,8 @@ def _make_model(key: str, make: Callable[..., type], args: tuple[Any, ...]) -> t
     """Create the class of a pydantic model, so that it will use the validator from its pickle.
 
     The class is created empty, so pydantic first gives it a validator that knows no fields. Some versions would reuse
-    that validator. ``own_classes`` has the original classes of this process, which must not be changed.
+    that validator. ``make_class`` only creates the class if this process does not have it yet. In the script itself, it
+    returns the original from ``own_classes``, which must not be changed.
     """
     cls = make_class(key, make, args)
     version = getattr(sys.modules.get("pydantic_core"), "__version__", None)
@@ -109,7 +113,8 @@ def _make_model(key: str, make: Callable[..., type], args: tuple[Any, ...]) -> t
 def _enum_body(cls: type[enum.Enum]) -> dict[str, Any]:
     """Return a class body that creates the same members.
 
-    The enum's own ``__new__`` and ``__init__`` must not run, because the arguments from its definition are lost.
+    The enum's own ``__new__`` and ``__init__`` must not run, because the arguments from its definition are lost. So
+    the body leaves them out, and usually has just the value of each member.
     """
     base = vars(cls)["_member_type_"]  # The data type of the members, such as `int`; `object` if there is none.
     values = {name: member._value_ for name, member in cls.__members__.items()}
@@ -172,7 +177,8 @@ def _code_with(code: CodeType, constants: tuple[object, ...]) -> CodeType:
 def _loaded_code(data: bytes) -> CodeType:
     """Return code that all tasks share, so that each does not have to build and specialize it again."""
     code: CodeType = marshal.loads(data)  # noqa: S302 - from a pickle, which could run anything
-    # On a host that has the script's files in another directory, the code must name its file there.
+    # `paths.tree` is set on a host that has copies of the script's files in another directory. The code must then name
+    # its file there, so `in_file` returns the code with that file name.
     return in_file(code, paths.on_host(code.co_filename)) if paths.tree else code
 
 
