@@ -6,9 +6,15 @@ stores a copy of the script's code in its temporary directory ``DIRECTORY``, and
 1. reads its settings from its input;
 2. puts the copy of the code on ``sys.path``;
 3. starts the worker processes and the node;
-4. sends the descriptor of its UDP socket to the keeper, over the Unix socket with the descriptor ``REPORT``. If the
-   start has failed, it sends a line of JSON with the reason instead;
+4. sends the descriptor of its UDP socket to the keeper, over the Unix socket with the descriptor ``REPORT``. The keeper
+   then knows that the node is ready, and where to send the script's datagrams. If the start has failed, this program
+   sends a line of JSON with the reason instead;
 5. serves until its input ends.
+
+The copy has each file under its original absolute path: the script's ``/home/ada/shop/prices.py`` is
+``<copy>/home/ada/shop/prices.py``. But ``sys.path`` and ``__file__`` name the file's *home*, the directory on this host
+with the program's data files. An import hook in the workers then reads the source from the copy; see
+``_services/layout.py``.
 """
 
 from __future__ import annotations
@@ -36,7 +42,7 @@ from rpcnet.config import NodeConfig
 from rpcnet.errors import RpcNetError
 from rpcnet.processes import MAX_WORKERS
 
-from . import early_imports  # noqa: F401 - before this process gets the path of the script
+from . import early_imports  # noqa: F401 - imports standard modules before the script's modules can hide them
 from .keeper.copies import CODE, RUNNING, remove_copy
 from .plan import NodeSettings
 
@@ -60,6 +66,7 @@ def main(directory: Path, report: socket.socket) -> None:
             logging.getLogger(name).setLevel(level)
         set_default_log(standard_error_handler())
         start_default_log()
+        # The pool creates the worker processes. `launching` starts their fork server, and `_serve` starts the rest.
         with settings.pool.launching(settings.variables.of_worker, _processors(settings)):
             trio.run(_serve, settings, report)
     except RpcNetError as error:
@@ -83,14 +90,14 @@ def _layout(settings: NodeSettings, directory: Path, shared: list[str], tree: st
         tree: the directory with the host's copies of the files in ``mirror=``; empty if there are no such copies.
     """
     copy = str(directory / CODE)
-    # Modules are imported from the copy, but their `__file__` should lead to where the program's data files are. Each
-    # pair is a directory in the copy of the code, and its *home*, the directory to which `__file__` leads instead.
+    # Each pair is a directory in the copy of the code, and its home.
     if tree:
         homes = [(copy, tree)]  # The data files are among the mirrored files.
     elif settings.stays_in_copy:
         homes = []  # The data files were copied with the code, by `include=`.
     else:
-        # The data files are in the script's own directories, as far as this host shares them.
+        # The data files are in the script's own directories, as far as this host shares them. A few packages have
+        # another path in the copy, and `renamed` maps that path to the original. All others keep their path.
         homes = [(copy + name, place) for name, place in settings.renamed.items() if place in shared]
         homes += [(copy + place.rstrip("/"), place.rstrip("/")) for place in shared]
     return Layout(
@@ -100,22 +107,27 @@ def _layout(settings: NodeSettings, directory: Path, shared: list[str], tree: st
         project=settings.project,
         shared=shared,
         tree=tree,
+        # The directory in which workers leave a marker while they run tasks. Only a mirror needs these markers.
         running=str(directory / RUNNING) if settings.project.mirrored else "",
         has_chosen_directory=settings.has_chosen_directory,
     )
 
 
 def _use_copy(settings: NodeSettings, layout: Layout) -> None:
-    """Make the worker processes import the copy of the code, even if this host has the same modules."""
+    """Put the copy of the code on ``sys.path``, which the workers take over, and adapt the pool to this host.
+
+    The workers then import the copy, even if this host has the same modules.
+    """
 
     def entry(root: str) -> str:
         """Return the entry of ``sys.path`` on this host for a *root*, an entry of the script's ``sys.path``."""
         copied = layout.copy + root
         if Path(copied).is_file():
-            return copied  # A zip archive is imported without rpcnet's finder, so it needs its real path.
+            return copied  # The import hook does not handle a zip archive, which therefore needs its real path.
         return layout.at_home(copied)
 
-    # The later roots go after the standard library, but before the installed packages.
+    # The roots keep the places that they had in the script: the first roots before the standard library, and the later
+    # roots after it. Both come before the packages that are installed on this host.
     installed = (at for at, path in enumerate(sys.path) if Path(path).name in ("site-packages", "dist-packages"))
     later = next(installed, len(sys.path))
     sys.path[later:later] = map(entry, settings.later_roots)
@@ -124,7 +136,11 @@ def _use_copy(settings: NodeSettings, layout: Layout) -> None:
 
 
 def _processors(settings: NodeSettings) -> int:
-    """Return how many CPUs this host may use. Slurm does not always bind a job to the CPUs that it has granted."""
+    """Return how many CPUs this host may use.
+
+    Slurm does not always bind a job to the CPUs that it has granted, so its variable is a further limit. That limit is
+    only for remote hosts, and not for the script's own machine.
+    """
     granted = "" if settings.is_local else os.environ.get("SLURM_CPUS_PER_TASK", "")
     return min(usable_processors(), max(int(granted), 1)) if granted.isdecimal() else usable_processors()
 
@@ -138,12 +154,12 @@ async def _serve(settings: NodeSettings, report: socket.socket) -> None:
 
     async def stop_with_input() -> None:
         await trio.lowlevel.wait_readable(sys.stdin.fileno())
-        scope.cancel()
+        scope.cancel()  # The scope is opened below, before this task first runs.
 
     trio.lowlevel.spawn_system_task(stop_with_input)  # a nursery would put errors into a group
     with trio.CancelScope() as scope:
         async with settings.pool.served(security, config, settings.name, settings.tags) as node:
-            gc.freeze()
+            gc.freeze()  # The start is over. Later collections skip the objects that it has created.
             gc.enable()
             endpoint = node._running.endpoint  # noqa: SLF001 - private only for users
             socket.send_fds(report, [b"."], [cast("UdpPort", endpoint.pump._port).fileno()])  # noqa: SLF001 - as above

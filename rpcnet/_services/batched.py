@@ -183,6 +183,7 @@ def _for_one(method: Callable[..., Any]) -> Callable[..., Any]:
 def _result_annotation(method: Callable[..., Any]) -> Any:
     """Return the annotation of one call's result; ``Any`` if the method has no annotation that can be read."""
     try:
+        # The second argument is the method's name for error messages, which are not shown here.
         annotation = item_annotations({"return": evaluate_hints(method)["return"]}, "")["return"]
         describe(annotation)  # This raises for a type that cannot be sent.
     except (KeyError, NameError, ConfigError, Unsupported):
@@ -195,6 +196,7 @@ def _with_default_of_one(parameter: inspect.Parameter, method: str) -> inspect.P
     default = parameter.default
     if default is parameter.empty:
         return parameter
+    # `is_field_info` recognizes pydantic's `Field(...)`, which describes a value and is not a value itself.
     if type(default) not in (list, tuple) or len(default) != 1 or is_field_info(default[0]):
         raise ConfigError(
             f"{method}: parameter {parameter.name!r}: the default of a batched method is a batch of one value, "
@@ -235,31 +237,33 @@ def _rows(array: Any, annotation: Any) -> list[Any]:
 
     For example, an array of the shape (32, 3) becomes 32 lists for ``list[float]``, and 32 arrays for ``np.ndarray``.
     """
-    # Find the types that callers accept, apart from None. The *form* of a type is its category, such as LIST or ARRAY.
+    # Find the types that callers accept, apart from None. The *form* of a type is its category: for example LIST, ARRAY
+    # for NumPy arrays, or CUSTOM for a class with a registered conversion.
     described = describe(annotation)
     members = map(describe, union_members(described.type)) if described.form is Form.UNION else [described]
     wanted = [member for member in members if member.type is not type(None)]
     forms = {member.form for member in wanted}
 
-    # Callers expect the array's own class, such as a tensor. It is cloned, because the handler may fill it again.
+    # Callers expect the array's own class. A tensor, which has `clone`, is copied, as the handler may fill it again.
     if any(member.form is Form.CUSTOM and isinstance(array, member.type) for member in wanted):
         return list(array.clone() if hasattr(array, "clone") else array)
-    # Each row is a single value, which callers get as a Python object. Callers that only accept NumPy arrays are left
-    # to the next case, unless the array holds Python objects anyway.
+    # Each row is a single value, and callers get it as a Python object, such as a float. The exception is callers that
+    # only accept NumPy arrays: the next case serves them, unless the array holds Python objects (`hasobject`).
     if array.ndim == 1 and (forms != {Form.ARRAY} or getattr(array.dtype, "hasobject", False)):
         return list(array.tolist())
-    # Callers expect NumPy arrays, or accept anything.
+    # Callers expect NumPy arrays, or accept anything. The rows are views of the array, and not copies.
     if forms & {Form.ARRAY, Form.ANY} and (numpy := sys.modules.get("numpy")) is not None:
         is_tensor = hasattr(array, "requires_grad")
         # With `force`, a tensor is detached from its gradients and copied from the GPU if necessary.
         numbers = numpy.asanyarray(array.numpy(force=True) if is_tensor else array)
         return [numbers[index, ...] for index in range(len(numbers))]  # With `...`, a single number stays an array.
-    # Callers expect lists or tuples, which may be nested. A RUN is a tuple of any length, `tuple[T, ...]`.
+    # Callers expect lists or tuples, which may be nested. A RUN is a tuple of any length, `tuple[T, ...]`. All elements
+    # of an array have one type, so for a TUPLE such as `tuple[float, float]`, the first argument stands for all.
     for member in wanted:
         if member.form in (Form.LIST, Form.RUN, Form.TUPLE) and member.arguments:
             container = list if member.form is Form.LIST else tuple
             return [container(_rows(row, member.arguments[0])) for row in array]
-    return list(array)
+    return list(array)  # No conversion is known, so the rows stay as they are.
 
 
 def item_annotations(hints: Mapping[str, Any], method: str) -> dict[str, Any]:
@@ -289,6 +293,8 @@ def item_annotations(hints: Mapping[str, Any], method: str) -> dict[str, Any]:
 
 def _is_array_class(annotation: Any) -> bool:
     """Return whether an annotation is an array, or a registered class that behaves like an array, such as a tensor."""
+    # A library type is one that rpcnet itself converts, and `sent_as` is None for a class without any conversion. So
+    # what remains are the classes with `ndim` that the application has registered.
     is_array_like = hasattr(annotation, "ndim") and not is_library_type(annotation)
     return read_array_type(annotation) is not None or (is_array_like and sent_as(annotation) is not None)
 

@@ -20,6 +20,7 @@ The rules of this file:
 * Leaving the ``async with`` block ends the generator. A running step is cancelled, and then the generator has
   ``CLOSE_TIMEOUT`` to close. An error of the generator is raised in place of the next item, without an exception group.
 * If the caller is an asyncio task, an async generator runs in that task, and a plain function in a thread of asyncio.
+  A plain function that takes or returns a stream cannot be called from asyncio, and raises ``RuntimeError``.
 * Code in a thread without an event loop cannot await. For such a caller, a plain function runs immediately, as if it
   were not decorated; see ``_caller_cannot_await``.
 """
@@ -62,7 +63,8 @@ def direct(function: Callable[..., Any], *, streams: bool | None = None) -> Call
     Args:
         function: the original function.
         streams: whether the function's result is a stream. With None, the annotation decides. If the annotation names
-            something that is not defined yet, it is read again when the method is called.
+            something that is not defined yet, an ``async def`` counts as having a single result. For a ``def``, the
+            annotation is read again when the method is called.
     """
     if streams is None:
         streams = answers_with_stream(function)
@@ -82,7 +84,7 @@ def direct(function: Callable[..., Any], *, streams: bool | None = None) -> Call
         if is_plain and _caller_cannot_await():
             return start()
         if not streams:
-            return _in_thread(start)
+            return _in_thread(start)  # This looks for asyncio only when it is awaited, because no loop may run yet.
         if in_asyncio_task():
             return _in_asyncio(start, streams=True)
         # `Block` wraps a context manager, and shows `usage` to a user who forgets the `async with`.
@@ -182,7 +184,7 @@ def _deciding_function(function: Callable[..., Any]) -> Any:
     """Return the function that shows whether the result of a decorated method is a stream.
 
     That is the outermost wrapper if it has a return annotation or is a generator itself. Otherwise it is the function
-    below all decorators.
+    below all decorators. For example, an unannotated generator below a plain wrapper is still a stream.
     """
     is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
     if "return" in own_annotations(function) or is_generator:

@@ -12,6 +12,7 @@ A file has three kinds of content::
 
 Each kind has its own function. ``read_file`` makes the options the defaults of the command line. ``configured`` applies
 the parts to the *profile*, the ``NodeConfig`` that ``--profile`` has chosen. ``arguments_in`` returns the arguments.
+``keys_in`` lists the settings, for code that must know whether the file sets one of them.
 
 The rules of this file:
 
@@ -19,7 +20,8 @@ The rules of this file:
 * The other settings have their names from :class:`rpcnet.NodeConfig`.
 * Names may be written in capitals, and with dashes instead of underscores. But the names and values of tags, and the
   names of the application's arguments, are kept as they are written.
-* Nothing is ignored. An error names the file, the line, the cause and the fix.
+* An unknown or invalid setting is an error, which names the file, the line, the cause and the fix. But ``[tags]`` and
+  ``[arguments]`` accept any name, so a setting that has slipped into one of them only causes a warning.
 
 ``tomllib`` does not report the lines of keys. So methods pass on the *origin* of a value, such as ``"gossip",
 "max_members"``: the names of its tables, and its own name. ``_File._line`` searches the text for these names.
@@ -204,7 +206,7 @@ class _File:
         option = next((parameter for parameter in context.command.params if parameter.name == name), None)
         if name in _ADDRESSES:
             check_setting(f"{self._path}: {self._line(name)}{name}", value, is_dialled=_ADDRESSES[name])
-        elif option is not None:
+        elif option is not None:  # It is None if `rpcnet agent` gets an option of `run`, which `read_file` refuses.
             try:
                 # typer will parse the value again later, but its error would not name the file and the line.
                 option.process_value(context, value)
@@ -256,7 +258,8 @@ class _File:
         if "arguments" not in self.settings:
             return {}
         self._table("arguments")  # This checks that it is a table.
-        # Parse the file again with exact numbers, because the application may want a Decimal.
+        # Parse the file again with exact numbers, because the application may want a Decimal. `_checked_names` is only
+        # needed to find a table that is spelled differently, such as `[Arguments]`.
         table = self._checked_names(tomllib.loads(self._text, parse_float=Decimal), _KNOWN)["arguments"]
         return {
             name: str(value) if isinstance(value, Decimal) else json.dumps(value, default=_as_json)
@@ -354,6 +357,7 @@ class _File:
         try:
             strategy: rpcnet.QuorumStrategy = _STRATEGIES[name](**settings)
         except (TypeError, rpcnet.ConfigError) as error:
+            # The line of the strategy's name is that of its arguments, which may be in a subtable.
             self._refuse(f"strategy {name}: {error}", "partition", name)
         return strategy
 

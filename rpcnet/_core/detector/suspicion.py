@@ -4,16 +4,20 @@ A node that fails to reach a member *accuses* it, with evidence that is measured
 accusation opens a *suspicion*. If the suspect is alive, it *refutes* the suspicion, by raising its incarnation number.
 Otherwise the suspicion ends in a *verdict*: the member has failed. The verdict needs enough evidence, and must wait for
 the *minimum timeout*: the longest pause that a live member may have, plus the time in which gossip would spread its
-refutation. With weak evidence, it takes up to four times as long. ``phi.py`` has the formulas, and ``detector.py`` acts
-on the times that this file computes.
+refutation. With weak evidence, it takes up to four times as long. ``phi.py`` has the formulas. This file only computes
+when a suspicion is due for a *look*. At a look, ``detector.py`` probes the suspect, gives the verdict, or puts it off.
 
 Evidence:
 
 * A suspicion belongs to one start of the suspect (its *boot id*) and to one incarnation; a refutation ends it.
-* The thresholds and the minimum timeout are fixed when the suspicion starts. They depend on the cluster size and on the
-  loss rate, which the very failure in question would otherwise change.
-* Of several reports by one accuser, the greatest counts. An accuser that fails to reach the suspect again adds 0.5 to
-  its phi.
+* The thresholds and the minimum timeout are computed once, when the suspicion starts. They depend on the cluster size
+  and on the loss rate, which the very failure in question would otherwise change. Only a closed port (see below)
+  shortens the timeout later.
+* Of several reports by one accuser, the greatest counts. An accuser that fails to reach the suspect again reports a
+  higher phi; see ``evidence.py``.
+
+Probes, which ``detector.py`` makes:
+
 * A few nodes, the *confirmers*, probe a new suspect immediately (:func:`is_confirmer`).
 * No node gives a verdict on reports alone. It must have just failed to reach the suspect itself, so a node that has
   missed a refutation hears it from the suspect before it can do harm.
@@ -25,7 +29,8 @@ A closed port:
 * A *refusal* is the report of the suspect's host that the port is closed. A process that is merely paused keeps its
   port. So when the accusers with a refusal provide enough evidence on their own, the verdict only waits for the time in
   which a refutation spreads, and not for a possible pause.
-* That takes two such accusers, because what the network reports is easily forged.
+* That takes two such accusers, because what the network reports is easily forged. In a cluster of two, there is only
+  one possible accuser, whose refusal is enough.
 
 Stalls of this node's own event loop:
 
@@ -64,11 +69,11 @@ class OpenSuspicion:
     boot_id: int
     incarnation: int
     started_at: float
-    """When the first accuser spoke, computed from the age of the news, in Trio time."""
+    """The start of the suspicion's clock, in Trio time: when the first accuser spoke. Stalls move it forward."""
     conviction: float
-    """The phi that is required for a verdict."""
+    """The value that :meth:`phi`, which combines evidence and time, must reach for a verdict."""
     need: float
-    """The accusers' total evidence that is enough for a verdict."""
+    """The ``evidence`` that is enough for a verdict: ``conviction``, or less in a cluster with too few accusers."""
     spread: float
     """The seconds in which a refutation would reach this node."""
     min_timeout: float
@@ -76,8 +81,8 @@ class OpenSuspicion:
     needs_two_refusals: bool
     """Whether a closed port must be seen by two accusers.
 
-    This is False in a cluster of two, where no other node can be asked. The suspect has then also left all pings of a
-    probe unanswered, and any answer within the remaining time ends the suspicion.
+    This is False in a cluster of two, where no other node can be asked. A forged refusal is still not enough there: the
+    suspect must also leave all pings of a probe unanswered, and any answer before the verdict ends the suspicion.
     """
     slowness: float = 1.0
     """The factor by which the suspect's time is extended, because this node is overloaded."""
@@ -122,7 +127,7 @@ class OpenSuspicion:
         self.accusers[accuser] = max(phi, self.accusers.get(accuser, 0.0))
         self.evidence = sum(self.accusers.values())
         if self.is_refused():
-            # Neither a pause nor an overload closes a port.
+            # Neither a pause nor an overload closes a port. `detector.py` does not raise `slowness` again after this.
             self.min_timeout = self.spread
             self.slowness = 1.0
 
@@ -147,12 +152,14 @@ class OpenSuspicion:
     def latest_at(self) -> float:
         """The time beyond which stalls of this node do not postpone the verdict."""
         if self.is_heard:
-            # A node that is starved of CPU time answers old pings long before it reads that it is suspected.
+            # A suspect that is starved of CPU time answers old pings long before it reads that it is suspected. Such
+            # an answer does not refute the suspicion, but shows that a refutation is worth waiting for.
             return math.inf
         # Without stalls, the limit is the longest ordinary timeout. If the nodes stall for seconds at a time, an answer
         # or a refutation needs several such stalls, and the limit grows with them.
         time_to_answer = _STALLS_TO_ANSWER * self.longest_stall
         if self.is_refused():
+            # With a closed port, the limit only allows for a direct answer, and not for a refutation by gossip.
             limit = max(self.min_timeout, time_to_answer)
         else:
             limit = max(MOST_TIMEOUTS * self.min_timeout + time_to_answer, _STALLS_TO_REFUTE * self.longest_stall)
@@ -160,11 +167,12 @@ class OpenSuspicion:
 
     def pause(self, lag: float, longest: float, now: float) -> None:
         """Pause the clock for a stall of ``lag`` seconds; ``longest`` is the longest recent stall of either node."""
-        seconds = min(lag, now - self.started_at)  # The stall may have begun before the suspicion.
+        # The stall may have begun before the suspicion, and the clock's start must not move into the future.
+        seconds = min(lag, now - self.started_at)
         self.started_at += seconds
         self.paused += seconds
         self.longest_stall = longest
-        self.waits_until += lag
+        self.waits_until += lag  # This is a deadline and not a start, so it moves by the whole stall.
 
     def restart(self, now: float) -> None:
         """Give the suspect its whole time again."""
@@ -186,7 +194,7 @@ def open_suspicion(
         n_members: the size of the cluster, including this node.
         pause: seconds for which the suspect may be paused.
         spread: seconds in which news reaches all nodes.
-        now: Trio time.
+        now: when the first accuser spoke, in Trio time.
     """
     conviction = conviction_phi(phi, n_members)
     return OpenSuspicion(
@@ -288,19 +296,21 @@ class SuspicionTable:
             lag: the length of the stall.
             now: Trio time.
             judge_from: no suspicion is due before this time, so that the waiting datagrams are read first.
-            is_long: whether the stall has exceeded ``pause_tolerance``.
-            longest_stall: returns the longest recent stall of this node or of a given suspect.
+            is_long: whether the stall has exceeded the setting ``pause_tolerance``.
+            longest_stall: returns the longest recent stall of this node or of a given suspect. Infinity, the default,
+                means that stalls may postpone the verdict without a limit.
         """
         for node_id, suspicion in self._suspicions.items():
             if is_long:
                 suspicion.restart(now)
             else:
                 suspicion.pause(lag, longest_stall(node_id), now)
-            # Normally the verdict waits until `judge_from`. But if the suspect's time was already up at the previous
-            # stall, the socket has been read since then. Waiting again would let repeated stalls prevent the verdict.
-            has_read = suspicion.latest_at <= suspicion.stalled_at
+            # Normally the verdict waits until `judge_from`, so that the socket is read first. But a node that keeps
+            # stalling would then never give a verdict. So it does not wait again if the limit had already passed when
+            # the previous stall ended (`stalled_at`): the socket has been read between that stall and this stall.
+            has_read_since_limit = suspicion.latest_at <= suspicion.stalled_at
             suspicion.stalled_at = now
-            self._timers.set(node_id, max(self._due(suspicion), now if has_read else judge_from))
+            self._timers.set(node_id, max(self._due(suspicion), now if has_read_since_limit else judge_from))
 
     def next_timer(self) -> float | None:
         """Return when the first suspicion is due."""

@@ -7,10 +7,11 @@ The rules of this file:
 
 * A load is the number of calls in progress, averaged over some seconds, plus one for each 10 ms by which the event loop
   is late. A node at its limit of handlers reports the highest load.
-* Loads are rounded to *steps*, two per doubling (0, 1, 2, 3, 4, 6, 8, 12 ...), and reported only after a change of more
-  than one step. So a fluctuating load is reported once, and an idle node reports nothing.
+* Loads are rounded to *steps*, two per doubling (0, 1, 2, 3, 4, 6, 8, 12 ...). The reported load only changes when the
+  average has moved away from it by more than a factor of 1.5. So a fluctuating load is reported once, and an idle node
+  reports nothing.
 * A node reports a change at most every two seconds, in large clusters every ``N / 8`` seconds. It repeats an unchanged
-  load after four times as long, but at most every half minute. A load that is not repeated expires.
+  load after four such intervals or after half a minute, whichever is longer. A load that is not repeated expires.
 * Loads are piggybacked on the pings of the failure detector and their answers, and never cause a datagram. A datagram
   carries at most 16, and a node passes each on four times. So the traffic is at most half a kilobyte per second.
 * The latest report counts. Reports carry their ages, and are too rare for an error of a second or two to matter.
@@ -18,7 +19,7 @@ The rules of this file:
 Loads are sent as one byte string in a datagram's section for user data. ``key`` is the beginning of a node's id, and
 ``boot`` the end of its *boot id*, which tells the starts of a node apart. The layout, with sizes in bytes::
 
-    LOADS     7 | age ms 2, key 8, boot 2, step 1 | ...
+    LOADS 1 | age ms 2, key 8, boot 2, step 1 | ...
 """
 
 from __future__ import annotations
@@ -39,8 +40,8 @@ LOADS = b"\x07"
 """The first byte of a string of loads."""
 
 _FULL_STEP = 41  # The highest step, which stands for a node at its limit.
-_ENTRY = struct.Struct("!8sHB")  # Key, boot and step.
-_AGED = struct.Struct("!H8sHB")  # The same after the age, as it is sent.
+_ENTRY = struct.Struct("!8sHB")  # Key, boot and step, as they are put into the queue.
+_AGED = struct.Struct("!H8sHB")  # An entry as it is sent: the queue puts the age in front.
 _MOST_AT_ONCE = 16  # Loads in one datagram.
 _TRANSMISSIONS = 4  # How often a node passes each load on.
 _LEAST_INTERVAL = 2.0
@@ -89,8 +90,8 @@ class LoadMeter:
         self.load = load
         """The load to report."""
         self._mean = self._lateness = 0.0
-        """The moving average of the load, and the lateness in the previous measurement, which was taken at ``_at``."""
-        self._at = now
+        """The moving average of the load, and the lateness in the previous measurement."""
+        self._at = now  # The time of the previous measurement.
         self._idle_from = now
         """From when on the node counts as idle, so that its lateness is ignored."""
 
@@ -186,6 +187,7 @@ class LoadGossip:
         must_repeat = self._own and silence >= self._repeat_after  # 0 is not repeated: an expired load means idle.
         has_nothing_to_say = self._own == self._reported and not must_repeat
         # When many nodes start at once, their event loops are late, and reports about that would keep them busy.
+        # `MUCH_NEWS`, which elsewhere counts waiting updates, serves here as the size of a large cluster.
         is_new_in_large_cluster = self._roster.n_present > MUCH_NEWS and self._is_new(now)
         is_alive = local.state is NodeState.ALIVE
         if has_nothing_to_say or silence < self._interval or is_new_in_large_cluster or not is_alive:

@@ -19,17 +19,24 @@ Further words of this file:
 
 * A ``Remote`` is the script's connection to one host. Its ``prefix`` is the directory of the host's copies.
 * A host that shares the script's disk works *in place*: it has no ``prefix``, and gets no copies.
+* A host whose disk is full is *left out*: it gets no further tasks or files, and its copies are removed.
 * A *batch* is the tasks of one ``map`` or ``submit``. They may need the outputs of other batches, but not of their own.
 * To *commit* is to flush the fetched files to the script's disk, and to tell the hosts that these files are safe.
 * The *turn* is the lock ``Mirror._turn``, which a thread holds to send, to begin or end a round, or to add a host.
-* A ``Look`` asks a host which of its files have changed. With ``is_early``, tasks may still be running there.
+* A ``Look`` asks a host which of its files have changed. With ``is_early``, a request assumes that tasks may still be
+  running there, and leaves their files alone.
 * *Leftovers* are the files of a lost task that has run again. Both runs write the same files, so ``expects_leftovers``
-  says not to report that as a conflict.
+  says not to report that as a conflict. It is true if lost tasks are retried, and always when the mirror opens or a
+  host joins a round, because those fetches bring the files of an earlier connection.
 
 The rules of this file:
 
 * One thread sends. Each host has its own thread that fetches, so a slow host does not delay the results of other hosts.
 * One transfer serves all requests that were made before it began.
+* An output only goes on to other hosts when a later batch may need it. For example, the outputs of a first ``map`` are
+  forwarded when a second ``map`` is submitted. :meth:`Mirror.note_submission` records which outputs are needed.
+* A host holds back a new file of a running task, because it may be a scratch file. For hosts that work in place, that
+  decision depends on whether a batch has begun since the receiver last got files; see ``in_place.py``.
 * A host that joins during a round first hands over the files that it still has from an earlier connection, and gets the
   script's files. Only then does it get a task.
 * To avoid deadlocks, a thread takes the turn before the locks of hosts, and only the holder of the turn takes the locks
@@ -71,7 +78,10 @@ No result waits for the commit, because the host keeps its copies of the files u
 _IN_USE = (Cause.CHANGED, Cause.HELD, Cause.LOCKED)
 """The failures that mean that a file is in use on either side.
 
-A sending during a round tolerates them, because a task that needs such a file would have a race on one machine too.
+``CHANGED``: the file changed while it was copied. ``HELD``: the receiving host has a change of its own, which must be
+fetched first. ``LOCKED``: a process has locked the file.
+
+``send_changes`` tolerates them, because a task that needs such a file would have a race on one machine too.
 """
 
 
@@ -176,6 +186,7 @@ class Mirror:
         self._collect([remote], Look(is_early=False), expects_leftovers=True)
         problems = self._commit([remote])
         # The new files of tasks that run in place are usually held back, but a batch that began later may need them.
+        # This host has missed all sendings of the round, so every batch since the beginning of the round is new to it.
         in_place = HostsInPlace(self._in_place(), is_for_new_batch=self._batches > self._batches_at_round)
         try:
             failures = _attempts(functools.partial(self._sender.catch_up, remote, stop, in_place))
@@ -186,6 +197,7 @@ class Mirror:
         self._warn_of_use(failures)
         if stop.is_set():
             return []  # The round or the mirror ends, which has interrupted the transfer.
+        # Unlike in `send_changes`, HELD is a problem. No task runs on this host, and its changes were just fetched.
         return problems + self._not_sent(failures, tolerated=(Cause.CHANGED, Cause.LOCKED))
 
     def _add(self, remote: Remote) -> None:
@@ -232,7 +244,10 @@ class Mirror:
 
     @contextlib.contextmanager
     def _all_hosts(self) -> Iterator[list[Remote]]:
-        """Hold the turn and the locks of all hosts, and yield the connected hosts. Then empty the left-out hosts."""
+        """Hold the turn and the locks of all hosts, and yield the connected hosts.
+
+        After the block, remove the copies from the hosts that are left out.
+        """
         with self._turn, contextlib.ExitStack() as locks:
             for remote in self.remotes.values():  # also the lost hosts, whose threads may still be writing files
                 locks.enter_context(remote.lock)
@@ -267,6 +282,7 @@ class Mirror:
             else:
                 # Somebody may have cleaned a host's cache since the last round. Ask now, so that the missing files are
                 # sent again. Otherwise the next tasks would lack those files, and would seem to have deleted them.
+                # With `is_early`, the host normally checks only the files that have had events, and does not scan all.
                 self._collect(self._receivers(), Look(is_early=True), expects_leftovers=self._retries)
             moment = self.ledger.now()
             self._batches_at_round = self._batches_at_sending = self._batches
@@ -320,9 +336,11 @@ class Mirror:
                     self._unasked.add(remote)
                 elif remote.prefix:
                     self._reminders.remove(remote)
-        if self.ledger.has_released:  # Old versions wait to be deleted, which needs a flush of the new versions.
+        # The ledger keeps the old version of a replaced file until the replacing task has ended well, and then
+        # *releases* it. A released version may only be deleted after a flush of the new version.
+        if self.ledger.has_released:
             problems += self._commit(remotes)
-        self.ledger.end_round()
+        self.ledger.end_round()  # To the ledger, every full fetch ends a round, also the fetch in `open`.
         conflicts = self._postponed
         self._postponed = []
         return list(dict.fromkeys(conflicts + problems))  # without duplicates
@@ -339,7 +357,7 @@ class Mirror:
     def close(self) -> list[str]:
         """Stop the threads, fetch and commit for the last time, and return the problems."""
         self._stop_threads()
-        self._ending.set()
+        self._ending.set()  # Interrupt a sending, which holds the turn that the next line needs.
         with self._all_hosts() as remotes, contextlib.ExitStack() as parts:
             for part in (self._reminders, self._sender, self.ledger):
                 parts.callback(part.close)
@@ -361,7 +379,10 @@ class Mirror:
             errand.stop()
 
     def late_writes(self) -> list[str]:
-        """Return a problem for each host whose processes have written after the last fetch. Call it when all ended."""
+        """Return a problem for each host whose processes have written after the last fetch.
+
+        Call this after all hosts have ended. The *last words* of such a host are the name of a file that was written.
+        """
         return [
             f"{on_one_line(name)} was still written when the workers ended, and is complete only in {remote.place}. "
             "The next run fetches it; close each file before its task returns"
@@ -403,7 +424,7 @@ class Mirror:
         self.on_receipt()
 
     def send_changes(self) -> None:
-        """Send what the tasks need that have been submitted so far, and renew :attr:`sent`."""
+        """Send what the tasks need that have been submitted so far, and renew :attr:`sent`. Needs the turn."""
         moment = self.ledger.now()
         batches = self._batches
         in_place = HostsInPlace(self._in_place(), is_for_new_batch=batches > self._batches_at_sending)
@@ -465,18 +486,18 @@ class Mirror:
         """
         moment = self.ledger.now()
         failed = self._collect_early(remote)
-        disputed = remote.disputed
+        disputed = remote.disputed  # Each fetch assigns a new set, so this remains the result of the first fetch.
         if disputed - remote.confirmed_disputes:
-            # There is a new conflict. The script's version may be half a file from a task that was lost on another
-            # host, and this host may have run the retry. The script only learns of that loss when it asks the other
-            # host. So ask all other hosts, and then decide again.
+            # There is a new conflict, but it may not be real. For example, a task on host A has written half a file,
+            # which the script has fetched. The task is then lost, and its retry on this host writes the whole file.
+            # The script only learns of the loss when it asks A. So ask all other hosts, and then decide again.
             for_each([other for other in self._connected() if other is not remote], self._collect_early)
             failed = self._collect_early(remote)
         # Do not ask the other hosts again for the conflicts that have remained.
         remote.confirmed_disputes = disputed & remote.disputed
         if failed is not None:
             # A file that changes all the time, such as a progress file, must not make the result fail. Such files are
-            # only logged, and all other failures go into the receipt.
+            # only logged, and all other failures go into the receipt. `_lines` takes the causes to leave out.
             changing = self._lines(failed, tolerated=set(Cause) - {Cause.CHANGED})
             if changing:
                 log.info("files that running tasks keep changing will come back later:%s", listed(changing))
@@ -508,7 +529,8 @@ class Mirror:
 
         def collect() -> Failures:
             if any(remote.link.is_closed and not remote.prefix for remote in self._taking_part.copy()):
-                # A host that worked in place is lost, so any file on the script's disk may be half written.
+                # A host that worked in place is lost, so any file on the script's disk may be half written. The ledger
+                # records that doubt until the end of the round.
                 self.ledger.in_place = Origin.INTERRUPTED
             collection = Collection(self.project, self.ledger, look, expects_leftovers=expects_leftovers)
             conflicts = collection.run(remotes)
@@ -522,7 +544,10 @@ class Mirror:
         return _attempts(collect)
 
     def _commit(self, remotes: Iterable[Remote], *, is_last: bool = False) -> list[str]:
-        """Flush the fetched files, and tell the hosts that these files are safe. Return the problems."""
+        """Flush the fetched files, and tell the hosts that these files are safe. Return the problems.
+
+        ``is_last`` also tells the hosts that no further commit follows in this run.
+        """
 
         def commit(remote: Remote) -> None:
             remote.ask(Commit(is_last))

@@ -37,7 +37,7 @@ def send_file(link: Link, tree: Tree, name: str, stamp: Stamp, count: Count = bo
     The file fails if it no longer has ``stamp``, a summary of its ``stat``. With ``may_grow``, a file that was only
     appended to is sent with its earlier length.
     """
-    records = tree.read(name, stamp, may_grow=may_grow)
+    records = tree.read(name, stamp, may_grow=may_grow)  # Yields the records in the order of the format above.
     try:
         count(0)  # lets the caller give up before anything is read
         link.write(next(records))
@@ -45,7 +45,7 @@ def send_file(link: Link, tree: Tree, name: str, stamp: Stamp, count: Count = bo
             count(len(block))
             link.write(block)
         end = next(records).decode()
-    except OSError as error:
+    except OSError as error:  # This is about the file. A lost link raises `LinkClosed`, which is not an OSError.
         failure = failure_of(error)
         end = f"{_FAILED}{failure.cause.name} {failure.text}"
     link.write(b"")
@@ -71,7 +71,10 @@ class Arrival:
             raise Refused(Failure(Cause.__members__.get(cause, Cause.OTHER), text))
 
     def blocks(self, on_complete: Callable[[str], object] = bool) -> Iterator[memoryview]:
-        """Yield the content, and then call ``on_complete`` with its digest. Raise ``OSError`` unless it is whole."""
+        """Yield the content, and then call ``on_complete`` with its digest; the default does nothing.
+
+        Raise ``OSError`` unless the content is whole.
+        """
         digest = xxh3_128()
         while block := self._next():
             digest.update(block)
@@ -96,4 +99,5 @@ class Arrival:
         return None
 
     def _read_end(self) -> str:
+        """Return the last record. If it is empty, it counts as a failure, because an empty ``digest`` means unread."""
         return str(self._link.read(), errors="replace") or _FAILED

@@ -2,7 +2,8 @@
 
 :class:`Session` is the base class of ``ClientSession``, which makes calls, and ``ServerSession``, which receives them.
 The QUIC connection below a session is its *link*. The link reports events through the ``link_*`` methods; the session
-cuts the bytes into frames, and passes the frames to the ``on_*`` methods of its subclass.
+cuts the bytes into frames, and passes the frames to the ``on_*`` methods of its subclass. A connection that carries
+calls in both directions has two sessions at each end, and ``two_way.py`` routes the link's events to the right session.
 
 The first byte of each stream says what kind of stream it is:
 
@@ -14,9 +15,11 @@ The first byte of each stream says what kind of stream it is:
 The rules of this file:
 
 * The dialling side opens the control stream and sends HELLO first; the other side answers with its own HELLO. Any other
-  frame before HELLO is a protocol error, except for calls that have overtaken HELLO; see ``server_session.py``.
+  frame before HELLO is a protocol error. Calls may overtake HELLO on the network, so ``ServerSession`` holds their data
+  back, and only passes it to this class after HELLO.
 * Output collects per stream, so that small frames share packets. The *pump*, which does the I/O of the UDP port
-  (``pump.py``), then *flushes* the output to the network.
+  (``pump.py``), then *flushes* the output to the network. Data that is given directly to ``link.send`` also leaves with
+  the next flush, for which the link itself asks.
 * A stream that violates the protocol closes its connection, with the frame's name in the reason. Other connections are
   not affected.
 * All input takes one route: ``link_data`` cuts it into frames. The frames of a lane go to ``on_lane`` together, so that
@@ -257,7 +260,7 @@ class Session(ABC):
         if len(output) != 1 or link is None or self._closed is not None:
             return None
         [(stream_id, parts)] = output.items()
-        if len(parts[-1]) > LARGE_BYTES:
+        if len(parts[-1]) > LARGE_BYTES:  # See `write_out`.
             return None
         self._queued = False
         self._output = {}
@@ -276,7 +279,8 @@ class Session(ABC):
         for stream_id, parts in output.items():
             if len(parts) == 1:
                 send(stream_id, parts[0])
-            elif len(parts[-1]) > LARGE_BYTES:  # Joining would copy a large part.
+            elif len(parts[-1]) > LARGE_BYTES:
+                # Joining would copy a large body. Its writer calls this method right after it, so it is at the end.
                 for part in parts:
                     send(stream_id, part)
             else:
@@ -352,7 +356,11 @@ class Session(ABC):
 
     @property
     def unsent_bytes(self) -> int:
-        """The output that is not acknowledged; a long message counts in full until all of it is passed to QUIC."""
+        """An estimate of the output that is not acknowledged.
+
+        A long message counts in full until all of it is passed to QUIC. Its pieces in QUIC are then part of both
+        numbers below, so their sum would count these pieces twice.
+        """
         return max(self.link.buffered_bytes, self._long.size)
 
     @property
@@ -364,7 +372,10 @@ class Session(ABC):
         return self._throughput
 
     def _time_transfer(self, size: int) -> Sent:
-        """Measure the throughput until a large message, which is about to be written, has been acknowledged."""
+        """Measure the throughput until a large message, which is about to be written, has been acknowledged.
+
+        The subclasses call this. The result is the record of this message in the measurement.
+        """
         self.link.awaits_progress = True
         return self.throughput.add(size, self._pump.clock.current_time())
 
@@ -378,7 +389,8 @@ class Session(ABC):
         if self._closed is None and self._link is not None:
             self.write_out()
             self._link.close(code, message)
-            self._pump.expect_nothing()  # The next flush does not wait for further writers, so the close leaves soon.
+            # The pump may be postponing its flush for tasks that are about to write. The close must not wait for them.
+            self._pump.expect_nothing()
 
     def fail(self, error: ProtocolError | VersionMismatch) -> None:
         """Close the connection because the peer violated the protocol, and remember the reason."""
@@ -434,7 +446,9 @@ class Session(ABC):
             # complete would be counted twice.
             if reader.buffered_bytes != stream.counted:
                 self.count_partial(stream, reader.buffered_bytes)
-                link.frame_grew_at = stream.since  # That is now. It keeps `expire_streams` from cancelling any stream.
+                # `count_partial` has set `since` to now. The link keeps this time for both of its sessions, whose
+                # `expire_streams` cancels no stream while the peer makes progress with any frame.
+                link.frame_grew_at = stream.since
             if stream.kind is _LANE:
                 self.on_lane(stream_id, stream, frames)
             else:
@@ -454,7 +468,7 @@ class Session(ABC):
         """Do what had to wait for an acknowledgement, or for permission to open more streams, as far as possible."""
         if self._unopened:
             self._open_streams()
-        if self._long:
+        if self._long:  # Long messages take turns with the tasks that wait in `senders`, and share their limit.
             self._long.feed(link, others_wait=bool(self.senders), limit=self.senders.limit(link))
         self.senders.serve(link)
         self._report_all_sent()
@@ -508,14 +522,14 @@ class Session(ABC):
 
     def _meet_stream(self, stream_id: int, data: bytes, *, end: bool) -> InboundStream | None:
         """Begin to read a stream that is not known; return None if there is nothing to read."""
-        # Whether this side has opened the stream: the lowest bit of the id is 0 for the client's streams, else 1. It is
-        # compared with a truth value, so on the client (True, or 1), a bit of 0 means "own".
+        # The lowest bit of the id is 0 if the client has opened the stream, and 1 if the server has. The next line
+        # means `(that bit) != is_client`: on the client (True, or 1) it holds for bit 0, and on the server for bit 1.
         is_own = stream_id & _OPENED_BY_SERVER != self.link.is_client
         if is_own:  # This side has cancelled and forgotten the stream, and the data was already on its way.
-            if end:
+            if end:  # A client waits for this news, which says that the handler of its cancelled call has ended.
                 self.on_stream_reset(stream_id, None)
             return None
-        if stream_id in self._abandoned_streams:
+        if stream_id in self._abandoned_streams:  # `_abandon_stream` has already reported the end of this stream.
             return None
         if not data:
             self._note_silent(stream_id, end=end)
@@ -634,7 +648,10 @@ class Session(ABC):
         return waits_for_first or not stream.reader.is_between_frames
 
     def count_partial(self, stream: InboundStream, size: int) -> None:
-        """Record that a stream has ``size`` bytes of an incomplete frame. Subclasses limit the sum of all streams."""
+        """Record that a stream has ``size`` bytes of an incomplete frame.
+
+        Subclasses extend this method to limit the total of these bytes over all streams.
+        """
         stream.counted = size
         stream.since = trio.current_time()
 
@@ -688,7 +705,11 @@ class Session(ABC):
 
     @abstractmethod
     def on_stream_reset(self, stream_id: int, stream: InboundStream | None) -> None:
-        """Called when the peer has reset a temporary stream, or this side has cancelled it because no data came."""
+        """Called when the peer has reset a temporary stream, or this side has cancelled it because no data came.
+
+        Also called when the peer ends a stream that this side has opened and then cancelled. ``stream`` is None if the
+        stream is forgotten, or has never had data.
+        """
 
     @abstractmethod
     def on_stream_stopped(self, stream_id: int) -> None:

@@ -10,12 +10,13 @@ take all connections of a client's pool.
 The rules of this file:
 
 * A child receives connections only after it has discovered the cluster. If no child has done so yet, the waiting
-  children receive them anyway, because health probes need an answer, and ``--wait-for-worker`` needs the requests.
+  children receive them anyway: health probes need an answer, and with ``--wait-for-worker`` a child holds a request
+  until a worker appears.
 * If a child ends, the connections that it has not taken yet go to the other children.
 * A child that ends is replaced, with exponential backoff. But if a child exits with an error at its start while no
   other child serves, the reason applies to all children. The command then exits with that code.
-* A signal starts the *drain*, in which the children finish their requests. They have sessions of their own, so they get
-  the signal only from the parent.
+* A signal starts the *drain*, in which the children finish their requests. Each child has a POSIX session of its own,
+  so a terminal's Ctrl-C does not reach it, and it gets the signal only from the parent.
 * If the parent dies, the children are killed by the *reaper*, a small helper process.
 """
 
@@ -86,12 +87,15 @@ class _Child:
         self.metrics_arrived.set()
         # There are two socket pairs: one for messages, and one for the descriptors of connections.
         ours, self._their_messages = map(stack.enter_context, socket.socketpair())
-        self.messages = ProcessSocket(ours, waits=False)
+        self.messages = ProcessSocket(ours, waits=False)  # Sending never blocks the parent.
         self._connections, theirs = map(stack.enter_context, socket.socketpair(type=socket.SOCK_DGRAM))
         self._connections.setblocking(False)  # noqa: FBT003 - it takes no keywords
         self._connections.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _QUEUE_BYTES)
         self._untaken = stack.enter_context(PassedConnections(theirs.detach(), address))
-        """The child's end of the socket for connections. The parent keeps it open for :meth:`take_back`."""
+        """The child's end of the socket for connections, whose ``accept`` receives the next passed connection.
+
+        The parent keeps it open for :meth:`take_back`.
+        """
 
     @property
     def is_serving(self) -> bool:
@@ -106,7 +110,8 @@ class _Child:
             command, stdin=subprocess.DEVNULL, env=launch.environment, cwd=launch.directory, pass_fds=descriptors
         )
         self._their_messages.close()  # The child has its own copy now.
-        # Register the child with the reaper before it gets its settings. Until then, an orphan exits by itself.
+        # Register the child with the reaper before it gets its settings. If the parent dies earlier, the child
+        # never gets the settings, and exits by itself.
         reap(self.process.pid)
         tell(self.messages, Message.START, (launch.path, self._untaken.getsockname(), settings))
         return self.process
@@ -210,7 +215,8 @@ class GatewayParent:
         with trio.move_on_after(COLLECT_TIMEOUT):
             for child in asked:
                 await child.metrics_arrived.wait()
-        # A part is (labels, metrics). The labels tell the processes apart in the metrics that cannot be added up.
+        # A part is (labels, metrics). The labels tell the processes apart in the metrics that cannot be added up. With
+        # None, for the children that have ended, such metrics are left out.
         parts: list[Part] = [(None, self._ended_metrics)]
         parts += [({"process": str(child.index)}, child.metrics) for child in self._children]
         return merged(parts)
@@ -227,7 +233,7 @@ class GatewayParent:
             self._stopping.set()
 
     def _end_drain(self) -> None:
-        """End the children immediately, after a second signal."""
+        """End the children immediately, after a second signal. A child that drains has had SIGTERM, and gets SIGINT."""
         for child in self._children:
             if child.state is _State.ENDING:
                 child.send_signal(signal.SIGINT)
@@ -308,8 +314,8 @@ class GatewayParent:
             if self._stopping.is_set():
                 self._note_exit(code)
                 return
-            has_failed_to_start = code > 0 and serving_since is None
             # A negative code means that a signal has killed the child, which says nothing about the other children.
+            has_failed_to_start = code > 0 and serving_since is None
             if has_failed_to_start and not any(other.is_serving for other in self._children):
                 log.error("gateway process %d %s; no other one serves, so the gateway ends", index, cause)
                 self._exit_code = code
