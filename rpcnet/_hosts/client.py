@@ -112,7 +112,7 @@ def make_plan(
     """
     named = {name: _with_defaults(host, workers, variables) for name, host in hosts_by_name(hosts).items()}
     paths = checked_paths("include", include, "['settings.toml', 'sql']")
-    exported = export_security(security)
+    exported = export_security(security)  # None for a subclass of `Security` that the application has defined.
     if sys.platform == "win32" or exported is None:
         raise ConfigError("hosts: a script on Windows cannot start them; use WSL")
     is_remote = not all(map(is_local, named.values()))
@@ -275,8 +275,9 @@ class _Hosts(ClientPorts):
             if host.session is not None and not host.session.has_greeted
         ]
         if unanswered:
-            can_open = len(self._records) > 1 and any(self.plan.hosts[host.name].wait for host in self._awaited())
-            remedy = "; with Host(wait=False), the others begin without them" if can_open else ""
+            # `Host(wait=False)` is only worth suggesting if there are other hosts, and if an awaited host lacks it.
+            may_skip = len(self._records) > 1 and any(self.plan.hosts[host.name].wait for host in self._awaited())
+            remedy = "; with Host(wait=False), the others begin without them" if may_skip else ""
             log.warning("waiting for hosts that have not answered yet%s: %s", remedy, "\n".join(unanswered))
         await self._wait_for_hosts()
         if all(host.node is None for host in self._records):
@@ -361,7 +362,8 @@ class _Hosts(ClientPorts):
         while True:
             began = trio.current_time()
             await self._run_once(host)
-            self._check_patience(host)  # Its timer may have fired during a setup that has now failed.
+            # The timer from `_lose` does nothing while a host is setting up. If that setup has failed, check again.
+            self._check_patience(host)
             if host.node is None:
                 return  # It has never started, so it is left out.
             if trio.current_time() > began + 2 * _LONGEST_PAUSE:
@@ -441,7 +443,10 @@ class _Hosts(ClientPorts):
         self._move(host, HostState.RUNNING)
 
     def _check_patience(self, host: _Record) -> None:
-        """Mark a restarting host as lost when jobs have waited long enough, unless its setup is in progress."""
+        """Mark a restarting host as lost when jobs have waited long enough.
+
+        A host that has greeted is spared, because it is already *setting up*: preparing and starting its node.
+        """
         has_answered = host.session is not None and host.session.has_greeted
         if host.state is HostState.RESTARTING and trio.current_time() >= host.expected_until and not has_answered:
             self._move(host, HostState.LOST)

@@ -4,6 +4,10 @@ A gateway and ``rpcnet call`` do not have the application's code. They get a ``M
 ``TypeSchema`` (called ``kind`` here) describes each type. :class:`Values` follows that description to turn the user's
 JSON or text into the plain data that the codec sends, and to turn received data into JSON.
 
+In a description, ``kind.type`` is a word such as ``"int"`` or ``"union"``, and ``kind.items`` has the types of the
+elements or members. Newer types, such as arrays and durations, are described as a ``"str"`` with a ``kind.format``.
+``kind.exact_type`` is that format for such types, and equals ``kind.type`` for all others.
+
 These types have no counterpart in JSON, and are written as follows::
 
     bytes                                    base64
@@ -19,8 +23,8 @@ These types have no counterpart in JSON, and are written as follows::
 The rules of this file:
 
 * If the members of a union look alike on the wire, a value is sent with the name of its member (the *tag*), and is
-  written as ``["Circle", {"radius": 1}]``. Input may omit the tag if only one member fits. If several fit, the member
-  with the exact JSON type wins, so that ``1`` does not become ``1.0``.
+  written as ``["Circle", {"radius": 1}]``. Input may omit the tag if only one member fits. If several fit, a person
+  must usually add the tag. For a program, the member with the exact JSON type wins, so ``1`` does not become ``1.0``.
 * ``2.0`` is accepted for an int.
 * A command-line argument is read as JSON if that fits the type, and as plain text otherwise: ``7`` is a number or a
   string, whichever is expected.
@@ -362,7 +366,8 @@ class Values:
         fields = self._by_name(value, kind) if kind.name in self._classes else _of_type(dict, value, kind)
         types = self._field_types[kind.name]
         extra = self._side.method.definitions[kind.name].extra  # the type of undeclared fields, if the class has any
-        # Unknown fields are only accepted by a class with extra fields, and never under rpcnet's own key.
+        # Unknown fields are only accepted by a class with extra fields. `UNSET_KEY` is never accepted: under that key,
+        # the codec lists the fields of a pydantic model that were never set.
         are_allowed = fields.keys() <= types.keys() or (extra and UNSET_KEY not in fields)
         if not are_allowed or not self._required[kind.name] <= fields.keys():
             raise self._wrong_fields(fields, kind)
@@ -414,7 +419,7 @@ class Values:
                     raise InvalidInput(f"expected {json.dumps(tag_value)}, got {_got(item)}", f".{key}")
             elif name in fields:
                 raise InvalidInput("is given twice, by its name and by an alias", f".{name}")
-            elif key not in forms.ignored:
+            elif key not in forms.ignored:  # Results have computed fields, which a client may send back.
                 fields[name] = item
         return fields
 
@@ -482,13 +487,16 @@ class Values:
 
         # If several members accept it, try to choose one.
         if kind.format == "overlapping" and type(value) in (list, dict) and len(fitting) > 1:
-            # The members have the same Python class, as in `list[int] | list[float]`. The first one is chosen, unless
-            # a member with the same keys leaves the value unchanged, neither rounding it nor reading it as base64.
+            # The members have the same Python class, as in `list[int] | list[float]`, and the first one normally wins.
+            # But that member may change the value, by rounding a number or reading a string as base64. So prefer a
+            # member that leaves the value unchanged, provided that it has the same field names as the first.
             first = next(iter(fitting))
             alike = (tag for tag in fitting if self._keys(members[tag]) == self._keys(members[first]))
             best = next((tag for tag in alike if fitting[tag] == value), first)
             return [best, fitting[best]]
-        if len(fitting) > 1 and (self._for_programs or _is_whole(value)):  # Prefer the member of the exact JSON type.
+        # Prefer the member of the exact JSON type. For a person, that only applies to a number such as `2.0`, which
+        # an int accepts too, but which is written as a float.
+        if len(fitting) > 1 and (self._for_programs or _is_whole(value)):
             exact_type = _EXACT.get(type(value))
             exact = {tag: converted for tag, converted in fitting.items() if members[tag].exact_type == exact_type}
             fitting = exact or fitting
@@ -541,7 +549,7 @@ class Values:
 
     def _attempt(self, value: Any, kind: TypeSchema) -> list[Any]:
         """Return a list with the converted value, or an empty list if the value does not fit."""
-        return self._outcome(value, kind)[1]
+        return self._outcome(value, kind)[1]  # The middle item of an outcome is that list.
 
     def _outcome(self, value: Any, kind: TypeSchema) -> tuple[Any, list[Any], tuple[str, ...]]:
         """Try to convert a value. Return ``(value, [converted], ())``, or else ``(value, [], (problem, path))``.
@@ -644,7 +652,7 @@ def _is_meant_for(member: TypeSchema, value: Any) -> bool:
     """Return whether a JSON value is the kind of container that a member of a union expects: a list, or an object."""
     if member.message:
         return type(value) is dict
-    return type(value) in _WIRE_TYPES.get(member.type, ())
+    return type(value) in _WIRE_TYPES.get(member.type, ())  # Containers have the same types in JSON as on the wire.
 
 
 def _looseness(member: TypeSchema, value: Any) -> int:
@@ -667,8 +675,8 @@ def _check_hashes(keys: list[Any], check: Callable[[list[int]], None]) -> list[A
     ``check`` is ``check_keys`` or ``check_elements``, which find different hashes that compete for the same slots.
     """
     if len(keys) > MAX_COLLISIONS:
-        # So many ints can only share one hash if they are very large. The hashes are counted as hexadecimal text,
-        # because as ints they could be chosen to collide in the Counter too.
+        # Only a few ints of up to 64 bits can have the same hash, so only larger ints are counted. Their hashes
+        # are counted as hexadecimal text, because as ints they could be chosen to collide in the Counter too.
         counts = collections.Counter(hex(hash(key)) for key in keys if type(key) is int and key.bit_length() > 64)
         if max(counts.values(), default=0) > MAX_COLLISIONS:
             raise InvalidInput(f"more than {MAX_COLLISIONS} of its keys or elements have the same hash")
@@ -763,6 +771,7 @@ def _array(value: Any, kind: TypeSchema, *, rounds: bool) -> Any:
         raise _wrong_type(value, kind) from None
 
     # Try the dtype that numpy has inferred, if it is allowed, and then the allowed dtypes from the widest down.
+    # `kind.elements` names the allowed dtypes, and is empty if all are allowed. `ELEMENTS` has those that are not text.
     numeric = [name for name in kind.elements or ("int64", "uint64", "float64") if name in ELEMENTS]
     dtypes = sorted(numeric, key=lambda name: -numpy.dtype(name).itemsize)
     if inferred in (numeric if kind.elements else ELEMENTS):

@@ -14,8 +14,8 @@ The rules of this file:
   as a database cursor. For all that time, it occupies one of the node's threads.
 * The thread notices a cancellation between two values. The generator is then closed, also in its thread.
 * A caller's iterator may wait for its next value forever, as ``iter(queue.get, None)`` does. Its thread is then
-  abandoned, so that the call can end. A handler's thread is never abandoned, because it counts towards the node's
-  limit of threads.
+  abandoned, so that the call can end (``may_abandon``). A handler's thread is never abandoned, because it counts
+  towards the node's limit of threads.
 
 :func:`values_from_thread` has two modes, which differ in how far the thread may run ahead of the reader:
 
@@ -254,7 +254,7 @@ async def values_from_thread(
             raise block_error
     finally:
         del block_error  # Its traceback refers to this frame, which would be a reference cycle.
-        values.raise_error()  # The generator may have failed while it was closed.
+        values.raise_error()  # The generator may have failed while it was closed. That error replaces the block's.
 
 
 class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
@@ -358,7 +358,7 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
         except Exception as error:  # noqa: BLE001 - the reader gets it, after the values
             self.error = error
         except BaseException as error:
-            clear_own_frames(error)
+            clear_own_frames(error)  # The traceback would keep the variables of rpcnet's finished frames alive.
             raise
         finally:
             self._is_over = True

@@ -21,7 +21,8 @@ node that has the key's state, the key's *owner*.
 The other rules of this file:
 
 * An attempt that takes much longer than the attempts on the peers is *late*, and counts as failed; see ``late_after``.
-* Calls that can take over a second are *jobs*. Jobs differ in length, so they are never late.
+* Calls that can take over a second are *jobs*. Jobs differ in length, so no attempt is late while the recent attempts
+  on the peers take that long.
 * Two signs suggest that bad requests or overload, and not the nodes, have caused the ejections: a node that has failed
   repeatedly recovers by itself, or a remaining node misses a deadline. The pauses are then cut short.
 * Only the latest attempts are kept, so no cost depends on the number of nodes.
@@ -49,10 +50,11 @@ _BROKEN_SHARE = 0.5  # This is assumed of a broken node.
 _EVIDENCE = 6.0
 """The evidence that ejects a node: the logarithm of how much likelier its outcomes are if it is broken."""
 _EVIDENCE_PER_EJECTED = 2.0  # The threshold rises by this much for each ejected node, up to three nodes.
-_HOPELESS_RUN = 6  # Once some node is ejected, this many failures in a row eject another one.
+_HOPELESS_RUN = 6
+"""Once some node is ejected, this many failures in a row eject another node. Refusals are judged in runs this long."""
 _BY_CHANCE = 1e-6  # A run of refusals ejects a node if it is less probable than this.
 _DOUBTED_PAUSE = 1 / 16
-"""The share to which a pause is cut if the ejection may have another explanation."""
+"""If an ejection may have another explanation, the node gets its trial after this share of its pause."""
 _LOW_RATE = 10.0
 """The calls per second up to which ``_EVIDENCE`` and ``_FIRST_PAUSE`` apply unchanged."""
 _MIN_PAUSE = 0.5
@@ -152,12 +154,14 @@ class Outliers:
         """
         ejection = self._ejections.get(node, self._method)
         suspect = self._suspect(node)
-        # ``tie`` says which calls a new ejection diverts. After a failure without a key, the calls with a key still go
-        # to the node. After the failure of a key, all calls avoid the node. ``ejection.breaks`` is the same value for
-        # the ejection that exists already.
+        # A call's *tie* says how firmly it belongs to one node: `NONE` (no key) < `KEY` < `STRICT_KEY`. An ejection
+        # diverts all calls up to a certain tie, which is its field `breaks`. The variable `tie` becomes that field of
+        # the new ejection. After a failure without a key, calls with a key still go to the node. After the failure
+        # of a key, all calls avoid the node.
         tie = Tie.NONE if key is None else Tie.STRICT_KEY
         if ejection is not None and ejection.breaks >= tie:
             # The node is already ejected for calls like this one.
+            # `restored_at` is when the node will be restored if no trial fails. The first trial sets that time.
             has_trial_begun = ejection.restored_at != math.inf
             if begun < ejection.since or not has_trial_begun:
                 return  # The attempt is no trial: it began before the ejection, or had no other node to go to.
@@ -175,18 +179,20 @@ class Outliers:
         # Eject the node. Its pause doubles with each ejection, and starts shorter if calls are frequent.
         first, longest = self._pauses or (max(_FIRST_PAUSE / self._pace(now), _MIN_PAUSE), MAX_PAUSE)
         suspect.pause = min(2 * suspect.pause if suspect.pause else first, longest)
+        # `is_repeatable` decides which method gets its trial first. `fails_after` says how long to watch a trial.
         self._ejections.add(
             Ejection(node, self._method, reason, now, suspect.pause, is_repeatable, fails_after=now - begun, breaks=tie)
         )
 
     def failed_job(self, node: NodeInfo, now: float) -> None:
-        """Record the failure of a job, without judging its node: ``places.py`` does that."""
+        """Record the failure of a job, for comparisons. ``places.py``, and not this class, ejects nodes for jobs."""
         self._recent.append((node, now, None))
 
     def refused(self, node: NodeInfo, begun: float, now: float) -> None:
         """Count an attempt without a key, whose handler has raised a status that the request may have caused."""
         ejection = self._ejections.get(node, self._method)
         if ejection is None or ejection.reason is Reason.REFUSALS:
+            # The node is in use, or was ejected for refusing. In both cases, this refusal counts against it.
             self.failed(node, Reason.REFUSALS, begun, now, key=None, is_repeatable=False)
         else:
             # The node was ejected for errors or slowness, and has now given a regular answer.
@@ -224,8 +230,8 @@ class Outliers:
     def _fails_all_keys(self, node: NodeInfo, suspect: _Suspect, key: str, now: float) -> bool:
         """Count the failure of a key; return whether the node keeps failing different keys while its peers work.
 
-        Moving keys to another node loses their state. So a node keeps its keys until several different keys have failed
-        there for a while, without a success.
+        Moving keys to another node loses their state. So a node keeps its keys until ``_MIN_KEYS`` different keys have
+        failed there, and it has had no success for ``KEYS_STAY`` seconds since the first of them.
         """
         # A failing key counts only once in ``MAX_PAUSE`` seconds, or one bad key would eject one owner after another.
         if now >= self._failed_keys.get(key, -math.inf) + MAX_PAUSE:

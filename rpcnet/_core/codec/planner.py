@@ -10,10 +10,13 @@ The rules of this file:
 * An annotation that this file does not know gets the plan ``Unsupported``, so its values are declined. ``split.py``
   then lets both codecs share the work on a message.
 * The native codec may decline a message at any point, after which the Python codec starts again. Code of the
-  application must not run twice, so no plan runs any: no validators, converters, constructors, factories, properties or
-  finalizers. Most functions in this file find out whether a class has such code.
+  application must not run twice, so no plan runs any: no validators, converters, factories, properties, finalizers or
+  hand-written constructors. Most functions in this file find out whether a class has such code. Code of libraries may
+  run, such as the constructor that ``dataclass`` generates.
 * The only exception is ``__hash__`` and ``__eq__`` of keys and of the elements of sets. These methods do run, and at
   other times than in the Python codec.
+
+:func:`copying_plan` makes a different kind of plan, with which the engine copies objects instead of encoding them.
 """
 
 from __future__ import annotations
@@ -133,7 +136,8 @@ class Planner:
             case Form.ARRAY:
                 return array_plan(described, array_conversion(described))
             case Form.ENUM if issubclass(kind, enum.Flag) and not has_own_missing(kind):
-                # A flag also has the combinations of its members, which a list of choices would not cover.
+                # A flag also has the combinations of its members, which a list of choices would not cover. But if its
+                # class defines `_missing_`, a combination would run that method, so the next case applies.
                 return self._leaf(kind)
             case Form.ENUM:  # A `Choice` lists each allowed value together with its encoded form.
                 return plans.Choice([(member, cbor2.dumps(member.value)) for member in kind])
@@ -209,17 +213,19 @@ class Planner:
             can_read = _has_plain_attributes(cls, model.fields)
             if has_code:
                 return plans.Attributes(can_read)  # The native codec can send such objects, but not receive them.
-            # `model.build` creates an object from a dict of fields. The other two are faster, where they are possible.
+            # The other arguments are three ways to create an object. `model.build` takes a dict of the fields, and
+            # always works. `_blank` and `_constructor` provide shortcuts, or None if the class does not allow them.
             return plans.Attributes(can_read, model.build, _blank(cls, model.fields), _constructor(cls, model.fields))
 
         # The classes of pydantic and msgspec are validated at the sender too, so code rules out both directions.
         validation = Validation.CODE if has_code else validation_of(cls)
         if validation is Validation.CODE:
             return None
-        if model.knows_unset:  # a pydantic model
+        if model.knows_unset:  # Only a pydantic model records which of its fields were never set.
             validate = functools.partial(validator_of(cls), by_name=True, by_alias=False)
             # If validation would only check the types, `direct` lets the native codec create objects without it.
             direct = _direct(cls, model) if validation is Validation.TYPES else None
+            # `is_default` and `lists_unset` are for sending the fields that were never set; see `plans.Model`.
             return plans.Model(validate, is_default, self._conversions.lists_unset, direct)
 
         # msgspec structs and pydantic dataclasses remain.
@@ -227,6 +233,7 @@ class Planner:
         if validation is Validation.TYPES:  # Validation would only check the types, which the native codec does anyway.
             constructor = _constructor(cls, model.fields)
             return plans.Attributes(can_read, lambda values: cls(**values), constructor=constructor)
+        # Validation checks constraints too, so it must run, and may change a value. `_sender_check` detects that.
         if any(map(_runs_code, (part for field in model.fields.values() for part in parts(field.annotation)))):
             return None  # The library may create the inner objects again, which would run their code.
         return plans.Attributes(can_read, model.build, check=_sender_check(cls, model))
@@ -243,6 +250,7 @@ def union_plan(described: Annotation, of: Callable[[Any, str | None], Plan]) -> 
     planned = []
     for member, plan in members.items():
         classes = [kind for kind, chosen in by_class.items() if chosen == member]
+        # With tags, the wire types select nothing, so members may have the same ones.
         wire = wire_types(member) if tags else [kind for kind, chosen in by_wire.items() if chosen == member]
         planned.append(plans.Member(plan, classes, [kind for kind in wire if kind in _WIRE_TYPES], tags.get(member)))
     return plans.Union(planned)
@@ -264,7 +272,7 @@ def copying_plan(annotations: Iterable[Any]) -> plans.Copying:
 
 
 def _classes_of(described: Annotation) -> tuple[type, ...]:
-    """Return the classes whose objects are accepted for the annotation of a class."""
+    """Return the classes whose objects are accepted for a class, such as both ``Page[int]`` and ``Page``."""
     return (dict,) if is_typed_dict(described.type) else (described.type, *same_classes(described.type))
 
 
@@ -278,6 +286,7 @@ def _is_plain_enum(cls: Any) -> bool:
 def _layout(cls: Any) -> plans.Layout | None:
     """Return the layout of a class for the native copier; None if reading or setting its attributes may run code."""
     layout = layout_of(cls)
+    # The first two checks find attrs classes that cache their hash, and pydantic classes with `Iterable` fields.
     if layout is None or caches_hash(cls) or has_iterators(cls) or _has_properties(cls, layout.names):
         return None
     # Any `__getattr__` rules the class out, except for pydantic's own, which is harmless. A class without one gets
@@ -375,7 +384,7 @@ def _blank(cls: type, fields: Mapping[str, Field]) -> type | None:
 def _direct(cls: type, model: Model) -> plans.Direct:
     """Return what the native codec needs to create the objects of a pydantic model without validating them."""
     defaults = {name: field.default for name, field in model.fields.items()}
-    return plans.Direct(cls, defaults, set(defaults))
+    return plans.Direct(cls, defaults, set(defaults))  # The last argument is the names of all fields.
 
 
 def _sender_check(cls: type, model: Model) -> Callable[[Any], None]:

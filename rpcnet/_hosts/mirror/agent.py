@@ -5,13 +5,18 @@ that the script starts there. Usually a host keeps its copies of the script's fi
 a directory of its cache (``slots.py``). A host that shares the script's disk needs no copies, and works *in place*.
 
 The agent greets the script, and then answers one request at a time. Typically, ``Store`` brings the inputs of tasks,
-``Look`` searches for the files that tasks have changed, ``Fetch`` sends these files, and ``Settle`` says that the
-script has them. A look is *early* if tasks may still be running. It then holds back what they are still working on.
+``Look`` searches for the files that tasks have changed, and ``Fetch`` sends these files. ``Settle`` says that the
+script has them, and ``Commit`` that the script has flushed them to its disk.
 
-For that, the agent must know about the tasks. Worker processes run tasks in groups called *chunks*, and report on them
-with small files, the *marks* (``marks.py``). At the end of each chunk, they touch the root of the tree, which is called
-*ringing the bell*. A *birth* is a file that a running chunk has created. It may be a *scratch file*, which the task
-deletes again. The *origin* of a change says how likely it is to be incomplete, because a task has failed.
+A look is *early* if tasks may still be running. It then holds back what they are still working on. For that, the agent
+must know about the tasks:
+
+* Worker processes run tasks in groups called *chunks*, and report on them with small files, the *marks* (``marks.py``).
+* At the end of each chunk, its process touches the root of the tree, which is called *ringing the bell*. A change from
+  before the last ring may belong to a result, so the script needs it now. A later change belongs to a running task.
+* A *birth* is a file that a task has created since the last ring. It may be a *scratch file*, which the task deletes
+  again, so the mirror holds it back.
+* The *origin* of a change says how likely it is to be incomplete, because a task has failed.
 """
 
 from __future__ import annotations
@@ -66,11 +71,14 @@ class _Mirrored(NamedTuple):
     replica: Replica
     """Stores the files that the script sends."""
     changes: Changes
-    """Finds the files that tasks have changed."""
+    """Finds the files that tasks have changed. Its ``feed`` learns of changes from inotify, or else by scanning."""
 
 
 class Agent:
-    """The mirror of one host. Without :meth:`open_tree`, the host works in place, and only reports lost tasks.
+    """The mirror of one host.
+
+    Without :meth:`open_tree`, the host works in place. The agent then transfers no files, and only tells the script
+    about failed tasks and about scratch files.
 
     Args:
         project: the fields of the script's project.
@@ -90,6 +98,7 @@ class Agent:
         self._mirrored: _Mirrored | None = None
         """None on a host that works in place, and until :meth:`open_tree` has succeeded."""
         self._identity = ""
+        """A random text by which the script tells this tree from all others."""
         self._working = threading.Lock()
         """Held while the tree is in use, so that :meth:`close` does not clean it up meanwhile."""
         self.link = Link(send)
@@ -116,14 +125,14 @@ class Agent:
             slot = self._slot = take_slot(cache, key, preferred)
             notices = slot.take_notices() + empty_unused(cache)
             replica = Replica(slot.directory, project)
-            # Remove what only earlier runs have mirrored, and their code.
-            replica.drop_unlisted()
-            replica.sweep()
+            replica.drop_unlisted()  # Removes the copies that only an earlier run has mirrored.
+            replica.sweep()  # Removes the code of that run, and moves away all other files that are not mirrored.
             self.prefix = replica.prefix
             self._lay_out(code)
             self._identity = slot.identity()
-            # The files that are still here are from lost tasks of the same script, or else from an earlier run. The
-            # answer to `Commit`, in `_answer`, leaves the note in the slot that tells these cases apart.
+            # The tree may still have changes that the script has never fetched. If the slot was left *delivering*
+            # (see `Commit` in `_answer`), they are from failed tasks, and never become the script's files. Otherwise
+            # they are inherited from an earlier run, and may be outputs that the script still needs.
             leftovers = Origin.ABANDONED if slot.was_delivering else Origin.INHERITED
             self._mirrored = _Mirrored(slot, replica, Changes(replica, self._marks, leftovers))
             return notices + replica.take_notices()
@@ -206,25 +215,30 @@ class Agent:
                     changes.settle(request.stamps)
                 case Commit():
                     replica.index.commit()
-                    # Note in the slot that each result now arrives with its files. If this host is then lost, whatever
-                    # it leaves belongs to failed tasks. That is wrong after the last commit, and while the outputs of
-                    # an earlier run are still here.
+                    # A slot is *delivering* while the files of all finished tasks reach the script. If the host is
+                    # lost in that state, `open_tree` later treats its leftovers as the work of failed tasks. So the
+                    # slot must not be delivering if it may keep valid outputs: after the run's last commit, and while
+                    # the outputs of an earlier run are still here.
                     slot.mark_delivering(is_delivering=not (request.is_last or changes.has_inherited))
         return Answer()
 
     def _scratch_names(self, request: ListBirths) -> set[str]:
         """In place: return the files that may be scratch files of running tasks, and must not go to other hosts.
 
-        The *contested* names of the request are those that the tasks of the receiving host use too.
+        The tasks of this host write into the script's own directory, which the script also sends to the hosts that
+        have a tree. So this host's ``tmp.dat`` could overwrite the ``tmp.dat`` of a task on the receiving host. A name
+        is *contested* if tasks on the receiving host have created it too. There it is ``present``, or ``deleted``.
         """
         if request.contested.deleted:
-            # The other host reuses a scratch name. From now on, the time of a file must show which chunk wrote it.
+            # Tasks on the receiving host have created and deleted such a name, so it is a scratch name. To tell which
+            # chunk of this host has written that file, its time must be distinct from the end of the previous chunk.
             self._marks.separate_chunks()
         contested = [*request.contested.present, *request.contested.deleted]
         births = self._marks.births()
-        # A new batch of tasks, from a later `map` or `submit`, may need a birth that the script has seen, such as a
-        # checkpoint. So only the contested births are held back. But a lone worker often has a fixed scratch name,
-        # which the other host may not have used yet, so all of its births are held back.
+        # Usually all births are held back. But a *batch*, the tasks of a new `map` or `submit`, may need a birth as
+        # its input, such as a checkpoint that the script has seen. So for a new batch, only contested births are held
+        # back. A host with one worker is the exception: its tasks run one at a time, so they often share a fixed
+        # scratch name. That name is not contested until a task on the receiving host has used it.
         if request.is_for_new_batch and self._workers != 1:
             births.intersection_update(contested)
         return births.union(self._marks.changed_by_running_chunks(contested))
@@ -243,12 +257,14 @@ class Agent:
         had_ended = marks.take_ended()  # whether any chunk has ended since the last report
         discards = marks.take_discards()  # the files that their own tasks have created and deleted
         doubt = marks.take_doubt(is_early=request.is_early)  # the worst failure, as an origin
-        # Failed tasks that run again have begun or removed these files.
+        # Failed tasks that will run again have begun or removed these files. The report marks them as `REPEATED`.
         repeated = [self._project.without_alias(path.removeprefix(self.prefix)) for path in marks.take_repeated()]
         if request.follows_crash or doubt is Origin.INTERRUPTED:
-            ring(self.prefix)  # A crashed process could not ring, but its finished tasks need their files.
+            # A crashed process could not ring. Without a ring, the files of its finished tasks would be held back.
+            ring(self.prefix)
 
-        # Then look. Any chunk that may have made one of the changes counts as running, until the next report.
+        # Then look. `running` collects a label for each chunk that may have made one of the changes, and may yet fail.
+        # A rename whose new name is held back gets a label too, so that the script keeps the old file meanwhile.
         rung_at = last_ring(self.prefix)
         changes.look(is_early=request.is_early)
         running.update(marks.running(), changes.unfinished_moves())
@@ -261,6 +277,7 @@ class Agent:
         # Finally report. What has happened during the look counts for this report and for the next. That is why the
         # marks are now read with `has_ended` and `discards`, which do not reset them as the `take_` methods do.
         if had_ended or running or marks.has_ended() or doubt is not Origin.FINISHED:
+            # Without this note, the report takes deletions for a cleaning of the cache, and the script keeps its files.
             changes.note_tasks()
         scratch = {path.removeprefix(self.prefix) for path in discards | marks.discards()}
         return changes.report(Activity(sorted(running) if request.is_early else [], doubt, repeated), scratch)
@@ -282,7 +299,7 @@ class Agent:
                     notices.append(f"the next run fetches what has not come back, such as {self.prefix + late[0]!r}")
                     self._tell_script(self._project.shown(late[0]))
                 else:
-                    self._slot.mark_fetched()
+                    self._slot.mark_fetched()  # Records that the slot has no output that the script lacks.
         self._slot.release()
         return notices
 

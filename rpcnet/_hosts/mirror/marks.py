@@ -7,14 +7,16 @@ Worker processes run tasks in groups called *chunks*, and write with a :class:`M
 
 * While a process runs a chunk, the directory of marks has the empty file ``PID-SERIAL``, the chunk's *mark*. If the
   process is gone and its mark is not, a task was lost.
-* All processes share one list of *births*: the files that running chunks have created (``births.py``). The end of any
-  chunk deletes the list, because the chunk's result may need those files.
+* All processes share one list of *births*: the files that running chunks have created (``births.py``). The mirror holds
+  these files back, because they may be temporary. The end of any chunk deletes the list, which releases the files,
+  because the chunk's result may need them.
 * At its end, a chunk renames its mark, which works on a full disk too. The new name says whether a write may have
   failed.
 * At the end of a chunk, the process also touches the root directory of the host's copies. This is called *ringing the
   bell*. Whatever has changed later belongs to tasks that still run. The bell has the same clock as the files, and its
   inotify event is in order with theirs. A host that works *in place*, in the script's own directory, has its bell
   beside the marks instead.
+* The clock of the file system advances in steps of at most ``TICK`` seconds, so closer times cannot be told apart.
 
 The *origin* of a change says how likely it is to be incomplete. The agent derives it from the marks: ``SUSPECT`` if a
 write may have failed, ``INTERRUPTED`` if a task was lost, and otherwise ``FINISHED``.
@@ -54,7 +56,8 @@ _KILL_TIMEOUT = 10.0
 class Marker:
     """The side of a worker process.
 
-    Its errors never reach a task. If a mark cannot be written, a half-written file merely counts as a conflict.
+    Its errors never reach a task. If a mark cannot be written, the script does not learn that a half-written file is
+    incomplete. That file then counts as a conflict with the version from the task's next run.
 
     Args:
         directory: the directory of marks.
@@ -67,10 +70,7 @@ class Marker:
         self._serials = itertools.count()
         self._mark = ""
         self._rung_at = -TICK
-        """When this process last rang the bell, by ``time.monotonic()``.
-
-        ``TICK`` is a step of the file clock. With this initial value, the first chunk does not wait in :meth:`begin`.
-        """
+        """When this process last rang the bell, by ``time.monotonic()``. The initial value avoids a first wait."""
         self._began_at = 0
         """When the current chunk began, in nanoseconds of the wall clock."""
         self.is_running = False
@@ -89,7 +89,10 @@ class Marker:
             time.sleep(max(self._rung_at + TICK - time.monotonic(), 0))
 
     def is_input(self, path: str) -> bool:
-        """Return whether a path is older than the chunk. Raise ``OSError`` if it does not exist."""
+        """Return whether a path existed before the chunk began, so that the chunk's tasks cannot have created it.
+
+        A time within one ``TICK`` of the start does not prove that. Raise ``OSError`` if the path does not exist.
+        """
         return os.lstat(path).st_ctime_ns < self._began_at - TICK * 1e9
 
     def note_birth(self, path: str) -> bool:
@@ -103,8 +106,9 @@ class Marker:
     def may_have_cut_files(self, error: BaseException | None) -> bool:
         """Return whether a task's exception may have left a file incomplete.
 
-        That holds if an I/O error is among its causes. On a nearly full disk it holds for any exception, because some
-        libraries raise their own types for a failed write.
+        That holds if an I/O error is among its causes. If the disk of the host's copies is nearly full, it holds for
+        any exception, because some libraries raise their own types for a failed write. A host that works in place has
+        no copies, so its disk is not checked.
         """
         for _ in range(_MAX_CAUSES):
             if error is None:
@@ -117,7 +121,10 @@ class Marker:
         return False
 
     def note_repetition(self, begun: Iterable[str], removed: Iterable[str] = ()) -> None:
-        """Name the files that a failed task has begun or removed, so that they do not affect its second run."""
+        """Name the files that a failed task has begun or removed, before the task runs again on another host.
+
+        The agent reports these changes with the origin ``REPEATED``, so that the second run does not get them.
+        """
         with contextlib.suppress(OSError):
             # By path: the modification time of a begun file, or None for a removed file.
             notes = dict.fromkeys(removed) | {path: _modified(path) for path in begun if os.path.exists(path)}
@@ -128,7 +135,7 @@ class Marker:
             os.rename(draft, f"{self._directory}{_BEGUN}/{os.path.basename(self._mark)}")
 
     def end(self, *, has_raised: bool = False) -> None:
-        """Mark the end of a chunk. ``has_raised`` says whether a write may have failed in it."""
+        """Mark the end of a chunk. ``has_raised`` says whether it ended with an error that may have cut a file."""
         self.is_running = False
         with contextlib.suppress(OSError):
             os.unlink(self._directory + _BIRTHS)
@@ -172,7 +179,7 @@ class Marks:
         """Return the marks of the chunks that have not ended, including the chunks of dead processes.
 
         If a write may have failed in a chunk, and :meth:`take_doubt` has not seen that yet, the list also has the entry
-        ``_RAISED``. The agent then treats that chunk as if it were still running.
+        ``_RAISED``. The chunk so counts as running until its failure is reported, instead of seeming to have succeeded.
         """
         chunks = os.listdir(self._directory)
         return [*chunks, _RAISED] if os.path.exists(self._directory + _RAISED) else chunks
@@ -208,7 +215,10 @@ class Marks:
         return read_paths(self._directory + _BIRTHS)
 
     def _end_lost_chunk(self) -> None:
-        """Do for a crashed chunk what :meth:`Marker.end` would have done."""
+        """Do for a crashed chunk what :meth:`Marker.end` would have done.
+
+        This only rings the bell of a host that works in place. ``Agent._look`` rings the bell of a host with copies.
+        """
         _remove(self._directory + _BIRTHS)
         ring(self._directory + _BELL)
 

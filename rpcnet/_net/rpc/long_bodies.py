@@ -75,8 +75,10 @@ class LongBodies:
         Args:
             link: the connection.
             others_wait: whether shorter messages wait for the same room.
-            limit: replaces the watermark if it is higher.
+            limit: the send queue's current limit of unacknowledged bytes, which grows with the bytes in flight. It
+                replaces the watermark if it is higher.
         """
+        # Leave this turn to the shorter messages, but only if another acknowledgement will call this method again.
         if others_wait and self._had_turn and link.buffered_bytes:
             self._had_turn = False
             return

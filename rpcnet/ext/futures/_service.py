@@ -116,7 +116,7 @@ class Reply(NamedTuple):
     copied_bytes: int = 0
     """How many bytes of the function's buffers have to be copied for each task, if a chunk has several tasks."""
     reports: Sequence[Report] = ()
-    """Observations from which the script may conclude that a task has lost a change to its copy of a value."""
+    """Evidence for the script's warnings, such as that a task has drawn from its copy of a global random generator."""
     files: FileReport | None = None
     """On another host: the files that the tasks have used."""
 
@@ -125,7 +125,8 @@ class Reply(NamedTuple):
 class Tasks:
     """Runs the tasks of one executor."""
 
-    def __init__(self, grant: object = None) -> None:  # annotated as `Grant`, it would be built from a JSON argument
+    def __init__(self, grant: object = None) -> None:
+        # `grant` is not annotated as `Grant`, because rpcnet could then build it from a JSON argument.
         if not isinstance(grant, Grant):
             raise rpcnet.ConfigError("this service runs pickled code, so only a ClusterExecutor can start it")
         self._grant = grant
@@ -282,7 +283,8 @@ class _RunningChunk:
         if self.decimals is not None:
             decimal.setcontext(self.decimals.copy())
 
-        # Load the task. `with_complete_classes` calls `_load`, and repeats that if a class was used while incomplete.
+        # Load the task. Unpickling may create an object before its class has its methods, such as `__hash__`. In that
+        # case, `with_complete_classes` calls `_load` again.
         begun = time.perf_counter()
         modules = len(sys.modules)
         function, args = with_complete_classes(self._load, source, task, supplement)
@@ -301,7 +303,8 @@ class _RunningChunk:
         finally:
             self._journal.stop_clock()
             self._run_seconds += time.perf_counter() - loaded
-            dropped = () if caches is None else caches.end()  # The functions whose entry the next task will not get.
+            # A cache lasts from task to task, unless its entries depend on this task. These functions lose theirs.
+            dropped = () if caches is None else caches.end()
             if watch is not None:
                 self._reports += watch.reports() + [Refilled(f"the cache of {name}()") for name in dropped]
         self.stage = Stage.PICKLING_RESULT
@@ -337,7 +340,7 @@ class _RunningChunk:
 
 
 def call(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Make the call of a ``submit``.
+    """Make the call of a ``submit``. Without ``keep_globals``, this is the function that its chunks bring.
 
     The three arguments are in one pickle, so an object that both ``function`` and ``args`` refer to stays one object.
     """

@@ -206,7 +206,10 @@ class Catalog:
         return [version.methods[method] for version in versions]
 
     async def newest(self) -> list[Method]:
-        """Return the newest version of every exposed method, sorted by name."""
+        """Return the newest version of every exposed method, sorted by name, for the OpenAPI document.
+
+        No call is routed by this list, so unlike ``_methods``, it does not leave out older nodes.
+        """
         await self._renew_oldest()
         self._refresh()
         if self._asking:
@@ -298,6 +301,7 @@ class Catalog:
         """Fetch a worker's two descriptions of its service: the schemas, and their JSON, which older nodes lack."""
         async with rpcnet.ext.asyncio.timeout(_DESCRIBE_TIMEOUT):
             reflection = passed(self._cluster).stub(rpcnet.Reflection, node=worker.node_id)
+            # The application's middleware is meant for the calls of users, and might ask for a user's token.
             call = self._cluster._call_without_middleware  # noqa: SLF001 - a part of the same package
             description = await call(reflection.describe, worker.service)
             try:

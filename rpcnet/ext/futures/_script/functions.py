@@ -23,7 +23,8 @@ Three rules keep a task correct:
 
 * An item has one supplement for all its classes that are not independent. Items with the same classes share it.
 * A task must get each definition only once, or ``is`` and dictionaries would tell the copies apart. So a definition
-  that an item would bring a second time moves into the supplements.
+  that an item would bring a second time moves into the supplements. The one exception is that two independent pickles
+  may overlap; see :meth:`FunctionPickler.add`.
 * If separate pickles would give a task two copies of a mutable object, or if no further pickle is allowed, the task is
   pickled *as a whole*: the function together with the item, as by ``submit``.
 
@@ -126,7 +127,7 @@ class FunctionPickler(TaskPickler):
 
     Args:
         function: any callable.
-        contents: where the pickler records what it has taken from the program.
+        contents: where the pickler records which classes and globals of the script it has pickled.
         in_files: whether the workers can open files of the script.
         identity: with ``keep_globals``, what tells the function from equal functions. Otherwise None.
     """
@@ -136,7 +137,10 @@ class FunctionPickler(TaskPickler):
         self.result = FunctionPickles(digest=identity)
         """The pickles so far. The value is replaced instead of changed, because the dispatcher's thread reads it."""
         self.included: set[int] = set()
-        """The addresses of the definitions that each task gets with the function."""
+        """The addresses of the definitions that each task gets with the function.
+
+        While a supplement is being pickled, the set also has the definitions of that supplement.
+        """
         self._numbers: dict[int, tuple[int, object]] = {}
         """By the address of each definition: its number, and the definition itself, to keep it alive."""
         self.independent: dict[int, set[int]] = {}
@@ -144,7 +148,8 @@ class FunctionPickler(TaskPickler):
         self.supplemented: set[int] = set()
         """The addresses of the definitions that an item gets from its supplement."""
         self._supplements: dict[frozenset[object], _Supplement] = {}
-        """The key is the set of definitions for which a supplement was made."""
+        """The key is the set of definitions that a supplement was *made for*. The supplement may contain more, such as
+        the base classes and helper functions of those definitions."""
         self._definition_picklers: dict[object, FunctionPickler] = {}
         """The cache of :meth:`addresses_in`."""
         self.original = function
@@ -213,7 +218,7 @@ class FunctionPickler(TaskPickler):
         self.supplemented.add(id(definition))
 
     def comes_with(self, definition: object, others: list[object]) -> bool:
-        """Return whether a supplement that was made for some of the ``others`` already contains a definition."""
+        """Return whether a definition is in a supplement that was made for some of the ``others``, and nothing else."""
         return any(
             id(definition) in supplement.definitions and made_for.issubset(others)
             for made_for, supplement in self._supplements.items()
@@ -274,7 +279,7 @@ class FunctionPickler(TaskPickler):
     def _pickle_supplement(
         self, wanted: frozenset[object], after: _Supplement | None = None
     ) -> tuple[Pickle, _Supplement]:
-        """Pickle definitions as a continuation of the function or of ``after``, and leave this pickler unchanged.
+        """Pickle definitions as a continuation of the function or of ``after``; then restore the memo and ``included``.
 
         The positions in the returned supplement are only right if its pickle is the next to be appended.
         """
@@ -326,11 +331,19 @@ class FunctionPickler(TaskPickler):
         earlier, size, digest, independent = self.result
         if digest is not None:  # With `keep_globals`, the digest covers the identity and all pickles so far.
             digest = digest_of(pickled, digest)
+        # Protect the pickle from later changes of its buffers, and move its long parts to files if `in_files`.
         pickled = pickled.captured(in_files=self.in_files).for_sending(in_files=self.in_files)
         self.result = FunctionPickles((*earlier, pickled), size + pickled.size, digest, independent)
         return len(earlier)
 
     # --- The methods that `TaskPickler` calls while it pickles, and that this class overrides
+    #
+    # All three picklers of this file override these three methods:
+    #
+    # * `_shares` returns whether another pickle of the same task may use a namespace too.
+    # * `_choose_globals` returns the globals to pickle with a function, out of the `variables` that the function uses.
+    # * `_number` is called for each definition that goes into the pickle. It returns the number by which other pickles
+    #   can refer to that definition, or None if they cannot.
 
     def _forget_values(self) -> None:
         """Keep the memo, so that the next pickle continues this one."""
@@ -434,6 +447,7 @@ class ItemPickler(TaskPickler):
     def _whole(self, args: object) -> Item:
         """Pickle the function together with an item, as ``submit`` does."""
         pickler = TaskPickler(self.contents, in_files=self.in_files)
+        # A worker reads a list as [function, args, kwargs], and then ignores the function of the `map`.
         return Item(pickler.captured([self.function.original, args, {}]))
 
     def _reduce_definition(self, value: Any) -> Reduced:
@@ -460,6 +474,7 @@ class ItemPickler(TaskPickler):
         is_new = address not in function.supplemented and address not in function.independent
         if is_new and self._is_for_all_items(value):
             function.add(value)
+        # If the item's other classes bring this definition anyway, a copy from elsewhere would be a second one.
         if address in function.supplemented or function.comes_with(value, self._supplemented):
             self._supplemented.append(value)
             return True
@@ -498,7 +513,7 @@ class ItemPickler(TaskPickler):
         an object that the pickles of the mapped function contain too.
         """
         objects = self.memo.copy()  # By address: the index in the memo, and the object.
-        groups: list[set[int]] = []  # The addresses in each class of the item's supplement.
+        groups: list[set[int]] = []  # For each definition in the item's supplement: the addresses that it leads to.
         for definition in self._supplemented:
             # Finding the addresses takes another pickle, which is needless for a part of an earlier definition.
             if not any(id(definition) in addresses for addresses in groups):
@@ -614,7 +629,7 @@ class RememberedFunctions:
             pickler = self._picklers.get(key)
         if pickler is None or pickler.is_outdated():
             pickler = self.pickler(function, contents, in_files=in_files)
-        pickled = ItemPickler(pickler).item(args).pickled
+        pickled = ItemPickler(pickler).item(args).pickled  # With `keep_globals`, an item never has a supplement.
         with self._lock:
             if pickler.result.size >= SHARED_BYTES:  # A small function is simply pickled again for each task.
                 self._picklers.put(key, pickler, pickler.result.size)
