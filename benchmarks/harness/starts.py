@@ -21,6 +21,8 @@ _APPLICATION = "peers.starting_rpcnet"
 _NODE = (sys.executable, "-m", "rpcnet", "run", f"{_APPLICATION}:Greeter", "--bind", "127.0.0.1:0", "--json")
 _PATIENCE = 1200.0
 """Seconds that no start takes, even under valgrind on a busy machine."""
+_PATIENT_NODE = "[rpc]\nconnect_timeout = 300\nsilence_timeout = 300\nidle_timeout = 600\n"
+"""The settings of the client's node. With the defaults, it would drop the handshake of a client under valgrind."""
 
 
 def _start(launcher: Launcher, command: Sequence[str]) -> Child:
@@ -47,8 +49,10 @@ def _worker_process(prefix: Sequence[str]) -> None:
 
 
 def _blocking_client(prefix: Sequence[str]) -> None:
-    with Launcher() as launcher:
-        seed = _start(launcher, _NODE).address()
+    with tempfile.TemporaryDirectory() as directory, Launcher() as launcher:
+        settings = Path(directory, "node.toml")
+        settings.write_text(_PATIENT_NODE, encoding="utf-8")
+        seed = _start(launcher, [*_NODE, "--config", str(settings)]).address()
         client = _start(launcher, [*prefix, sys.executable, "-m", _APPLICATION, seed])
         client.line("Hello, Ada!", timeout=_PATIENCE)
         client.process.wait()

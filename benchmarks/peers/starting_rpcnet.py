@@ -30,7 +30,7 @@ class Greeter:
 
 def call_once(seed: str) -> None:
     """Connect to a cluster, make one call, and print its result."""
-    config = rpcnet.RpcConfig(connect_timeout=PATIENCE)
+    config = rpcnet.RpcConfig(connect_timeout=PATIENCE, silence_timeout=PATIENCE)
     with rpcnet.ext.sync.connect_cluster([seed], config=config) as cluster:
         print(cluster.stub(Greeter).hello(Person("Ada")))
 
