@@ -11,7 +11,9 @@ import re
 import signal
 import sys
 import tempfile
+import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from harness.launcher import Child, Launcher
@@ -19,6 +21,9 @@ from harness.session import PeerFailed
 
 _APPLICATION = "peers.starting_rpcnet"
 _NODE = (sys.executable, "-m", "rpcnet", "run", f"{_APPLICATION}:Greeter", "--bind", "127.0.0.1:0", "--json")
+_WORKER = "rpcnet._assembly.run_worker"
+_FATAL_SIGNAL = signal.SIGVTALRM
+"""No part of rpcnet handles this signal."""
 _PATIENCE = 1200.0
 """Seconds that no start takes, even under valgrind on a busy machine."""
 _PATIENT_NODE = "[rpc]\nconnect_timeout = 300\nsilence_timeout = 300\nidle_timeout = 600\n"
@@ -34,10 +39,38 @@ def _run_until_ready(command: Sequence[str]) -> None:
     with Launcher() as launcher:
         node = _start(launcher, command)
         node.line('"address"', timeout=_PATIENCE)
-        os.kill(node.process.pid, signal.SIGVTALRM)  # fatal, and no part of rpcnet handles it
+        # Worker processes end first, because they would get SIGKILL after their node, and then write no count.
+        # Meanwhile the node is paused, so that it starts no replacement.
+        os.kill(node.process.pid, signal.SIGSTOP)
+        for worker in _workers_of(node.process.pid):
+            os.kill(worker, _FATAL_SIGNAL)
+            _wait_for_zombie(worker)
+        os.kill(node.process.pid, _FATAL_SIGNAL)
+        os.kill(node.process.pid, signal.SIGCONT)
         node.process.wait()
-        # A worker process exits when its node is gone. It shares the node's output, whose end `kill` waits for.
         node.kill()
+
+
+def _workers_of(node: int) -> list[int]:
+    """Return the process ids of the worker processes of a node."""
+    workers = []
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):  # The process has ended.
+            is_child = f"\nPPid:\t{node}\n" in (process / "status").read_text(errors="replace")
+            if is_child and _WORKER.encode() in (process / "cmdline").read_bytes():
+                workers.append(int(process.name))
+    return workers
+
+
+def _wait_for_zombie(pid: int) -> None:
+    """Wait until all threads of a process have ended. Only its parent could wait for that without polling."""
+    deadline = time.monotonic() + _PATIENCE
+    while time.monotonic() < deadline:
+        status = Path(f"/proc/{pid}/status").read_text(errors="replace")
+        if "\nState:\tZ" in status and "\nThreads:\t1\n" in status:
+            return
+        time.sleep(0.05)
+    raise PeerFailed(f"the worker process {pid} has not ended")
 
 
 def _node(prefix: Sequence[str]) -> None:
@@ -60,7 +93,7 @@ def _blocking_client(prefix: Sequence[str]) -> None:
 
 STARTS: dict[str, tuple[Callable[[Sequence[str]], None], str]] = {
     "node": (_node, "rpcnet"),
-    "worker process": (_worker_process, "rpcnet._assembly.run_worker"),
+    "worker process": (_worker_process, _WORKER),
     "blocking client": (_blocking_client, _APPLICATION),
 }
 """For each kind of process: the function that runs it behind a prefix of its command, and the module that it runs."""
