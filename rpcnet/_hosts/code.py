@@ -76,7 +76,7 @@ def collect_code(include: Iterable[str | os.PathLike[str]], project: Project | N
     renamed = dict[str, str]()
     first, later = _roots()
     searched = list(filter(_is_visible, first + later))
-    editable = editable_modules()  # the top-level names of the packages that were installed with `pip install -e`
+    editable = editable_modules()  # the top-level names of the packages that were installed in editable mode
     for root in searched:
         files.add_modules(root, str(root))
     of_home = _modules_of_home(files.paths.values(), searched)  # now, while `files` has only what the roots lead to
