@@ -2,7 +2,6 @@
 
 import ctypes
 import os
-import signal
 import time
 from collections.abc import Iterator
 
@@ -42,7 +41,8 @@ class Lab:
 
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
         print("last words")
-        signal.raise_signal(signal.SIGSEGV)
+        # This keeps the GIL. Python reads the stacks without a lock, and can crash again if another thread still runs.
+        ctypes.string_at(0)
 
     @rpcnet.rpc
     def lose_device(self) -> int:
