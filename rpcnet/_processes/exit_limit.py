@@ -1,6 +1,6 @@
 """Makes sure that the process of a serving command, such as ``rpcnet run``, exits in time after it was told to stop.
 
-A process manager only restarts a process that has ended. But Python waits forever for a thread, an exit handler or a
+A process manager only restarts a process that has ended. But Python waits forever for a thread or a
 full pipe. So each step of the exit has a limit. The server first has its *drain timeout* to finish its running calls.
 The numbers are the seconds after that timeout at which each step must be over::
 
@@ -11,6 +11,9 @@ The numbers are the seconds after that timeout at which each step must be over::
     5. Python frees its objects, and libraries clean up          20
 
 The limit of step 2 is below that of step 1, because it is meant for a server that has stopped early.
+
+The countdown pauses while the main thread is in step 3. An exit handler may be saving the application's work, and a
+program may rely on Python to wait for it. So the limit of step 3 only applies if step 1 or step 2 was late.
 
 The main thread takes these steps as in any program. If it misses a limit, a thread called the *watcher* takes over: it
 reports what is late, takes steps 3 and 4, kills the children of ``multiprocessing``, and exits without step 5.
@@ -106,6 +109,10 @@ class ExitLimit:
         """Gets an item when step 1 is over. A queue wakes the watcher without needing a lock in the main thread."""
         self._exit_handlers = threading.RLock()
         """Acquired for good by the thread that claims the exit handlers."""
+        self._paused_at = 0.0
+        """When the main thread has begun to run the exit handlers."""
+        self._postponed_limits: SimpleQueue[float] = SimpleQueue()
+        """Gets the new value of ``_limit`` when the main thread has run the exit handlers."""
 
     # --- in the main thread
 
@@ -115,8 +122,8 @@ class ExitLimit:
         self._pid = os.getpid()
         # Exit handlers run in reverse order, so these two follow the handlers of the application. The handler that is
         # registered at the end of the block precedes them all.
-        atexit.register(self._set_alarm)
         flush_files_at_exit()
+        atexit.register(self._resume_countdown)
         code = 1
         try:
             yield
@@ -175,16 +182,24 @@ class ExitLimit:
             faulthandler.dump_traceback_later(_seconds_until(limit + _DEADLINE_AFTER), exit=True, file=nowhere)
 
     def _claim_exit_handlers(self) -> None:
-        """Run as the first exit handler. If the watcher has claimed the handlers, block until it ends the process."""
-        if self._is_main_thread():
-            self._exit_handlers.acquire()
+        """Run as the first exit handler, and pause the countdown.
 
-    def _set_alarm(self) -> None:
-        """Run as the last exit handler, and let the kernel kill the process if step 5 is late.
-
-        Python stops all threads in step 5, so the watcher cannot end a process in which a library is stuck.
+        If the watcher has claimed the handlers, block until it ends the process.
         """
-        if sys.platform != "win32" and self._is_main_thread() and self._limit is not None:
+        if not self._is_main_thread() or self._limit is None:
+            return
+        self._exit_handlers.acquire()
+        faulthandler.cancel_dump_traceback_later()
+        self._paused_at = monotonic()
+
+    def _resume_countdown(self) -> None:
+        """Run after the application's exit handlers, and postpone the remaining limits by the time that they took."""
+        if not self._is_main_thread() or self._limit is None:
+            return
+        self._limit += monotonic() - self._paused_at
+        self._postponed_limits.put(self._limit)
+        # Python stops all threads in step 5, so only the kernel can end a process in which a library is stuck.
+        if sys.platform != "win32":
             signal.signal(signal.SIGALRM, signal.SIG_DFL)
             signal.setitimer(signal.ITIMER_REAL, _seconds_until(self._limit + _DEADLINE_AFTER) + _ALARM_DELAY)
 
@@ -202,12 +217,14 @@ class ExitLimit:
             faulthandler.cancel_dump_traceback_later()
             self._limit = None
             return
-        # The process still exists, so it is late.
         if self._exit_handlers.acquire(blocking=False):
+            # The main thread has not reached the exit handlers, so it is late.
             report.run(until=monotonic() + _REPORT_SECONDS)
             exit_handlers.run(until=limit + _EXIT_HANDLERS_AFTER)
         else:
-            # The main thread is running the exit handlers, and may use all the time of step 3.
+            # The main thread runs the exit handlers, however long they take. It may then use the time left until the
+            # limit of step 3 to flush the files. If it is stuck in one file, the watcher flushes the other files.
+            limit = self._postponed_limits.get()
             sleep(_seconds_until(limit + _EXIT_HANDLERS_AFTER))
             report.run(until=monotonic() + _REPORT_SECONDS)
         flush.run(until=limit + _FLUSH_AFTER)

@@ -1,4 +1,4 @@
-"""A command that serves ends in time, whatever is stuck, and loses nothing that the application has written."""
+"""A command that serves ends in time, unless an exit handler is still working, and loses nothing that the application has written."""
 
 from __future__ import annotations
 
@@ -80,12 +80,14 @@ class Shop:
         self.task = asyncio.create_task(asyncio.to_thread(forever))
         return 0
 """
-EXIT_HANDLER = """
-def upload():
-    while True:
-        time.sleep(60)
-atexit.register(upload)
+EXIT_HANDLER_THAT_JOINS = """
+mailer = threading.Thread(target=forever, name="mailer")
+mailer.start()
+atexit.register(mailer.join)
 atexit.register(save)
+# The exit handler uses up its time, and a busy machine needs more than the usual rest to flush the files.
+rpcnet._processes.exit_limit._FLUSH_AFTER = 10
+rpcnet._processes.exit_limit._DEADLINE_AFTER = 11
 """
 BLOCKED_LOOP = """
 @rpcnet.service
@@ -99,12 +101,6 @@ class Shop:
 
     async def __aexit__(self, *error):
         time.sleep(600)
-"""
-LOG_HANDLER = """
-class Shipper(logging.Handler):
-    def flush(self):
-        time.sleep(600)
-shipper = Shipper()
 """
 STUCK_FLUSH = """
 class Upload(io.RawIOBase):
@@ -122,8 +118,7 @@ upload.write(b"report")
     [
         pytest.param(EXECUTOR_OF_A_HANDLER, 0, "these threads still run: mailer_0.", id="executor"),
         pytest.param(TO_THREAD, 0, "these threads still run: ", id="to_thread"),
-        pytest.param(EXIT_HANDLER, 0, "the main thread is still in upload (", id="exit handler"),
-        pytest.param(LOG_HANDLER, 0, "the main thread is still in flush (", id="log handler"),
+        pytest.param(EXIT_HANDLER_THAT_JOINS, 0, "these threads still run: mailer.", id="thread and exit handler"),
         pytest.param(STUCK_FLUSH, 0, "the main thread is still in write (", id="flush"),
         pytest.param(BLOCKED_LOOP, 1, "the server has not stopped in time. The main thread is in __aexit__", id="loop"),
     ],
@@ -136,7 +131,39 @@ async def test_a_stuck_step_is_named_and_the_files_are_still_saved(source, code,
     assert (tmp_path / "audit.txt").read_text("utf-8") == "started, ended"
 
 
-HOLDS_THE_GIL = "atexit.register(ctypes.PyDLL(None).sleep, 600)"
+# Each of these takes 7 s, whereas the last limit is 6 s after the signal.
+SLOW_EXIT_HANDLER = "atexit.register(time.sleep, 7)"
+SLOW_NATIVE_EXIT_HANDLER = "atexit.register(ctypes.PyDLL(None).sleep, 7)"
+SLOW_LOG_HANDLER = """
+class Shipper(logging.Handler):
+    def flush(self):
+        time.sleep(7)
+shipper = Shipper()
+"""
+
+
+@pytest.mark.parametrize(
+    "source", [SLOW_EXIT_HANDLER, SLOW_NATIVE_EXIT_HANDLER, SLOW_LOG_HANDLER], ids=["python", "gil", "log handler"]
+)
+async def test_an_exit_handler_may_outlast_the_deadline(source, tmp_path):
+    code, output = await work_and_stop(SHORT_LIMIT + source, tmp_path, "--drain-timeout=1")
+    assert (code, LATE in output) == (0, False)
+    assert (tmp_path / "audit.txt").read_text("utf-8") == "started, ended"
+
+
+async def test_the_countdown_goes_on_after_a_slow_exit_handler(tmp_path):
+    code, output = await work_and_stop(SHORT_LIMIT + STUCK_FLUSH + SLOW_EXIT_HANDLER, tmp_path, "--drain-timeout=1")
+    assert code == 0
+    assert LATE + "the main thread is still in write (" in output
+    assert (tmp_path / "audit.txt").read_text("utf-8") == "started, ended"
+
+
+HOLDS_THE_GIL = """
+def hold_the_gil():
+    threading.main_thread().join()
+    ctypes.PyDLL(None).sleep(600)
+threading.Thread(target=hold_the_gil).start()
+"""
 STUCK_LIBRARY = """
 libc = ctypes.CDLL(None)
 libc["__cxa_atexit"](libc.pause, None, None)
@@ -261,7 +288,7 @@ class Shop:
         return 0
 
 import trio
-atexit.register(time.sleep, 4)
+threading.Thread(target=lambda: (threading.main_thread().join(), time.sleep(4))).start()
 """
 
 
@@ -271,6 +298,7 @@ async def test_the_exit_after_leaving_the_cluster_gets_the_rest_of_the_drain_tim
         async with connected(process, output) as connection:
             await connection.stub(Shop).work()
         assert await process.wait() == 0
+        assert LATE not in output()
     assert (tmp_path / "audit.txt").read_text("utf-8") == "started, ended"
 
 
