@@ -1,4 +1,4 @@
-"""A command that serves ends in time, unless an exit handler is still working, and loses nothing that the application has written."""
+"""A command that serves ends in time, waits for its exit handlers, and loses nothing that was written."""
 
 from __future__ import annotations
 
