@@ -205,7 +205,7 @@ with connect_cluster([{address!r}]) as cluster:
 NOT_FOR_CLIENTS = (
     *("node", "server", "views", "statistics", "_handlers", "_asyncio", "_json", "_simulator", "_dashboard"),
     *("_core.membership", "_core.detector", "_core.partition", "_core.broadcast", "_net.membership_port"),
-    *("_core.signals", "_assembly.local_pool", "_hosts", "processes"),
+    "_core.signals",
 )
 
 
@@ -237,15 +237,48 @@ def test_a_node_imports_neither_the_dashboard_nor_openssl_unless_its_settings_ne
     assert ("OpenSSL" in found) is (engine_name() == "aioquic")
 
 
+RESUMING_SCRIPT = """
+import dataclasses, pathlib, pickle, rpcnet, rpcnet.ext.sync
+
+CHECKPOINT = pathlib.Path(__file__).with_suffix(".pickle")
+
+@dataclasses.dataclass
+class Progress:
+    step: int
+
+@rpcnet.service
+class Jobs:
+    @rpcnet.rpc
+    def run(self) -> None:
+        CHECKPOINT.write_bytes(pickle.dumps(Progress(3)))
+
+if __name__ == "__main__":
+    if CHECKPOINT.exists():
+        print(pickle.loads(CHECKPOINT.read_bytes()))
+    else:
+        with rpcnet.ext.sync.start_workers(Jobs, workers=1) as cluster:
+            cluster.stub(Jobs).run()
+"""
+
+
 @pytest.mark.slow
-def test_the_names_that_the_blocking_client_imports_late_behave_like_its_other_names() -> None:
+def test_a_script_loads_the_pickle_of_an_earlier_worker_before_it_uses_start_workers(tmp_path: Path) -> None:
+    script = tmp_path / "resuming.py"
+    script.write_text(RESUMING_SCRIPT, encoding="utf-8")
+    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    outputs = [subprocess.check_output([sys.executable, script], env=environment, text=True) for _ in range(2)]
+    assert outputs == ["", "Progress(step=3)\n"]
+
+
+@pytest.mark.slow
+def test_the_blocking_client_imports_nothing_for_a_mock_of_start_workers() -> None:
+    # A module that is first imported under pyfakefs keeps the fake `os` after that test, and then fails.
     imported_by(
-        "import pickle, rpcnet.ext.sync\n"
-        "assert {'Host', 'start_workers'} <= set(dir(rpcnet.ext.sync))\n"
-        "assert not hasattr(rpcnet.ext.sync, 'start_worker')\n"
-        "from rpcnet.ext.sync import *\n"
-        "assert Host.__module__ == start_workers.__module__ == 'rpcnet.ext.sync'\n"
-        "assert pickle.loads(pickle.dumps(Host('m1'))) == Host('m1')"
+        "import sys, unittest.mock, rpcnet.ext.sync\n"
+        "before = set(sys.modules)\n"
+        "with unittest.mock.patch.object(rpcnet.ext.sync, 'start_workers'):\n"
+        "    assert rpcnet.ext.sync.Host.__module__ == 'rpcnet.ext.sync'\n"
+        "assert set(sys.modules) == before"
     )
 
 

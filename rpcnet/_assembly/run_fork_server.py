@@ -25,7 +25,7 @@ from rpcnet._processes import fork_server
 
 # The modules behind the two kinds of pools that use a fork server.
 _EXECUTOR = "rpcnet.ext.futures"
-_START_WORKERS = "rpcnet.ext.sync._workers"
+_START_WORKERS = "rpcnet.ext.sync"
 
 
 def main(app: str, pickler: str, requests: int, node: int) -> int:

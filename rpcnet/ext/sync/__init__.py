@@ -14,7 +14,7 @@ import os
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import rpcnet
 from rpcnet._util.collector import importing
@@ -33,6 +33,7 @@ with importing():  # This pauses the garbage collection of older objects during 
         SeedSource,
     )
     from rpcnet._clients.timeouts import CallTimeout
+    from rpcnet._hosts.host import Host
     from rpcnet._middleware.middleware import check_middleware
     from rpcnet._util.context import own_node, serving_run
 
@@ -41,9 +42,8 @@ with importing():  # This pauses the garbage collection of older objects during 
     from ._jobs import NEVER, BridgedTask
     from ._scatter import ScatterResults, scatter
 
-if TYPE_CHECKING:
-    from rpcnet._hosts.host import Host
-
+    # This import must not wait for the first use of `start_workers`. It gives the script its second module name, which
+    # the pickles from the workers of an earlier run need; see `_services/scripts.py`.
     from ._workers import start_workers
 
 __all__ = [
@@ -61,21 +61,8 @@ __all__ = [
 ]
 
 # Tracebacks, reprs and pickles should name the public path.
-for _public in (CallTimeout, ClusterClient, Connection, ScatterResults, scatter):
+for _public in (CallTimeout, ClusterClient, Connection, Host, ScatterResults, scatter, start_workers):
     _public.__module__ = __name__
-
-if not TYPE_CHECKING:  # type checkers would otherwise accept any attribute
-
-    def __dir__() -> list[str]:
-        return sorted({*globals(), *__all__})
-
-    def __getattr__(name: str) -> object:
-        """Import what starts workers on its first use, because most clients only make calls."""
-        if name not in ("Host", "start_workers"):
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        with importing():
-            from . import _workers  # noqa: PLC0415 - see the docstring
-        return getattr(_workers, name)
 
 
 def connect(

@@ -228,8 +228,3 @@ def _opened(client: ClusterClient, *steps: Callable[[], object]) -> ClusterClien
         client.close()
         raise
     return client
-
-
-# `rpcnet.ext.sync` exports these two, and tracebacks and pickles should name that path.
-Host.__module__ = "rpcnet.ext.sync"
-start_workers.__module__ = "rpcnet.ext.sync"
