@@ -64,6 +64,8 @@ PATIENCE = 300.0
 """Real seconds that nothing takes, even under valgrind."""
 HEADER = "authorization"
 TOKEN = "0123456789" * 20
+CHUNK = bytes(range(64))
+"""Each value of the client stream. Serializing bytes costs little, so the count shows the cost of the stream itself."""
 
 
 @attrs.frozen
@@ -92,6 +94,7 @@ CASES = (
     Case("order, 32 in flight", "order", 32, 96, 320),
     Case("rows, 1 in flight", "rows", 1, 4, 8),
     Case("a row in a stream", "stream", 1, 500, 3000),
+    Case("64 bytes in a client stream", "upload", 1, 2000, 10_000),
     Case("get in a scatter of 32", "scatter", 32, 320, 1280),
     Case("plain get, asyncio, real UDP", REAL, 1, 50, 200),
     Case("get that waits", "wait", 1, 50, 200),
@@ -138,6 +141,14 @@ class Store:
         """Yield rows."""
         for number in range(count):
             yield make_row(number)
+
+    @rpcnet.rpc
+    async def upload(self, chunks: AsyncIterator[bytes]) -> int:
+        """Return how many bytes the client has streamed."""
+        received_bytes = 0
+        async for chunk in chunks:
+            received_bytes += len(chunk)
+        return received_bytes
 
 
 @rpcnet.service
@@ -272,6 +283,15 @@ async def _stream(store: Store, _in_flight: int, count: int) -> None:
             _verify([row.number async for row in rows], list(range(count)))
 
 
+async def _upload(store: Store, _in_flight: int, count: int) -> None:
+    async def chunks() -> AsyncIterator[bytes]:
+        for _ in range(count):
+            yield CHUNK
+
+    with trio.fail_after(TIMEOUT):
+        _verify(await store.upload(chunks()), count * len(CHUNK))
+
+
 async def _scatter(store: Store, in_flight: int, count: int) -> None:
     with trio.fail_after(TIMEOUT):
         async with rpcnet.scatter(functools.partial(store.get, "k"), range(count), concurrency=in_flight) as values:
@@ -289,6 +309,7 @@ LOADS: dict[str, Callable[[Store, int, int], Awaitable[None]]] = {
     "order": functools.partial(_call, _order),
     "rows": functools.partial(_call, _rows),
     "stream": _stream,
+    "upload": _upload,
     "scatter": _scatter,
 }
 """Each takes the stub, the number of calls in flight, and the number of calls or values."""
