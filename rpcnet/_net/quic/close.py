@@ -150,11 +150,14 @@ def describe_end(ended: Ended, peer: str, *, was_ready: bool, had_backlog: bool)
     is_peers_transport_error = ended.by_peer and not ended.is_application
     # The peer has closed during the handshake, when QUIC hides the application's code and message.
     is_hidden = is_peers_transport_error and ended.code == _APPLICATION_ERROR
+    # The native engine also sends the code of a refusal after its idle timeout. Unlike after a refusal, calls may then
+    # have run, so they are not safe to repeat.
+    is_refusal = ended.is_application and ended.code == CLOSE_UNAUTHENTICATED and ended.message != IDLE_MESSAGE
 
     # Classify the end. What no branch matches is a deliberate close: an application code, the transport code 0
     # ("no_error"), or a hidden close.
     kind = CloseKind.CLOSED
-    if name in _IDENTITY_ALERTS or (ended.is_application and ended.code == CLOSE_UNAUTHENTICATED):
+    if name in _IDENTITY_ALERTS or is_refusal:
         kind = CloseKind.UNAUTHENTICATED
     elif not was_ready and is_peers_transport_error and ended.code == _CONNECTION_REFUSED:
         kind = CloseKind.BUSY

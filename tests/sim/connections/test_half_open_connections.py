@@ -11,6 +11,7 @@ import trio
 from _world import World, stub
 
 import rpcnet
+from rpcnet._net.quic.engines import engine_name
 from rpcnet.testing import SimulatedCluster, run
 
 pytestmark = pytest.mark.medium
@@ -151,3 +152,35 @@ def test_calls_on_a_broken_path_end_soon_and_are_retried_elsewhere(cut: str, who
         cluster.resume(worker)
 
     run(scenario, limit=300)
+
+
+def test_a_call_does_not_run_again_after_its_server_has_closed_the_connection_as_idle(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The native engine answers with the close code of a refused peer, whose calls would be safe to repeat."""
+    monkeypatch.setenv("RPCNET_ENGINE", engine_name())
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        async def call() -> None:
+            with pytest.raises(rpcnet.Unavailable, match="Idle timeout") as caught:
+                await stub(caller, server).once("key", 30.0)
+            assert not caught.value.never_ran
+
+        async def read_ticks() -> None:
+            with pytest.raises(rpcnet.Unavailable, match="Idle timeout"):
+                await read(caller.node.stub(Cut, node=server.name).ticks(0.1))
+
+        world = World(cluster)
+        config = rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(idle_timeout=2))
+        caller, server = await cluster.start(2, services=lambda name: [*world.make(name), Cut()], config=config)
+        await cluster.converged()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(call)
+            nursery.start_soon(read_ticks)  # The stream keeps restarting the caller's own idle timeout.
+            await trio.sleep(1)
+            cluster.partition_oneway(caller, server)
+            await trio.sleep(2.3)
+            cluster.repair()
+        assert world.ran("key") == 1
+
+    run(scenario, seed=1)
