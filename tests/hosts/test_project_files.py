@@ -245,6 +245,8 @@ def test_a_conflict_is_raised_by_the_last_result_or_else_by_the_shutdown(run):
         pool.map(append, ["unread"] * 2)
         problem = error_of(pool.shutdown)
         assert "'data/unread'" in problem and "'data/read'" not in problem
+        counts = pool.statistics()
+        assert (counts.finished, counts.failed) == (2, 2), counts
     """
     assert run(program) == ""
 
@@ -324,6 +326,22 @@ def test_the_script_holds_no_scratch_file_that_its_task_has_deleted(run):
         assert (len(before), after) == (2, []), (before, after)
     """
     assert run(program) == ""
+
+
+@slow
+def test_a_task_whose_files_cannot_come_back_counts_as_failed(run):
+    program = """
+        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1m", "none", "data"], check=True)
+        with ClusterExecutor(2, hosts=[apart("a")], mirror=["data"]) as pool:
+            pool.submit(wait_until, (OUTSIDE / "go").exists)  # The round goes on while this task waits.
+            problem = error_of(pool.submit(Path("data/out").write_bytes, bytes(2 << 20)).result)
+            subprocess.run(["mount", "--options-mode=ignore", "-o", "remount,size=9m", "data"], check=True)
+            (OUTSIDE / "go").touch()
+        assert "No space left" in problem
+        counts = pool.statistics()
+        assert (counts.finished, counts.failed) == (1, 1), counts
+    """
+    run(program, prefix=["unshare", "-rm"])
 
 
 @slow

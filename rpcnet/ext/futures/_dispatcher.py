@@ -916,6 +916,7 @@ class Dispatcher:
         outcomes = self._files.hand_over(parcel) if parcel.progress is Progress.ARRIVED else self._without_files(parcel)
         with self._lock:
             self._parcels.remove(parcel)
+            self._failed += parcel.replaced_results
         self.wake()  # A host may no longer be far ahead, and tasks may have to run again.
         self._pass_on(parcel.group, outcomes)
 

@@ -114,7 +114,7 @@ class ProjectFiles:
         error = self._error(problems)
         # `outcomes` is a dict by position, so the highest key is the last task of the parcel.
         if last is not None and isinstance(last.outcomes[max(last.outcomes)], Pickle):
-            last.outcomes[max(last.outcomes)] = error
+            last.replace_result(max(last.outcomes), error)
         else:
             log.error("%s", error())
 
@@ -175,7 +175,10 @@ class ProjectFiles:
         if parcel.remote is None or not (problem := parcel.remote.receipt.problem):
             return parcel.outcomes
         error = self._error([problem])
-        return {at: error if isinstance(outcome, Pickle) else outcome for at, outcome in parcel.outcomes.items()}
+        for position, outcome in parcel.outcomes.items():
+            if isinstance(outcome, Pickle):
+                parcel.replace_result(position, error)
+        return parcel.outcomes
 
     def _error(self, problems: list[str], *, is_wanted: bool = True) -> Callable[[], BaseException]:
         """Return an ``OSError`` in the form of an outcome.

@@ -52,6 +52,13 @@ class Parcel:
     is_of_former_host: bool
     """Whether the host has been lost since it ran the chunk, so that ``remote`` may belong to its replacement."""
     ended_at: float = attrs.field(factory=time.monotonic)
+    replaced_results: int = 0
+    """How many results have been replaced by an error of the mirror. Their tasks count as failed."""
+
+    def replace_result(self, position: int, error: Outcome) -> None:
+        """Make a task that has returned a result fail with an error of the mirror."""
+        self.outcomes[position] = error
+        self.replaced_results += 1
 
     @property
     def progress(self) -> Progress:
