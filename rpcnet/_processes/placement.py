@@ -97,6 +97,10 @@ class Placement:
         """Return the indices of the processes, the owner of a key first."""
         return self._moved.get((service, key_slot)) or process_order(key_slot, self._count)
 
+    def has_changed_since(self, index: int, loaded_at: float) -> bool:
+        """Return whether a key has moved from or to a process since a load, which then is no evidence of thrashing."""
+        return loaded_at < self._changed_at[index]
+
     def note_shortage(self, service: str, method: str, interval: float, now: float) -> None:
         """Restrict spill-over, because a thrashing key cannot move. Its value reloads every ``interval`` seconds."""
         self.shortages[service] = _Shortage(method, now, max(_SPARE_AFTER, _SPARE_AFTER_RELOADS * interval))
@@ -132,7 +136,7 @@ class Placement:
         order = self.order(service, key_slot)
         if order[0] != source:
             return None  # The calls have only spilled over to that process.
-        if loaded_at < self._changed_at[source]:
+        if self.has_changed_since(source, loaded_at):
             return None  # The move of another key may have solved the problem.
         # Choose the process that has had room for the longest time.
         since = {index: max(room_since.get(index, math.inf), self._changed_at[index]) for index in order[1:]}

@@ -814,10 +814,10 @@ class PoolSupervisor:
         target = self._placement.move(
             service, key_slot, source=source.index, loaded_at=now - interval, room_since=room_since, now=now
         )
-        if target is None:
-            self._placement.note_shortage(service, method, interval, now)
-        else:
+        if target is not None:
             log.info("a key of %s moves from %s, where it is often evicted, to process %d", method, source, target)
+        elif not self._placement.has_changed_since(source.index, now - interval):  # Otherwise the report is outdated.
+            self._placement.note_shortage(service, method, interval, now)
 
     def _count_call(self, process: WorkerProcess) -> WorkerProcess:
         """Record that a process gets a call, and return the process."""

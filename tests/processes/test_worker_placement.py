@@ -87,3 +87,32 @@ async def test_a_hot_model_stops_spilling_over_to_the_process_of_another(monkeyp
                 for _ in range(6):
                     nursery.start_soon(call, hot)
     assert 2 < len(loads) < 15
+
+
+@needs_workers
+@pytest.mark.slow
+async def test_calls_still_spill_over_after_a_move_has_ended_the_thrashing(monkeypatch):
+    async def call(name):
+        pid, _ = await zoo.run_and_spill(name)
+        pids.add(pid)
+
+    monkeypatch.setattr("rpcnet._processes.placement._SPARE_AFTER", math.inf)
+    names = (name for name in map(str, itertools.count()) if process_order(slot_of(name), 3)[0] == 0)
+    moved, staying = itertools.islice(names, 2)
+    async with serving(rpcnet.ProcessPool("_zoo_app:Zoo", workers=3)) as (node, _):
+        zoo = node.stub(Zoo)
+        [pool] = node._assembly._processes._supervisors
+        for name in [moved, staying] * 2:
+            await zoo.run(name)
+        await until(lambda: len(pool._room_since) == 3)  # Each process has reported its room.
+        # The third load of the first model moves its key. The third load of the other model is reported after the move.
+        for name in [moved, staying]:
+            await zoo.run(name)
+        assert (await zoo.run(moved))[0] != (await zoo.run(staying))[0]
+
+        pids = set()
+        for _ in range(10):
+            async with trio.open_nursery() as nursery:
+                for _ in range(12):
+                    nursery.start_soon(call, staying)
+        assert len(pids) > 1
