@@ -27,8 +27,12 @@ DOCUMENTED = {"ok", "late", "Unavailable", "DeadlineExceeded", "NoWorkers"}
 """How a call may end that meets a node which dies: see the page on calls, "Errors"."""
 SPARE_TASKS = 2
 """Tasks that come and go by themselves: attempts to find dead nodes again, comparisons of tables."""
-RPC = {"silence_timeout": 6.0}
-"""Clients give up a server that says nothing sooner than by default, so that the test is shorter."""
+RPC = {"silence_timeout": 6.0, "idle_timeout": 15.0}
+"""Both timeouts are shorter than by default, so that the test is shorter.
+
+The idle timeout is longer than in the other tests with actors. A busy machine may stall a caller for some seconds, and
+its held calls would then end before anybody is killed.
+"""
 DELAYS = (0.0, 0.01, 0.03, 0.1, 0.2, 0.05)
 """Seconds between the moment that somebody says what he is about to do and his death."""
 
