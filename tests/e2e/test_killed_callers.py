@@ -27,7 +27,7 @@ PATIENCE = 40
 """Seconds; far above the time that it takes, and below the idle timeout, which would cancel the handlers too."""
 START_PATIENCE = 180
 PROGRAM = """
-import asyncio, sys
+import asyncio, os, sys
 from collections.abc import AsyncIterator
 import rpcnet, trio
 
@@ -65,7 +65,8 @@ async def items():
     await trio.sleep_forever()
 
 async def call(address):
-    async with rpcnet.connect(address) as connection, trio.open_nursery() as nursery:
+    config = rpcnet.RpcConfig(silence_timeout=float(os.environ.get("SILENCE_TIMEOUT", 10)))
+    async with rpcnet.connect(address, config=config) as connection, trio.open_nursery() as nursery:
         stub = connection.stub(Held, timeout=300)
         nursery.start_soon(stub.unary)
         async with stub.both(items()) as answers:
@@ -147,8 +148,8 @@ class Stage(contextlib.ExitStack):
         server.expect("started", 2)
         return caller
 
-    def relay(self) -> tuple[Child, str]:
-        bind = f"127.0.0.1:{free_port()}"
+    def relay(self, url: str = "") -> tuple[Child, str]:
+        bind = url.removeprefix("ws://") or f"127.0.0.1:{free_port()}"
         relay = self.start("-m", "rpcnet", "relay", "--seed", self.address, "--bind", bind)
         relay.expect(bind)
         return relay, f"ws://{bind}"
@@ -185,13 +186,17 @@ def test_a_drain_does_not_wait_for_the_calls_of_a_killed_caller(stage):
 
 
 @pytest.mark.release
-def test_the_handlers_of_a_killed_caller_of_version_0_9_are_cancelled(stage, tmp_path):
+def test_a_patient_caller_of_version_0_9_keeps_its_calls_while_its_relay_is_down(stage, tmp_path):
     release = tmp_path / "release"
     release.mkdir()
     unpack_release("0bb7c212", release)
     server = stage.serve()
-    stage.call(server, PYTHONPATH=str(release)).process.kill()
-    server.expect("cancelled", 2, PATIENCE)
+    relay, url = stage.relay()
+    caller = stage.call(server, url, PYTHONPATH=str(release), SILENCE_TIMEOUT="60")
+    relay.process.kill()
+    time.sleep(20)  # This is twice the default of silence_timeout.
+    stage.relay(url)
+    stage.assert_answered(caller)
 
 
 @pytest.mark.release

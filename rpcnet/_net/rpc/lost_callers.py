@@ -44,9 +44,6 @@ _MAX_PROBES = 16
 usual send buffer."""
 _MARGIN = 1.0
 """Seconds by which the ping of a running caller may be late."""
-_UNANNOUNCED_SILENCE = 10.0
-"""The silence that is assumed for versions up to 0.9.0, which announce none. Behind a relay, those versions wait this
-many seconds for a new tunnel by default."""
 _REPORT_LIFETIME = 3.0
 """Seconds for which a first report waits to be confirmed by another. A later report counts as a first one again. Linux
 sends one report per second. This must be well above ``REFUSED_FOR``, or no report could ever be confirmed."""
@@ -128,7 +125,10 @@ class LostCallers:
     def _is_late(self, session: ServerSession, now: float) -> bool:
         """Return whether a caller has been silent for longer than it announced."""
         announced = None if session.peer_hello is None else session.peer_hello.max_silence
-        return now - self._silent_since(session) > (announced or _UNANNOUNCED_SILENCE) + _MARGIN
+        if announced is None:
+            # Versions up to 0.9.0 announce nothing, and may wait any time for a new relay while their port is closed.
+            return False
+        return now - self._silent_since(session) > announced + _MARGIN
 
     def _is_still_overdue(self, session: ServerSession) -> bool:
         """Return whether a caller was overdue and has been silent since; forget the caller if it has answered."""

@@ -9,6 +9,7 @@ import pytest
 import trio
 
 import rpcnet
+from rpcnet._assembly.common import hello_of
 from rpcnet._net.addresses import parse_address
 from rpcnet.testing import SimulatedCluster, run
 
@@ -218,6 +219,24 @@ def test_a_paused_caller_keeps_its_calls_despite_single_reports():
         cluster.resume(caller)
         await world.assert_calls_are_answered()
 
+    run(scenario)
+
+
+def test_a_caller_that_announces_no_silence_keeps_its_calls_despite_constant_reports(monkeypatch):
+    def older_hello_of(config):
+        return attrs.evolve(hello_of(config), max_silence=None)
+
+    async def scenario(cluster):
+        world = World(cluster)
+        caller = await world.start()
+        cluster.pause(caller)
+        for _ in range(50):
+            await trio.sleep(0.5)
+            world.report_closed(caller)
+        cluster.resume(caller)
+        await world.assert_calls_are_answered()
+
+    monkeypatch.setattr("rpcnet._assembly.client.hello_of", older_hello_of)
     run(scenario)
 
 
