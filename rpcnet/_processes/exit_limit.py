@@ -1,19 +1,19 @@
 """Makes sure that the process of a serving command, such as ``rpcnet run``, exits in time after it was told to stop.
 
 A process manager only restarts a process that has ended. But Python waits forever for a thread or a
-full pipe. So each step of the exit has a limit. The server first has its *drain timeout* to finish its running calls.
+full pipe. So the steps of the exit have limits. The server first has its *drain timeout* to finish its running calls.
 The numbers are the seconds after that timeout at which each step must be over::
 
     1. the server drains, and runs its services' `__exit__`      18
     2. Python waits for threads, executors and `to_thread`       17, or a second after step 1
-    3. the exit handlers run                                     19
+    3. the exit handlers run                                     none, or 19 if step 1 or step 2 was late
     4. open files are flushed                                    19.7
     5. Python frees its objects, and libraries clean up          20
 
 The limit of step 2 is below that of step 1, because it is meant for a server that has stopped early.
 
 The countdown pauses while the main thread is in step 3. An exit handler may be saving the application's work, and a
-program may rely on Python to wait for it. So the limit of step 3 only applies if step 1 or step 2 was late.
+program may rely on Python to wait for it. The pause covers the handlers that were registered during the command.
 
 The main thread takes these steps as in any program. If it misses a limit, a thread called the *watcher* takes over: it
 reports what is late, takes steps 3 and 4, kills the children of ``multiprocessing``, and exits without step 5.
@@ -25,8 +25,8 @@ The rules of this file:
   no drain timeout.
 * A process that exits in time is not affected. Neither is a program that goes on after the command has returned, such
   as a test runner or a debugger.
-* The watcher does nothing that can block. It gives each such action to a thread of its own, and stops waiting for that
-  thread at the action's limit.
+* The watcher waits without a limit only during the pause. It gives each action that can block to a thread of its own,
+  and stops waiting for that thread at the action's limit.
 * The exit handlers run only once. The main thread and the watcher compete for a lock, and the winner runs them.
 * A worker process needs no watcher, because its node kills it together with its children.
 """
@@ -110,7 +110,7 @@ class ExitLimit:
         self._exit_handlers = threading.RLock()
         """Acquired for good by the thread that claims the exit handlers."""
         self._paused_at = 0.0
-        """When the main thread has begun to run the exit handlers."""
+        """The time at which the main thread began to run the exit handlers."""
         self._postponed_limits: SimpleQueue[float] = SimpleQueue()
         """Gets the new value of ``_limit`` when the main thread has run the exit handlers."""
 
@@ -120,8 +120,8 @@ class ExitLimit:
     def enforced(self) -> Iterator[None]:
         """Limit the end of a process whose whole command runs in the block."""
         self._pid = os.getpid()
-        # Exit handlers run in reverse order, so these two follow the handlers of the application. The handler that is
-        # registered at the end of the block precedes them all.
+        # Exit handlers run in the reverse order of their registration. So the order at the exit is:
+        # `_claim_exit_handlers`, the handlers of the application, `_resume_countdown`, and the flush.
         flush_files_at_exit()
         atexit.register(self._resume_countdown)
         code = 1
@@ -222,8 +222,8 @@ class ExitLimit:
             report.run(until=monotonic() + _REPORT_SECONDS)
             exit_handlers.run(until=limit + _EXIT_HANDLERS_AFTER)
         else:
-            # The main thread runs the exit handlers, however long they take. It may then use the time left until the
-            # limit of step 3 to flush the files. If it is stuck in one file, the watcher flushes the other files.
+            # The main thread runs the exit handlers, however long they take, and then flushes the files. If it is stuck
+            # in one file, the watcher needs time to flush the other files, so it takes over before the limit of step 4.
             limit = self._postponed_limits.get()
             sleep(_seconds_until(limit + _EXIT_HANDLERS_AFTER))
             report.run(until=monotonic() + _REPORT_SECONDS)

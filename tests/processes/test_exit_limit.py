@@ -84,7 +84,7 @@ EXIT_HANDLER_THAT_JOINS = """
 mailer = threading.Thread(target=forever, name="mailer")
 mailer.start()
 atexit.register(mailer.join)
-atexit.register(save)
+atexit.register(save)  # The first registration of `save` comes after the join, and is never reached.
 # The exit handler uses up its time, and a busy machine needs more than the usual rest to flush the files.
 rpcnet._processes.exit_limit._FLUSH_AFTER = 10
 rpcnet._processes.exit_limit._DEADLINE_AFTER = 11
