@@ -23,6 +23,8 @@ import attrs
 
 from .connection import IDLE_MESSAGE, Ended
 
+CLOSE_IDLE = 0x00
+"""The application error code of a connection closed because of its idle timeout."""
 CLOSE_UNAUTHENTICATED = 0x01
 """The application error code of a connection closed because its peer could not be verified."""
 CLOSE_HANDSHAKE_TIMEOUT = 0x02
@@ -150,8 +152,7 @@ def describe_end(ended: Ended, peer: str, *, was_ready: bool, had_backlog: bool)
     is_peers_transport_error = ended.by_peer and not ended.is_application
     # The peer has closed during the handshake, when QUIC hides the application's code and message.
     is_hidden = is_peers_transport_error and ended.code == _APPLICATION_ERROR
-    # The native engine also sends the code of a refusal after its idle timeout. Unlike after a refusal, calls may then
-    # have run, so they are not safe to repeat.
+    # Up to version 0.9.0, the native engine also sends the code of a refusal after its idle timeout.
     is_refusal = ended.is_application and ended.code == CLOSE_UNAUTHENTICATED and ended.message != IDLE_MESSAGE
 
     # Classify the end. What no branch matches is a deliberate close: an application code, the transport code 0

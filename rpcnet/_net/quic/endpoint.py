@@ -60,6 +60,7 @@ from rpcnet.config import RpcConfig
 from .admission import Admission
 from .close import (
     CLOSE_HANDSHAKE_TIMEOUT,
+    CLOSE_IDLE,
     CLOSE_INTERNAL_ERROR,
     CLOSE_TOO_MANY,
     CLOSE_UNAUTHENTICATED,
@@ -87,6 +88,7 @@ from .tickets import Ticket
 
 __all__ = [
     "CLOSE_HANDSHAKE_TIMEOUT",
+    "CLOSE_IDLE",
     "CLOSE_TOO_MANY",
     "CLOSE_UNAUTHENTICATED",
     "CloseKind",

@@ -48,6 +48,7 @@ from rpcnet._util.bounded_dict import BoundedDict
 
 from . import _native as native
 from .admission import Verdict
+from .close import CLOSE_IDLE
 from .connection import (
     CID_BYTES,
     HEADER_FORM,
@@ -141,7 +142,7 @@ class NativeConnection(native.Connection):
 
     def end_idle(self, now: float) -> list[tuple[bytes, Address]]:
         """End an idle connection silently; return the datagrams for a peer that still sends."""
-        self.close(_INTERNAL_ERROR, None, IDLE_MESSAGE)  # This prepares the datagrams. The next line corrects `ended`.
+        self.close(CLOSE_IDLE, None, IDLE_MESSAGE)  # This prepares the datagrams. The next line corrects `ended`.
         self.ended = Ended(_INTERNAL_ERROR, is_application=False, message=IDLE_MESSAGE, by_peer=False, is_silent=True)
         return self.datagrams_to_send(now)
 

@@ -37,6 +37,7 @@ from functools import partial
 from itertools import cycle
 from typing import NamedTuple, cast
 
+import attrs
 import trio
 
 from rpcnet._core.balancing.load_estimator import LoadEstimator
@@ -867,6 +868,9 @@ class ClientSession(Session):
 
     def on_closed(self, reason: LinkClosed) -> None:
         """Fail every call."""
+        if self.was_open and reason.kind is CloseKind.UNAUTHENTICATED:
+            # A refusal promises that no call has run. No code can promise that once the server has accepted calls.
+            self._closed = attrs.evolve(reason, kind=CloseKind.PROTOCOL)
         self.is_open = False
         self._on_end()
         self._opened.set()

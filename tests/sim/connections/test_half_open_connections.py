@@ -11,6 +11,8 @@ import trio
 from _world import World, stub
 
 import rpcnet
+from rpcnet._net.quic.close import CLOSE_UNAUTHENTICATED, describe_end
+from rpcnet._net.quic.endpoint import QuicEndpoint
 from rpcnet._net.quic.engines import engine_name
 from rpcnet.testing import SimulatedCluster, run
 
@@ -154,33 +156,84 @@ def test_calls_on_a_broken_path_end_soon_and_are_retried_elsewhere(cut: str, who
     run(scenario, limit=300)
 
 
+@pytest.mark.parametrize("code", [0, CLOSE_UNAUTHENTICATED], ids=["current server", "server of 0.9.0"])
+@pytest.mark.parametrize("outage", [2.1, 2.3])
 def test_a_call_does_not_run_again_after_its_server_has_closed_the_connection_as_idle(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, code: int, outage: float
 ) -> None:
-    """The native engine answers with the close code of a refused peer, whose calls would be safe to repeat."""
+    """The code matters too, because a caller of 0.9.0 repeats its calls after the code of a refusal."""
     monkeypatch.setenv("RPCNET_ENGINE", engine_name())
+    if code == CLOSE_UNAUTHENTICATED:
+        if engine_name() != "native":
+            pytest.skip("only the native engine has sent this code")
+        monkeypatch.setattr("rpcnet._net.quic.native_endpoint.CLOSE_IDLE", code)
+    received_codes = set()
+
+    def note_end(ended, *arguments, **settings):
+        if ended.by_peer and ended.message == "Idle timeout":
+            received_codes.add(ended.code)
+        return describe_end(ended, *arguments, **settings)
 
     async def scenario(cluster: SimulatedCluster) -> None:
         async def call() -> None:
-            with pytest.raises(rpcnet.Unavailable, match="Idle timeout") as caught:
+            with pytest.raises(rpcnet.Unavailable, match="ended: Idle timeout") as caught:
                 await stub(caller, server).once("key", 30.0)
             assert not caught.value.never_ran
 
         async def read_ticks() -> None:
-            with pytest.raises(rpcnet.Unavailable, match="Idle timeout"):
+            with pytest.raises(rpcnet.Unavailable, match="ended: Idle timeout"):
                 await read(caller.node.stub(Cut, node=server.name).ticks(0.1))
+
+        async def call_beside() -> None:
+            for number in range(50):
+                assert await stub(other, server).once(f"other {number}", 0.1) == server.name
 
         world = World(cluster)
         config = rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(idle_timeout=2))
-        caller, server = await cluster.start(2, services=lambda name: [*world.make(name), Cut()], config=config)
+        caller, server, other = await cluster.start(3, services=lambda name: [*world.make(name), Cut()], config=config)
         await cluster.converged()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(call)
             nursery.start_soon(read_ticks)  # The stream keeps restarting the caller's own idle timeout.
+            nursery.start_soon(call_beside)
             await trio.sleep(1)
             cluster.partition_oneway(caller, server)
-            await trio.sleep(2.3)
+            await trio.sleep(outage)
             cluster.repair()
         assert world.ran("key") == 1
+        assert received_codes == {code}
 
+    monkeypatch.setattr("rpcnet._net.quic.endpoint.describe_end", note_end)
+    run(scenario, seed=1)
+
+
+@pytest.mark.parametrize("is_dialled_by_caller", [True, False])
+def test_a_running_call_does_not_run_again_after_a_close_that_looks_like_a_refusal(
+    monkeypatch: pytest.MonkeyPatch, is_dialled_by_caller: bool
+) -> None:
+    links = []
+    authenticate = QuicEndpoint._authenticate
+
+    def note_link(endpoint, link):
+        authenticate(endpoint, link)
+        links.append(link)
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        async def call() -> None:
+            with pytest.raises(rpcnet.Unavailable, match="any reason") as caught:
+                await stub(caller, server).once("key", 30.0)
+            assert not caught.value.never_ran
+
+        world = World(cluster)
+        caller, server = await world.start(2)
+        await (stub(caller, server) if is_dialled_by_caller else stub(server, caller)).who()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(call)
+            await trio.sleep(1)
+            for link in links:
+                if link.peer_name == caller.name:
+                    link.close(CLOSE_UNAUTHENTICATED, "any reason")
+        assert world.ran("key") == 1
+
+    monkeypatch.setattr(QuicEndpoint, "_authenticate", note_link)
     run(scenario, seed=1)

@@ -78,6 +78,7 @@ from aioquic.quic.recovery import QuicPacketSpace
 from aioquic.tls import SessionTicket
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from rpcnet._net.quic.close import CLOSE_IDLE
 from rpcnet._net.quic.connection import CID_BYTES, IDLE_MESSAGE, VERSION, Ended
 from rpcnet._net.quic.resets import StatelessResets
 from rpcnet._net.security.certificates import Credentials
@@ -388,7 +389,7 @@ class Engine(FastConnection):
 
         The caller keeps these datagrams, as the answer to a peer that sends on this connection later.
         """
-        self.close(reason_phrase=IDLE_MESSAGE)
+        self.close(error_code=CLOSE_IDLE, reason_phrase=IDLE_MESSAGE)
         close_packets = self.datagrams_to_send(now)
         # Producing the datagrams has recorded an ordinary close. Replace that record, because the peer is not told.
         self.ended = Ended(
