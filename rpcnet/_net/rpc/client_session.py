@@ -869,7 +869,8 @@ class ClientSession(Session):
     def on_closed(self, reason: LinkClosed) -> None:
         """Fail every call."""
         if self.was_open and reason.kind is CloseKind.UNAUTHENTICATED:
-            # A refusal promises that no call has run. No code can promise that once the server has accepted calls.
+            # A refusal promises that no call has run, but calls may run from the server's HELLO on. With early data, a
+            # real refusal can follow HELLO, because the server verifies this side again at the end of the handshake.
             self._closed = attrs.evolve(reason, kind=CloseKind.PROTOCOL)
         self.is_open = False
         self._on_end()

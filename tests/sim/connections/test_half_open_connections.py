@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 
@@ -14,6 +15,7 @@ import rpcnet
 from rpcnet._net.quic.close import CLOSE_UNAUTHENTICATED, describe_end
 from rpcnet._net.quic.endpoint import QuicEndpoint
 from rpcnet._net.quic.engines import engine_name
+from rpcnet._net.quic.link import EndpointIdentity
 from rpcnet.testing import SimulatedCluster, run
 
 pytestmark = pytest.mark.medium
@@ -236,4 +238,40 @@ def test_a_running_call_does_not_run_again_after_a_close_that_looks_like_a_refus
         assert world.ran("key") == 1
 
     monkeypatch.setattr(QuicEndpoint, "_authenticate", note_link)
+    run(scenario, seed=1)
+
+
+def test_a_caller_whose_certificate_expires_during_a_resumed_handshake_learns_the_reason(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The server answers early data with its HELLO, and refuses the caller a round trip later."""
+    monkeypatch.setenv("RPCNET_ENGINE", engine_name())
+    prove = EndpointIdentity.prove
+    expires_at = math.inf
+
+    def prove_until_expiry(identity, link):
+        if not link.is_client and trio.current_time() >= expires_at:
+            raise rpcnet.SecurityError("the certificate has expired")
+        return prove(identity, link)
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        nonlocal expires_at
+        world = World(cluster)
+        caller, server = await world.start(2, config=rpcnet.NodeConfig(rpc=rpcnet.RpcConfig(idle_timeout=2)))
+        cluster.set_latency(caller, server, 0.05, 0.05)
+        cluster.set_latency(server, caller, 0.05, 0.05)
+        await trio.sleep(7)  # The connection of the join ends as idle.
+        await stub(caller, server).who()  # The caller dials, and gets a ticket.
+        await trio.sleep(7)
+        expires_at = trio.current_time() + 0.1  # The early data arrives after 0.05 s, and the handshake ends at 0.15 s.
+        with pytest.raises(rpcnet.Unavailable, match="refused this node: the certificate has expired") as sent:
+            await stub(caller, server).once("key", 0.0)
+        assert not sent.value.never_ran
+        assert "the certificate has expired" in caplog.text
+        with pytest.raises(rpcnet.Unauthenticated, match="the certificate has expired") as later:
+            await stub(caller, server).once("key", 0.0)
+        assert later.value.never_ran
+        assert world.ran("key") == 0
+
+    monkeypatch.setattr(EndpointIdentity, "prove", prove_until_expiry)
     run(scenario, seed=1)
