@@ -77,7 +77,7 @@ class _HostedTask(Generic[T]):
                 self.abort(self._raise_cancel)
 
     def abort(self, raise_cancel: Callable[[], object]) -> trio.lowlevel.Abort:
-        """Pass a cancellation from Trio on to the asyncio task. The Trio task sleeps on until that task has ended."""
+        """Pass a cancellation on to the asyncio task. The Trio task sleeps on until the asyncio task has ended."""
         self._raise_cancel = raise_cancel
         if self._task is not None:
             self._bridge.cancel(self._task)  # A simulation's bridge defers this, to cancel in a reproducible order.
@@ -140,7 +140,7 @@ class CallerIterator(Generic[T]):
         self._answered = trio.Event()
         """Set by the asyncio task when it has added to ``_answers``."""
         self._answers: deque[Outcome[T]] = deque()
-        """The outcomes that Trio has not taken yet. The end of the task may add a second one behind a value."""
+        """The outcomes that Trio has not taken yet. There are two if the task ends before Trio has taken a value."""
         self._ending: BaseException | None = None
         """The error with which the iteration has ended, which may be ``StopAsyncIteration``."""
         self._ended = trio.Event()

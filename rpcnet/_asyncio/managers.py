@@ -230,7 +230,7 @@ class BridgedBlock(AsyncOnlyStream, AbstractAsyncContextManager[T]):
         is_cancelled = isinstance(error, asyncio.CancelledError)
         # `uncancel` takes back the cancellation of `_interrupt`, and returns how many others remain.
         if task is not None and task is self._task and task.uncancel() and is_cancelled:
-            return False  # another cancellation was requested, too
+            return False  # Other code has cancelled the task too, so the cancellation must go on.
         if guest_task.failure is not None:
             raise guest_task.failure
         return is_cancelled  # The Trio block has ended without an error, so the cancellation ends at this block.

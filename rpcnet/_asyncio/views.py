@@ -94,8 +94,8 @@ class View(TrioReader):
         values = self.__target
         bridge = self.__bridge
         if isinstance(values, ReceivedValues):
-            # The fast path: take a value that has arrived. Each `for` below takes one value, or none if there is none.
-            # `arrived()` is lazy, so the further values stay in the stream.
+            # The fast path: take a value that has arrived. Both `for` loops below return the first such value, and do
+            # nothing if there is no value. `arrived()` is lazy, so the further values stay in the stream.
             if self.__left:
                 for value in values.arrived():
                     self.__left -= 1

@@ -347,8 +347,8 @@ class ClusterCaller(HedgingCaller):
         if not target.keys.are_used:
             return self._balancing.select(self.view_of(nodes))
         key = target.keys.of(body)
-        # If the key was given to the stub, a strategy of the application chooses in any case, because it may read the
-        # key without declaring `uses_keys`. `checked_key` warns about that.
+        # If the application has set both the strategy and the stub's key (`target.key`), the strategy chooses even
+        # without declaring `uses_keys`, because it may still read the key. `checked_key` warns about that.
         if key is None or self._strategy_uses_keys or (self._has_strategy and target.key is not None):
             return self._balancing.select(self.view_of(nodes, key))
         if self.watch.ejections.current:
@@ -465,10 +465,11 @@ class ClusterCaller(HedgingCaller):
         attempt.preferred = None
         self._launch(attempt, node, is_first=False)
         if attempt.session is None:
-            # It could not be sent immediately. Resume the task that makes the call, which continues in `finish`.
+            # The attempt could not be sent immediately. Resume the task that makes the call, to continue in `finish`.
             attempt.hand_back()
         elif attempt.request is not None:
-            # It was sent. A task in `_start_in_turn` waits for this start, and must go on while the attempt runs.
+            # The attempt was sent, and its `request` shows that `_start_in_turn` has queued it. The task there waits
+            # for the start of the attempt, and not for its result, so resume that task now.
             attempt.wake()
 
     def _has_room(self, node: NodeInfo, slots: RemoteSlots | Reach) -> bool:
@@ -585,7 +586,8 @@ class ClusterCaller(HedgingCaller):
             # Other jobs have failed on this node and then succeeded elsewhere, so a repeated try here is only a trial
             # of the node, and does not use up an attempt.
             runs -= 1
-        # Is `runs` below the number of all places? Each worker has at least one, so `runs + 1` workers decide that.
+        # An attempt is left if `runs` is below the number of all places. Each worker has at least one place, so the sum
+        # over `runs + 1` workers already exceeds `runs`, and further workers need not be looked at.
         has_attempt_left = runs < sum([self._places_on(target, node) for node in workers[: runs + 1]])
         is_useful = is_insistent(self._retry) or (has_untried_place and has_attempt_left)
         return Prospect.JOB if is_useful and self._endpoint.config.outlier_detection else Prospect.NONE

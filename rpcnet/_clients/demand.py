@@ -71,7 +71,7 @@ class UnseenDemand:
             for name, count in waiting.items()
         ):
             raise InvalidArgument(f"waiting: must have the names of at most {MAX_SERVICES} services, and their calls")
-        self._reports.pop(caller, None)
+        self._reports.pop(caller, None)  # The new report must go to the end: `_expire` relies on the order.
         self._expire(now)
         if len(self._reports) >= _MAX_CALLERS:
             raise ResourceExhausted(f"{_MAX_CALLERS} callers report their waiting calls here already")

@@ -1,17 +1,19 @@
 """Hedging: if an attempt takes too long, a second attempt of the same call races against it on another node.
 
-:class:`HedgingCaller` lies between ``Caller``, which makes and retries attempts, and ``ClusterCaller``, which chooses
-nodes. It also owns the client's ``Watch``, which observes all attempts, and *ejects* bad nodes so that calls avoid
-them. The watch calls an attempt *overdue* if it is much slower than usual, or if its node is *silent*, which means that
-it has stopped acknowledging packets.
+An *attempt* is one try of a call on one node. For example, a ``HedgePolicy`` has a delay of 50 ms, and node A has not
+responded after that time. The client then starts a second attempt, a *hedge*, on node B. If B responds first, the call
+returns B's result, and the attempt on A is cancelled.
 
-An *attempt* is one try of a call on one node, and its *owner* is the task or callback that waits for it. A *hedge* is
-a further attempt beside a slow one. A *budget* limits the hedges, or the retries, to a share of all calls.
+:class:`HedgingCaller` lies between ``Caller``, which makes and retries attempts, and ``ClusterCaller``, which chooses
+nodes. It also has the client's ``Watch``, which observes all attempts, and *ejects* bad nodes so that calls avoid them.
+The watch reports an attempt as *overdue* if the attempt is much slower than usual, or if its node is *silent*: the node
+has stopped acknowledging packets.
 
 The rules of this file:
 
 * Only a client with a ``HedgePolicy`` hedges, because the losing attempt can take effect after the caller's next call.
-* A hedge starts when the policy's delay has passed. The policy's own budget pays for such a hedge.
+* A hedge starts when the policy's delay has passed. The policy's own *budget*, which limits hedges to a share of all
+  calls, pays for such a hedge.
 * If the call has a deadline, a hedge also starts when all running attempts are overdue, unless the call has reached
   ``max_attempts``. The retry budget pays for such a hedge. Both kinds of hedges count as attempts.
 * A slow attempt is not given up, since it may still win. The first result ends the race, and so does an error that
@@ -71,6 +73,7 @@ class _Race:
         """Let an attempt join the race, and keep further attempts away from its node."""
         self.request.state.avoid(peer.id)
         self.running.append(attempt)
+        # From now on, `attempt.wake()` wakes the task in `_add_attempts`, and not the task that waits for the attempt.
         attempt.on_wake = lambda: self.changed.set()  # noqa: PLW0108 - the event is replaced
 
     def end(self, peer: NodeInfo, outcome: bytes | BaseException) -> None:
@@ -134,15 +137,22 @@ class HedgingCaller(Caller[NodeInfo]):
     def tie_of(self, target: Target, body: bytes) -> Tie:
         """Return how firmly a call belongs to the node that owns its routing key.
 
-        A key may *spill over* to another node while its owner is too busy. A strict key never does.
+        The calls with a key may *spill over* to another node while the key's own node is too busy. The calls with a
+        strict key never do.
         """
         if target.keys.of(body) is None:
             return Tie.NONE
+        # The load at which calls spill over. If the balancing strategy sets it for all keys (`self._spill_over`), that
+        # value overrides the method's own.
         spill_over = target.keys.spill_over if self._spill_over is None else self._spill_over
         return Tie.STRICT_KEY if spill_over == NEVER else Tie.KEY
 
     def on_overdue(self, attempt: Attempt[NodeInfo]) -> None:
-        """Mark an attempt as overdue and wake its owner, if the call may get a hedge."""
+        """If the call of an overdue attempt may get a hedge, mark the attempt, and wake the code that starts hedges.
+
+        Before a race, ``attempt.wake`` resumes the task or callback that waits for the call, which then opens the race
+        in :meth:`_result_of`. During a race, it wakes :meth:`_add_attempts`.
+        """
         if self._hedging is not None and attempt.deadline != inf and self.is_repeatable(attempt.target):
             attempt.is_overdue = True
             attempt.wake()
@@ -176,12 +186,15 @@ class HedgingCaller(Caller[NodeInfo]):
                 method = session.methods.get(name)
                 has_no_key = self.tie_of(attempt.target, attempt.body) is Tie.NONE
                 if has_no_key and method is not None and method.concurrency and method.slots:
-                    # Several jobs may have waited for this dial, and Trio wakes them in any order. If the node has
-                    # three slots for the method, all jobs but the three oldest wait here until those have gone ahead.
+                    # The node runs only `method.slots.slots` calls of this method concurrently, say three. More calls
+                    # may have waited for this dial, and Trio wakes them in any order. So the three oldest calls return
+                    # from the next line immediately, and the others only when those three have left this `with` block.
                     await let_oldest_pass(method.slots.slots)
             finally:
                 attempt.leave_dial = None
-            attempt.begun = self.pump.clock.current_time()  # a handshake does not make a call late
+            # Restart the attempt's clock, so that the watch does not take a handshake for a slow handler. The times of
+            # the policy's hedges were computed before the dial, and do not move.
+            attempt.begun = self.pump.clock.current_time()
             return session
         # `_leave_dial` has cancelled the scope.
         raise Unavailable(f"{peer.name} does not answer", never_ran=True)
@@ -196,7 +209,10 @@ class HedgingCaller(Caller[NodeInfo]):
     # --- the delay of a policy
 
     def _begin_hedged(self, hedging: Hedging, attempt: Attempt[NodeInfo], peer: NodeInfo) -> None:
-        """Watch an attempt. If it is the first of its call, set the timer that wakes its owner for a hedge."""
+        """Watch an attempt. If it is the first of its call, set a timer for the policy's delay.
+
+        The timer resumes the task or callback that waits for the call, which then opens a race in :meth:`_result_of`.
+        """
         self.watch.begin(attempt, peer)
         # A call only gets a `request`, the state that its attempts share, once it may need several attempts.
         is_first = attempt.request is None or not (attempt.request.state.failures or attempt.request.state.hedges)
@@ -313,8 +329,8 @@ class HedgingCaller(Caller[NodeInfo]):
                 race.end(peer, error)
             del status  # its traceback refers to this frame
         else:
-            # If a hedge has won, the oldest attempt counts as late. If the oldest attempt is itself the winner, it is
-            # no longer in flight, and `overtaken` therefore does not blame its node.
+            # If the oldest attempt has lost, the watch counts that against its node. There is no need to check here
+            # whether the oldest attempt is the winner: `overtaken` ignores an attempt that has ended.
             self.watch.overtaken(race.running[0])
             race.end(peer, result)
         finally:

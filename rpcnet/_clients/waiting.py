@@ -420,12 +420,12 @@ class WaitingCalls:
         return groups if len(groups) < 2 else sorted(groups, key=lambda group: group.backlog.first_order())
 
     def on_worker(self, node: NodeInfo) -> None:
-        """Let the oldest calls use a worker on which a call has ended."""
+        """Let the oldest calls use a worker that may have room now, for example because a call on it has ended."""
         for group in self._by_age():
             group.backlog.on_worker(node)
 
     def refresh(self) -> None:
-        """Follow a change of the workers, or the end of the client."""
+        """Let all groups look at their workers again, because the workers have changed or the client has ended."""
         for group in self._by_age():
             if not self._endpoint.is_closed:
                 group.backlog.refresh()
@@ -578,7 +578,8 @@ class WaitingCalls:
         limit = self.limit
         timeout = self.methods[job.target.name].rule.queue_timeout
         setting = "queue_timeout"  # the setting that an error message blames for the timeout
-        # Even with `max_waiting=0`, the first call to wait skips this check, because it may only need an offer.
+        # A call also waits here while an idle worker's offer is on its way. So even with `max_waiting=0`, the first
+        # call is let in, which is the reason for the 1.
         if limit is not None and self.for_room >= max(limit.max_waiting, 1):
             if self.for_room >= limit.max_waiting + self._unused_room(job, limit):
                 job.error = self._no_slot(job, f", and {self.for_room} calls wait already; see LoadLimit")
@@ -671,10 +672,13 @@ class WaitingCalls:
             return
         settle = partial(self._settle_in_context, attempt, outcome)
         after_reading = self._endpoint.pump.after_reading
-        # Normally the call is settled a moment later. The job that had the slot may have failed, and its task may not
-        # have reported that yet. After that report, `_still_holds` can keep this call away from the failing node.
-        # But a short job is settled as soon as the offer has been read, so that it is sent with the very next flush.
-        # (`after_reading` is None unless datagrams are being read now. `cost` is a job's usual seconds; 0 if unknown.)
+        # Normally the call is settled a moment later, by `expiries.soon`. The slot may be free because the previous job
+        # has failed, and the delay lets that job's task report the failure first. `_still_holds` can then keep this
+        # call away from the failing node.
+        #
+        # But a short job is settled as soon as the pump has read the datagrams with the offer, so that the job is sent
+        # with the very next flush. `after_reading` has the callbacks for that moment; it is None unless the pump is
+        # reading now. `cost` is the usual duration of a job in seconds, or 0 if that is unknown.
         if after_reading is not None and job.slots is not None and 0 < job.slots.cost < REVIEW_INTERVAL:
             after_reading.append(settle)
         else:
@@ -778,7 +782,8 @@ class WaitingCalls:
         """Register a new group, and start its reviews if it waits for slots."""
         self.groups[group.key] = group
         self._demand.on_wait()
-        # While any group exists, the queue follows changes of the workers, and the end of the client.
+        # While any group exists, `refresh` is called when the workers change, and when the client ends. Both dicts are
+        # used as ordered sets of callbacks.
         self._listeners[self.refresh] = self._endpoint.on_close[self.refresh] = None
         if group.method is not None:
             group.postpone_report(self._now())

@@ -300,7 +300,7 @@ class Watch:
                 # If the node is ejected and may have a trial, this attempt is that trial.
                 self.ejections.begin(node, method.name, now)
             if self._detects_outliers:
-                # The next tick looks for late attempts in `running`, and for silent nodes in `called`.
+                # The next tick looks for late attempts in `running`, and for silent nodes among those in `called`.
                 method.running[attempt] = self._silence.called[node.id] = node
                 if self._due > now + TICK:
                     self._tick_at(now + TICK)
@@ -340,7 +340,7 @@ class Watch:
             self._tick_if_changed()
 
     def _judge_late(self, node: NodeInfo, attempt: Attempt[NodeInfo], error: StatusError | None) -> None:
-        """Judge an attempt whose verdict was held back, as if it had ended just now. It is not a late attempt.
+        """Judge an attempt whose verdict was held back, as if it had ended just now. Only the verdict is late here.
 
         The attempt is put back into ``running``, because :meth:`end` would otherwise take it for an attempt that has
         been judged already. ``verdicts.py`` has cleared ``hold_verdict``, so the verdict is not held back again.
@@ -365,7 +365,10 @@ class Watch:
             self.on_overload(target)
 
     def overtaken(self, attempt: Attempt[NodeInfo]) -> None:
-        """Count an attempt that has lost against its hedge as late. Otherwise a node that hangs would look idle."""
+        """Count an attempt that has lost against its hedge as late. Otherwise a node that hangs would look idle.
+
+        The attempt is not counted if it has ended, as the winner of the race has, or if it was never sent.
+        """
         method = self._method(attempt.target)
         node = method.running.pop(attempt, None)
         if node is None or not attempt.is_in_flight:
@@ -517,8 +520,9 @@ class Watch:
     def _log(self, now: float) -> None:
         """Log each ejected node now and then, and tell the node, so that its own statistics show the fault."""
         current = self.ejections.current
-        # Forget the ejections that are over. But keep one that was logged lately, so that it is not logged again if it
-        # comes back. Its time is more than `_BRIEF` ahead, unlike that of an ejection that was never logged.
+        # Forget the ejections that are over, except those that were logged lately, which must not be logged again if
+        # they come back. The time tells them apart: logging sets it `_LOG_INTERVAL` ahead, whereas the time of an
+        # ejection that was never logged is at most `_BRIEF` ahead.
         self._log_at = {key: at for key, at in self._log_at.items() if key in current or at > now + _BRIEF}
         for key, ejection in current.items():
             # An ejection without a fixed end is that of a silent node, or the pause of a node that fails jobs.

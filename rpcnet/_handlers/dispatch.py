@@ -19,12 +19,15 @@ For example, the calls A, B and C arrive in one datagram, and only the handler o
 
 Task 1 cannot pass B on and remain the leader, because the cancel scopes and nurseries that B has opened belong to it.
 
+The *pump* (``pump.py``) reads calls from the port into the queue, and flushes the answers. When the pump has read a
+call, it has to wake a leader, which costs a task switch. So the leader may take over the *reading role*: the pump stops
+waiting for the port, and the leader waits for it instead, as both tasks do in the example.
+
 The rules of this file:
 
 * The leader takes calls from the queue and runs each handler inside its own task. A handler that never suspends needs
   no task, no cancel scope and no scheduler turn of its own. When the queue is empty, the leader flushes the answers
-  and, if it has taken over the *reading role* from the pump, reads the port itself. The *pump* (``pump.py``) is the
-  object that otherwise reads and flushes the port.
+  and, if it has the reading role, reads the port itself.
 * When a handler suspends for the first time, it keeps its task, and another task becomes the leader. Whatever the
   handler yields is forwarded to Trio, so scopes, nurseries, context variables and exceptions work as in its own task.
 * If more calls of that method wait, they will probably suspend too, so a task is woken for each. These tasks lead one
@@ -38,9 +41,15 @@ The rules of this file:
 * An error of a handler does not end its task; only Ctrl-C and a cancellation from outside do. A task also ends if it
   has nothing to do, and enough other tasks are parked.
 
-``Lead`` (``lead.py``) records whether there is a leader (``is_taken``), and whether it has the reading role
-(``reads``). ``release_port`` flushes the answers and returns the reading role, and ``give_up`` also ends the lead. The
-leader *corks* the pump during a slice: the pump is then ``busy``, and holds answers back until ``finish`` sends them.
+The *lead* is the right to take calls from the queue. ``Lead`` (``lead.py``) records who has what:
+
+* ``lead.is_taken``: there is a leader, or a task has been woken to become the leader.
+* ``lead.reads``: the leader has the reading role.
+* ``lead.release_port()`` flushes the answers and returns the reading role to the pump. The leader remains the leader.
+* ``lead.give_up()`` does the same, and leaves the queue without a leader.
+
+The leader *corks* the pump during a slice: the pump is then ``busy``, and holds answers back until ``finish`` sends
+them.
 """
 
 from __future__ import annotations
@@ -99,12 +108,16 @@ async def _raise(error: BaseException) -> None:
 class Dispatcher:
     """Takes calls from the port's queue and starts them.
 
-    The lead passes to a task in two steps, because a woken task only runs in the next turn of the scheduler:
+    A woken task only runs in the next turn of the scheduler. Until then, the lead is *offered*: it is reserved for the
+    woken tasks, and nobody else can take it. So the lead has three states::
 
-    1. ``_wake_leader`` wakes one or more tasks. It sets ``lead.is_taken``, which keeps everybody else from leading
-       meanwhile, and ``_offers_lead``.
-    2. The first of these tasks to run clears ``_offers_lead`` in :meth:`claim_lead`, and is the leader. If its handler
-       suspends, the lead is offered again, and the next woken task claims it. A task that finds no offer parks.
+                   lead.is_taken    _offers_lead
+        free       False            False           `lead.take()` makes its caller the leader immediately
+        offered    True             True            `_wake_leader` has woken one or more tasks
+        held       True             False           the leader takes calls from the queue
+
+    Each woken task calls :meth:`claim_lead`, which accepts the offer, so the first task to run becomes the leader. If
+    its handler suspends, the lead is offered again, and the next woken task accepts. A task that finds no offer parks.
 
     Args:
         nursery: runs the tasks.
@@ -187,7 +200,7 @@ class Dispatcher:
     # --- the leader
 
     def on_calls(self) -> None:
-        """Find a leader if calls are waiting. The pump's reader calls this, and hands over the reading role."""
+        """Find a leader if calls are waiting. If the pump has just read them, the leader may get the reading role."""
         if not self._waiting or self.lead.is_taken:
             return
         # The leader is the asyncio dispatcher if the first call is for asyncio, a callback if that call needs no task,
@@ -200,7 +213,7 @@ class Dispatcher:
             self._lead_in_task()
 
     def _lead_in_task(self) -> None:
-        """Wake a task to lead, and pass it the reading role.
+        """Wake a task to lead, and take the reading role for that task if the pump offers the role now.
 
         If the node is full, ``on_full`` instead returns or refuses the waiting calls that should not stay here.
         """
@@ -224,9 +237,10 @@ class Dispatcher:
         if self.calls.room <= 0:  # the server has filled up or ended meanwhile
             self.hand_over_lead(None)
             return
-        # A worker process (`claims_calls`) starts only one call in each iteration of the loop. If that call takes the
-        # GIL or crashes the process, the node can still give the unstarted calls to other processes. `is_paced` tells
-        # the threads about this, which would otherwise not take a call without a task while other calls are queued.
+        # `claims_calls` is true in a worker process, which is *paced*: it starts only one call in each iteration of the
+        # loop. If that call holds the GIL or crashes the process, the node can still give the unstarted calls to other
+        # processes. The threads must know that: unless `is_paced` is set, they only accept a call without a task if no
+        # other calls are queued.
         is_paced = self._threads.is_paced = self._threads.claims_calls
         try:
             running, is_behind = self.run_slice(CALLBACK, 1 if is_paced else SLICE_CALLS)
@@ -293,7 +307,8 @@ class Dispatcher:
     def claim_lead(self) -> bool:
         """Let a woken task try to become the leader, and return whether it has.
 
-        It does not if another task has been faster, or if the slice is over, so that the scheduler should get a turn.
+        The task fails if another task has accepted the offer first. It also fails if the tasks that were woken together
+        have used up their slice, because the scheduler should then get a turn.
         """
         self._woken -= 1
         # The last of the woken tasks ignores the end of the slice, or the offered lead would be left to nobody.
@@ -360,7 +375,7 @@ class Dispatcher:
                 threads.wait_briefly(may_block=running is None)
 
         # The leader must pause if calls remain, or if it has used up its slice. After a suspension, the slice does not
-        # matter, because this task is about to wait anyway. Tell the shedder if `is_behind` has changed.
+        # matter, because this task is about to wait anyway. The shedder is told when `is_behind` changes.
         is_behind = bool(waiting) or (running is None and now > pause_at)
         if is_behind and not shedder.is_behind:
             shedder.fall_behind()

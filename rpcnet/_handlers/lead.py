@@ -29,8 +29,9 @@ class Lead:
         self.waiting = waiting
         self._calls = calls
         self.is_taken = False
+        """Whether there is a leader, or a task has been woken to become the leader."""
         self.reads = False
-        """Whether the leader holds the reading role."""
+        """Whether the leader has the reading role: it waits for the port's input, and the pump does not."""
 
     def take(self) -> bool:
         """Become the leader if there is none, and a waiting call can start. Return whether that has happened."""

@@ -126,8 +126,9 @@ class SlotKeeper:
         """When to look for such handlers again."""
 
     def _room(self) -> int:
-        """Return how many more handlers may suspend, less the queued calls that are already waiting for that."""
-        # If the first call in the queue is `QUEUED`, the queue waits for handlers, and all of it counts.
+        """Return the room under ``max_running_handlers``, less the queued calls that already wait for that room."""
+        # If the first call is `QUEUED`, it waits for such room, and so do all calls behind it. Otherwise the queued
+        # calls only wait for the event loop, and do not count.
         waiting = self._queue.waiting
         return self._handler_room() - (len(waiting) if waiting and waiting[0].binding is Binding.QUEUED else 0)
 
@@ -275,14 +276,14 @@ class SlotKeeper:
             for active in self._table.suspended
             if active.handler.slots is slots
         ]
-        slots.policy.servers = max(slots.own_capacity(0).slots, 1)  # The argument does not affect `slots`.
+        slots.policy.servers = max(slots.own_capacity(0).slots, 1)  # The 0 only affects the number of free slots.
         for call, wait in slots.policy.review(slots.held_calls(), running, now).items():
             self._shed(call, slots, too_late("a slot (concurrency)", wait, call.deadline - now))
 
     def hand_back(self, stays: Callable[[IncomingCall], bool]) -> None:
         """Make no more offers, because the node drains or stops.
 
-        Refuse the held calls unless ``stays`` accepts them.
+        A held call is refused, unless ``stays(call)`` is true.
         """
         if not self._is_draining:
             # Calls for these slots may already be on their way, so `rpc_server.py` lets them in despite the drain.

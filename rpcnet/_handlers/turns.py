@@ -16,7 +16,7 @@ from collections.abc import Hashable
 import trio
 
 LONG_STEP = 0.002
-"""Seconds above which a step is long. Reading the port costs little beside that."""
+"""Seconds above which a step is long. Compared with such a step, a pause to read the port costs little."""
 SLICE_SECONDS = 0.01
 """Seconds after which a dispatcher, which starts the handlers of waiting calls one after another, must pause."""
 SLICE_CALLS = 256

@@ -103,13 +103,17 @@ class _FunctionHook(Hook):
     """What ``@hook`` returns: a hook whose ``_around`` is the decorated function."""
 
     def __init__(self, function: Callable[..., Iterator[None] | None]) -> None:
-        # The function becomes an attribute of this object, and so takes the place of the method `_around`.
+        # This is `self._around = function`: the attribute of the instance hides the method `_around` of the class.
         vars(self).update(_around=function, __module__=getattr(function, "__module__", __name__))
         self.__doc__ = function.__doc__
 
     @property
     def __rpcnet_hook_function__(self) -> object:
-        """The decorated function. This is a property, because ``functools.wraps`` would copy an attribute."""
+        """The decorated function, whose signature ``check_middleware`` checks.
+
+        ``functools.wraps`` copies the attributes of an instance, but no property. So a wrapper around this hook, which
+        is ordinary middleware, does not get this mark of a hook.
+        """
         return self._around
 
     def __repr__(self) -> str:
@@ -138,6 +142,7 @@ def _name_of(middleware: Hook) -> str:
 
 def is_hook(middleware: object) -> bool:
     """Return whether middleware is a pure hook. A wrapper around a hook, or a subclass with ``__call__``, is not."""
+    # Only the subclasses of `Hook` that do not override `__call__` have this very function.
     return type(middleware).__call__ is Hook.__call__
 
 
@@ -154,8 +159,9 @@ def split_for_asyncio(middleware: Sequence[Middleware[C]]) -> tuple[Sequence[Mid
     """
     inner: list[Middleware[C]] = []
     for layer in reversed(middleware):
-        # The wrapper around asyncio middleware has this attribute, which refers to the wrapper itself. A decorator
-        # around the wrapper copies the attribute, but may use Trio. So the value is compared.
+        # `rpcnet.ext.asyncio.middleware` returns a wrapper whose attribute `NEEDS_ASYNCIO` is that wrapper itself. If
+        # the application decorates the wrapper, `functools.wraps` copies the attribute to the decorator's function.
+        # That function may use Trio, and must not be unwrapped. It fails this test, as its attribute is not itself.
         if getattr(layer, NEEDS_ASYNCIO, None) is layer:
             inner.insert(0, layer.__wrapped__)
         elif is_hook(layer):
@@ -190,8 +196,9 @@ def _start_generator(current_hook: Hook, returned: object, opened: OpenHooks) ->
         raise _unexpected(_name_of(current_hook), "returned", returned)
     scope = innermost_scope()
     if _step(returned, None):  # A generator that ends without yielding has nothing to do after the call.
-        opened.append(returned)
-        # A hook may be resumed in another task, and a cancel scope must be left in the task that has entered it.
+        opened.append(returned)  # Before the check, so that `enter_hooks` resumes this hook too if the check fails.
+        # A cancel scope must be left in the task that has entered it, but a hook may later be resumed in another task.
+        # So the error below is thrown into the hook right away, which makes the hook leave its scope in this task.
         if innermost_scope() is not scope:
             name = _name_of(current_hook)
             raise RuntimeError(f"the hook {name} yields inside a cancel scope; write an async def (call, proceed)")
@@ -253,6 +260,9 @@ def cancel_hooks(opened: OpenHooks, deadline: float, status: Exception | None = 
     """Resume the hooks of a cancelled call with the error ``status``, which they cannot replace.
 
     By default, the error is ``DeadlineExceeded`` if the deadline has passed, and otherwise ``CallCancelled``.
+
+    Of the errors that the hooks raise, only ``KeyboardInterrupt`` is passed on. A ``StatusError`` is ignored, and any
+    other error, even ``SystemExit``, is logged.
     """
     if status is None:
         is_late = trio.lowlevel.in_trio_run() and trio.current_time() >= deadline - _CLOCKS_DIFFER
