@@ -166,7 +166,8 @@ class SimulatedLoop(asyncio.BaseEventLoop):
     def add_signal_handler(self, sig: int, callback: Any, *args: Any) -> None:  # type: ignore[override]
         """Register a handler for the SIGTERM that ``SimulatedCluster.stop`` sends. No other signal is simulated."""
         if sig == signal.SIGTERM and self._process.is_program:
-            # Only a user's program gets the signal. `on_sigterm` is what `SimulatedCluster.stop` then calls.
+            # Only a program from `spawn` gets the signal, and not a node from `start`. To send the signal,
+            # `SimulatedCluster.stop` calls `on_sigterm`.
             self._process.on_sigterm = partial(self.call_soon, callback, *args, context=copy_context())
 
     def remove_signal_handler(self, sig: int) -> bool:
@@ -209,8 +210,8 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             task.forget()  # Drop the outcome, whose traceback would form a reference cycle with the task.
 
         future = self.create_future()
-        # A `BridgedTask` runs a Trio function for asyncio code, here without a deadline. When it has ended, it has an
-        # `outcome` and perhaps a `failure`, and calls `on_done`.
+        # A `BridgedTask` runs a Trio function for asyncio code; `math.inf` is its deadline. When the function has
+        # ended, the task stores the result or error in `outcome`, shows an error as `failure` too, and calls `on_done`.
         task = BridgedTask(lambda _: function(*args), math.inf)
         task.on_done = deliver
         future.add_done_callback(lambda _: task.cancel())
@@ -275,6 +276,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         # Save what is replaced below. `sniffio` is how libraries find out whether they run in Trio or in asyncio.
         outer_hooks = sys.get_asyncgen_hooks()
         outer_library = sniffio.thread_local.name
+        # trio-asyncio replaces `asyncio._get_running_loop`, so call the original function, in the C module.
         outer_loop = sys.modules["_asyncio"]._get_running_loop()
         outer_as_completed = asyncio.as_completed
         self.bridge.make_current()
@@ -361,7 +363,11 @@ class _Bridge(AsyncioBridge):
             trio_asyncio.current_loop.set(self.loop)
 
     def cancel(self, task: asyncio.Task[Any]) -> None:
-        """Cancel a task in the next iteration, because Trio cancels the tasks of a scope in no reproducible order."""
+        """Cancel an asyncio task because the Trio task that waits for it was cancelled.
+
+        Trio cancels the tasks of a scope in no reproducible order. So this only notes the task, and the next iteration
+        of the loop cancels all noted tasks in the order of their creation.
+        """
         self.loop._to_cancel.add(task)
         self.loop._idle.unpark_all()
 

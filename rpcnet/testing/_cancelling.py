@@ -114,7 +114,8 @@ async def must_end(
     where = f"{where}, cancelled"
     require(not cancellation.is_late, where, f"did not end within {within:g} s", "cancelling ends it")
     require(cancellation.error is None, where, f"raised {shown(cancellation.error)}", "it raises trio.Cancelled")
-    # A function that was cancelled while running may have finished before the cancellation, which is correct.
+    # A call that is cancelled before it begins must never return. A call that is cancelled later may have finished by
+    # then, so its return is only wrong if `Cancelled` was raised in it.
     has_returned = cancellation.has_returned if at_once else cancellation.is_swallowed
     require(not has_returned, where, "returned", "it is a checkpoint, and raises trio.Cancelled")
 

@@ -101,7 +101,7 @@ class NodeClocks:
         """Let a root task read true time again, because its node has ended."""
         self._clocks.pop(root, None)
         if self._deadlines is not None:
-            self._deadlines.map_again()
+            self._deadlines.map_again()  # Convert all deadlines anew, now without this node's clock.
 
     def set_rate(self, clock: NodeClock, rate: float) -> None:
         """Change the rate of a clock from now on."""

@@ -359,7 +359,9 @@ class SimulatedCluster(Processes, NetworkFaults):
             raise trio.BrokenResourceError(f"{node.name} does not run")
         job = Job(function, args)
         node.tasks.start_soon(job.run, node.environment, name=f"{node.name}: {function!r}")
-        jobs = node.environment.process.jobs  # The end of the process sets these events, which ends the wait below.
+        # A killed process no longer runs, so the job could not set its event `over`. The cluster sets every event in
+        # `jobs` when the process ends, so that the wait below ends too.
+        jobs = node.environment.process.jobs
         jobs[job.over] = None
         try:
             return await job.result(node.name)
@@ -418,8 +420,8 @@ class SimulatedCluster(Processes, NetworkFaults):
         non_members = self._programs_without_port()
         for node in non_members:
             node.environment.process.may_open_node = False
-        # The cluster has converged if the wait was only for such programs, and all views agree. Without such programs,
-        # the nodes themselves were too late, even if their views agree by now.
+        # If all views agree, and the wait was only for these programs, the cluster counts as converged. If there were
+        # no such programs, the wait was for the nodes. They have missed the deadline, even if their views agree by now.
         views = "\n".join(self._disagreements())
         if views or not non_members:
             raise AssertionError(f"not converged within {within} virtual seconds:\n{views}")
@@ -430,7 +432,8 @@ class SimulatedCluster(Processes, NetworkFaults):
         With some quorum strategies, a node is only writable after the members of its quorum have confirmed that it
         reaches them. These answers are called *proofs*.
         """
-        # Each wait ends by itself after `PROOF_PATIENCE`. The deadline keeps the waits of many nodes from adding up.
+        # The wait for one node ends by itself after `PROOF_PATIENCE`. No further wait begins after the deadline, so
+        # this takes at most twice that time, however many nodes there are.
         deadline = trio.current_time() + PROOF_PATIENCE
         for node in self._expected():
             if not node.is_paused and trio.current_time() < deadline:
@@ -445,7 +448,8 @@ class SimulatedCluster(Processes, NetworkFaults):
         joining = []
         for node in self.running:
             process = node.environment.process
-            # `member` is the first node once it has joined. `owes_node` says that the previous process had a node.
+            # `member` is None until the program's first node has joined. Such a node is to be expected if the program
+            # has begun to open it (`nodes`), or if the program had a node before its restart (`owes_node`).
             if node.program and process.member is None and (process.nodes or process.owes_node):
                 joining.append(node)
         return joining
@@ -468,9 +472,10 @@ class SimulatedCluster(Processes, NetworkFaults):
     def _expected(self) -> dict[SimulatedNode, dict[str, str]]:
         """Return for each member the nodes that it should see as alive, as a mapping from id to name."""
         members = [node for node in self.running if node.program is None or node.environment.process.member]
-        # Programs may form several clusters, which differ in the cluster name of their security settings. All members
-        # of one cluster share one dict of expected nodes, which the loop fills. Without programs, all nodes count as
-        # one cluster, whatever their security settings.
+        # Programs may form several clusters, which differ in the cluster name of their security settings. Without
+        # programs, all nodes count as one cluster, whatever their security settings.
+        # `clusters` has one dict of nodes for each cluster name, and `expected[node]` is that same dict, not a copy.
+        # So a node that the loop adds later is also expected by the members that the loop has already passed.
         has_programs = any(node.program for node in members)
         clusters: dict[str, dict[str, str]] = {}
         expected = {}
@@ -516,7 +521,7 @@ class _Setting:
         self._apply(old)
 
     def remove(self, number: int) -> None:
-        """Note that a fault has ended. This does nothing the second time."""
+        """Note that a fault has ended. A second call for the same fault does nothing."""
         old = self._strongest()
         self.active.pop(number, None)
         self._apply(old)
@@ -671,7 +676,7 @@ class ActiveFaults:
 
         def end() -> None:
             setting.remove(number)
-            # Forget the setting with its last fault, so that a later fault reads `before` afresh.
+            # When the last fault of a setting has ended, forget the setting, so that a later fault reads `before` anew.
             if not setting.active and self._settings.get(key) is setting:
                 del self._settings[key]
 
@@ -886,7 +891,7 @@ class _Player:
                 await self._start(node, wipe=wipe)
             except JoinError as error:
                 if attempt_began >= self._begun + self._schedule.end:
-                    self.failure = error  # No fault can explain this failure.
+                    self.failure = error  # All faults were over when this attempt began, so they cannot explain it.
                     return
                 self._note(node, "reaches no seed and ends")
                 await trio.sleep(RETRY_INTERVAL)

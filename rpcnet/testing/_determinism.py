@@ -8,6 +8,8 @@ The rules of this file:
 * Two runs are compared entry by entry: events, faults, and the fate of each datagram. The contents of datagrams are not
   compared, because they are encrypted with keys that must be random.
 * The outcome of a run is part of the comparison: whether the run raised, the class of its error, and when it ended.
+* The ``Recorder`` of a long run discards its oldest entries, beyond ``run(max_trace_entries=)``, and keeps only a hash
+  of them. A difference in these entries is still noticed, but the error cannot show it.
 """
 
 from __future__ import annotations
@@ -36,7 +38,10 @@ class NotDeterministic(AssertionError):
     """Two runs of a scenario with the same seed differed: something in it does not depend on the seed alone."""
 
     difference: Difference | None = None
-    """Where the traces diverge; None if the runs differ only in their outcomes, or in entries that were discarded."""
+    """Where the traces diverge; None if the entries that they have kept are equal.
+
+    The runs then differ in their outcomes, or in old entries that were discarded because of ``max_trace_entries``.
+    """
 
 
 @attrs.frozen
@@ -94,12 +99,16 @@ class FinishedRun:
 def compare(first: FinishedRun, second: FinishedRun) -> NotDeterministic | None:
     """Return the error that describes how two runs differ; None if they are equal.
 
-    If the scenario ran only once, ``second`` is ``first``.
+    ``run`` also calls this when no check of determinism was requested. The scenario has then run only once, and
+    ``run`` passes that one run as both arguments, so the result is None.
     """
     error_names = [type(run.error).__name__ if run.error is not None else "nothing" for run in (first, second)]
     has_same_end = type(first.error) is type(second.error)
     if has_same_end and (first is second or first.recorder.is_like(second.recorder)):
         return None
+
+    # The runs differ. `is_like` has also compared the hashes of the discarded entries, whereas `compared` lists only
+    # the entries that a recorder has kept. So these two lists may still be equal.
     difference = first_difference(first.recorder.compared, second.recorder.compared)
     text = str(difference) if difference is not None else "what is left of their traces is equal"
     end_times = [run.recorder.ended_at for run in (first, second)]
@@ -109,7 +118,8 @@ def compare(first: FinishedRun, second: FinishedRun) -> NotDeterministic | None:
         text += f"\nthe first run failed with {error_names[0]}, the second with {error_names[1]}"
     error = NotDeterministic(f"two runs of the scenario with the same seed are not the same\n{text}\n{_CAUSES}")
     error.difference = difference
-    error.__cause__ = second.error if first.error is None else None  # The caller raises the first run's error itself.
+    # If the first run has failed, `run` raises that run's error, and this error only becomes a note on it.
+    error.__cause__ = second.error if first.error is None else None
     return error
 
 

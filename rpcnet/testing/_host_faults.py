@@ -70,7 +70,7 @@ class HostFaults(ClusterState):
         self._thaw(node)
 
     def _thaw(self, node: SimulatedNode, reason: str | None = "") -> None:
-        """Remove one reason for which a node's tasks are frozen. The empty default is the reason that ``pause`` sets.
+        """Remove one reason for which a node's tasks are frozen: ``LAG``, or the empty string, which ``pause`` uses.
 
         A node can be paused and lagging at the same time. Its tasks only run when no reason is left.
         """

@@ -29,7 +29,7 @@ from ._pausing import ancestry
 
 
 def open_shields(task: trio.lowlevel.Task) -> None:
-    """Open the shields inside a task's parent nursery, for the task and its descendants."""
+    """Open the shields that a task and its descendants have entered. Shields around the task's nursery stay closed."""
     for member in _tree(task):
         remove_shields(member, member.parent_nursery)
 
@@ -46,7 +46,7 @@ class ShieldOpener(trio.abc.Instrument):
         """Open the shields of a task and its descendants from now on. The tasks in ``spared`` keep their shields."""
         self._roots[root] = None
         self._spared.update(spared)
-        for task in _tree(root):
+        for task in _tree(root):  # A task that waits behind a shield takes no step, so open the present shields now.
             self.after_task_step(task)
         trio.lowlevel.add_instrument(self)
 

@@ -143,7 +143,7 @@ def open_local_cluster(
 
     # The test runs in asyncio, but the nodes need Trio. So `BridgedBlock` enters `opened` in a Trio guest run on the
     # test's loop, and the test gets *views*: proxies of the nodes and the client, whose methods asyncio can await.
-    # `views.shown` converts the `LocalCluster` that the block yields.
+    # None selects the bridge to Trio of the running loop, and `views.shown` adapts the yielded cluster to asyncio.
     return managers.BridgedBlock(lambda: opened(lambda node: views.View(node, guest.bridge_here())), None, views.shown)
 
 

@@ -95,7 +95,7 @@ class SimulatedNode:
     lagging: trio.CancelScope | None = None
     """The cancel scope of the task that makes the node lag; None without lag."""
     killing: ShieldOpener | None = None
-    """Set when the run is over, to the Trio instrument that makes the node's tasks end immediately."""
+    """None until the run is over. Then it is the Trio instrument that makes the node's tasks end immediately."""
     program: Callable[[], Awaitable[object]] | None = None
     """The program with its arguments, if the host comes from ``spawn``."""
     is_asyncio: bool = False
@@ -154,8 +154,9 @@ class Process:
     is_unwound: trio.Event = attrs.field(factory=trio.Event)
     """Set when all tasks of the process have ended."""
     may_open_node: bool = True
-    """True until a program has opened its first port. Before that, it is unknown whether the program will open a node,
-    so ``converged`` waits for it.
+    """Whether it is still unknown if the program will open a node, so that ``converged`` waits for the program.
+
+    This becomes false when the program opens its first port, or when ``converged`` has given up waiting for that.
     """
     owes_node: bool = False
     """Whether ``converged`` must wait for a node of this process, because the previous process of the host had one."""
@@ -174,7 +175,10 @@ class Process:
     loops: list[Any] = attrs.field(factory=list)
     """Each ``SimulatedLoop`` that the process has open."""
     limiter: trio.CapacityLimiter = attrs.field(factory=lambda: trio.CapacityLimiter(_DEFAULT_THREADS))
-    """The default limiter for ``trio.to_thread``. A shared limiter would lose the tokens that a dead process holds."""
+    """The default limiter for ``trio.to_thread`` in this process.
+
+    A killed process does not return its tokens, so a limiter for all processes would shrink with each crash.
+    """
     _draws: Counter[tuple[float, int]] = attrs.field(factory=Counter)
     """How often :meth:`random_bytes` was called at the current instant, by (time, size)."""
 
@@ -185,7 +189,7 @@ class Process:
     @property
     def member(self) -> Node | None:
         """The first node of the process; None if there is no node, or if that node has not joined yet."""
-        for node, has_joined in self.nodes.items():
+        for node, has_joined in self.nodes.items():  # The loop only looks at the first item.
             return node if has_joined else None
         return None
 

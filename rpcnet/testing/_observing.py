@@ -136,19 +136,21 @@ class CallRecorder:
     def on_attempt(self, attempt: Attempt[Any], *, is_first: bool) -> None:
         """At the caller, record that one attempt of a call begins, and arrange to record its end.
 
-        ``attempt.peer`` is the server that the client has chosen; None if no server was free.
+        ``attempt.peer`` is the server that the client has chosen; None if it has found no suitable server.
         """
         if attempt.target.is_builtin:
             return
         calls = self._calls
         method = attempt.target.full_name
-        count_end = attempt.count_end  # The client's own callback for the end of the attempt; None if nothing was sent.
+        # When the client chooses a server, it sets `count_end` to its own callback for the end of the attempt. So None
+        # means that the attempt has no server, and sends nothing.
+        count_end = attempt.count_end
 
         # Find the call that a retry belongs to, by the most precise identifier that is known.
         key = _key(self._name, method, attempt.body)
         key_and_deadline = (key, attempt.deadline)
-        # `attempt.request` is what all attempts of a call share, if there may be several. Its `order` stays the same
-        # while the call waits in the caller's queue.
+        # `order` is a unique number, by which the client sorts the calls that wait for a slot. Once a call may have
+        # several attempts, they share a `request`, which keeps the number of the first attempt.
         order = (attempt.request or attempt).order
         earlier = None
         if not is_first:
@@ -182,12 +184,13 @@ class CallRecorder:
                 call.attempts -= 1
                 text = f"gets no slot for {call.text}"
             else:
-                calls.latest[key_and_deadline] = call  # Among equal calls, the next retry belongs to the failed call.
+                # An equal call may have replaced this call in `latest`. The next retry belongs to the call that failed.
+                calls.latest[key_and_deadline] = call
                 text = f"fails {call.text}: {described(error)}"
             self._note(text, call.number)
             count_end(peer, error)
 
-        attempt.count_end = end  # The client calls this when the attempt ends.
+        attempt.count_end = end  # Wrap the client's callback, to learn when the attempt ends.
 
     def add_expiry(self, at: float, expire: Callable[[], None]) -> Expiry:
         """Set the timer that calls ``expire`` at the deadline of a call, or when it is time to hedge the call.

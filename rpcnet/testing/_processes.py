@@ -156,8 +156,9 @@ class Processes(HostFaults):
         run_observer.set(
             RunObserver(self._on_endpoint, self._on_node, lambda: self._calling().background, self._open_loop)
         )
-        # The codec remembers the large arguments that are still in memory. An argument that an earlier run has left for
-        # the garbage collector would look as if this run sent it a second time.
+        # `parts_in_use` is the codec's global record of the large arguments that are still in memory. An earlier run
+        # may have left such an argument for the garbage collector. If this run sent an equal argument, the codec would
+        # take it for a repetition, so the run would depend on the runs before it.
         parts_in_use.clear()
         enter = supervision.patches.enter_context
         enter(recorded_log(lambda process, text: self._note_detail(process, process.name, "log", text)))
@@ -270,7 +271,8 @@ class Processes(HostFaults):
             background=self._nursery,
             host=host,
             scope=host.scope,
-            # This is false only for a program that has never opened a node. Any other process will have a node again.
+            # `converged` expects a node from this process if `host.node` is a real `Node`: the host comes from `start`,
+            # or its program had a node before this restart. Otherwise `host.node` is still the placeholder.
             owes_node=isinstance(host.node, Node),
             is_strict=self._supervision.is_strict or host.program is not None,
             seed=f"{self._supervision.seed} {self._n_processes}",
@@ -477,7 +479,9 @@ class Processes(HostFaults):
             # The process was still running when the scenario ended. It must not say goodbye to its peers.
             self._network.crash(host.host)
             self._end_lag(host)
-            if not process.is_program:  # Only then is the root task known to be inside a node, and not in user code.
+            # For a host from `start`, the root task is inside the node's block. In a program it runs the user's code,
+            # whose shields must not be spared.
+            if not process.is_program:
                 spared = _supervising_tasks(root, (process.background, host.tasks))
         process.cancel()
         host.killing = self._opener
@@ -528,6 +532,8 @@ def _as_failure(error: BaseException, *, is_asyncio: bool) -> BaseException:
 def _needs_asyncio(error: BaseException) -> bool:
     """Return whether an error comes from using asyncio in a program that runs in Trio."""
     if hasattr(error, "__notes__"):
-        return False  # If the error comes from a service, its note already recommends the option for that service.
+        # If a service lacks asyncio, rpcnet has added a note that names the option for that service. The advice to
+        # change the call of `spawn` would be wrong then.
+        return False
     is_of_extension = type(error) is RuntimeError and str(error).startswith("rpcnet.ext.asyncio ")
     return is_of_extension or lacks_asyncio(error)

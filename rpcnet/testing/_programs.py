@@ -50,9 +50,10 @@ class ProgramEnvironment(SimulatedEnvironment):
             raise ConfigError(
                 f"bind address {address!r}: is not one of the simulated host {self._name}, which has {ip}"
             )
-        # For port 0, a node or server gets the well-known port if that is free, so that other programs can reach it by
-        # name. A client gets an ephemeral port. Clients bind a wildcard address, but a node may do so too. So a
-        # wildcard address only indicates a client while no node of this program is joining.
+        # For port 0, a node or server gets `node_port` if that is free, so that other programs can reach it at
+        # `name:7946`. A client gets an ephemeral port. This method is not told who calls it, so it has to infer that.
+        # Clients bind a wildcard address, but a node may do so too. A node binds while it is joining. So the caller
+        # counts as a client if it binds a wildcard address, and no node of this program is joining.
         is_node_joining = not all(self.process.nodes.values())  # The values say whether each node has joined.
         is_client = is_wildcard(host) and not is_node_joining
         if not port and not is_client and not self.network.is_bound(self._address):

@@ -10,7 +10,8 @@ The rules of this file:
 * A scenario that waits for something that never happens is cancelled after ``limit`` virtual seconds, with an error
   that says where it was waiting. ``_watchdog.py`` ends a scenario that keeps time from advancing, or that does not
   return to Trio.
-* Errors are raised without an exception group, with a note on how to reproduce the run and where its trace is.
+* The scenario's error is raised as it is: the simulation's own nurseries do not wrap it in an exception group. It gets
+  a note on how to reproduce the run, and where its trace is.
 * Datagrams are recorded if two runs are compared, or if the trace of a failure is saved. But the trace that ``run``
   returns contains them only with ``trace_messages=True``.
 """
@@ -191,8 +192,8 @@ def _record(
 def _explained(first: FinishedRun, second: FinishedRun, reproduction: Reproduction) -> BaseException | None:
     """Return the error that ``run`` raises, with notes on how to reproduce it; None if the test has passed.
 
-    That is the error of the first run, or else the difference between the runs. If the scenario ran only once,
-    ``second`` is ``first``.
+    The result is the error of the first run, or else the difference between the runs. Without a check of determinism,
+    the scenario has run only once, and ``second`` is the same object as ``first``.
     """
     error = first.error
     difference = compare(first, second)
@@ -261,7 +262,7 @@ def _run_once(scenario: ScenarioFunction, seed: int, options: _Options, recorder
         ):
             error = trio.run(main, clock=clock, instruments=[watchdog])
     except BaseException as raised:
-        # The watchdog ends stuck code with an interruption too, but then it has set `watchdog.error`.
+        # The watchdog stops stuck code with SIGINT, which looks like Ctrl-C. But it sets `watchdog.error` first.
         if watchdog.error is None and not isinstance(raised, Exception):
             raise  # A real interruption, such as Ctrl-C.
         error = raised
@@ -307,8 +308,8 @@ async def _main(
                 recorder.ended_at = network.clock()
                 await cluster.end()
             except BaseException as interruption:
-                # The run is interrupted, so abort the cluster instead of ending it. GeneratorExit is the exception: it
-                # means that the watchdog has abandoned the run, and no task can unwind any more.
+                # The run is interrupted, so let all processes unwind, without waiting for them as `end` does. After
+                # GeneratorExit, even that is impossible: the watchdog has ended Trio's loop, so no task runs any more.
                 if not isinstance(interruption, GeneratorExit):
                     cluster._abort()  # noqa: SLF001 - as above
                 raise

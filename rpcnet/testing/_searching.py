@@ -11,7 +11,8 @@ The rules of this file:
 * Many of the random choices that Hypothesis tries result in the same ``FaultSchedule``. If a test draws nothing but
   schedules, each schedule is simulated only once.
 * After ``MAX_SHRINKING_RUNS`` runs of shrinking, a schedule is only simulated if it has fewer faults than the latest
-  failing one. Any other schedule counts as passed, because rounder times are not worth more minutes of waiting.
+  failing schedule. Any other schedule is reported as passed, without a simulation. It could only improve details of
+  the example, such as rounder times, and that is not worth more minutes of waiting.
 """
 
 from __future__ import annotations

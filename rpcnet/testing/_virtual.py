@@ -43,7 +43,8 @@ _NANOSECONDS = 10**9
 def simulated_security(*, cluster: str | None = None) -> Security:
     """Return what ``Security.default`` means in a simulation: a fixed secret, and by default a fixed cluster name.
 
-    The name "rpcnet" is the default outside simulations, so it is replaced too.
+    A caller that passes ``cluster="rpcnet"`` names the default cluster of real machines, and so gets the default
+    cluster of the simulation too.
     """
     return Security.shared_secret(_SECRET, cluster="simulation" if cluster is None or cluster == "rpcnet" else cluster)
 

@@ -254,7 +254,8 @@ class Watchdog(trio.abc.Instrument):
         if sys.__stderr__ is not None:
             sys.__stderr__.write(text)
             sys.__stderr__.flush()
-        # Python runs signal handlers only in the main thread. Without a handler, SIGINT is ignored or ends the process.
+        # SIGINT only helps if the scenario runs in the main thread, because Python runs signal handlers only there. It
+        # also needs a handler. Without a handler, the signal would be ignored, or would end the whole process.
         if self._watched is threading.main_thread() and callable(signal.getsignal(signal.SIGINT)):
             if sys.platform == "win32":
                 signal.raise_signal(signal.SIGINT)

@@ -16,8 +16,9 @@ The rules of this file:
   slot has a fault at all. So each number can shrink without changing the meaning of the others, and a fault can be
   removed without moving another fault.
 * The time of a fault is drawn relative to the previous slot, so that related faults move together.
-* A smaller number means an earlier kind in ``SIMPLEST_FIRST``. A time consists of whole seconds and a fraction, and a
-  smaller number means a rounder fraction, so that times become round before they become early.
+* For the kind, a smaller number means an earlier kind in ``SIMPLEST_FIRST``.
+* A time is drawn as two numbers: first its fraction of a second, where a smaller number means a rounder fraction, and
+  then its whole seconds. So times become round before they become early.
 * Faults that begin at the same moment are ordered by kind, then by nodes.
 * All faults end within ``seconds``, and at least ``survivors`` nodes are never permanently gone.
 """
@@ -288,7 +289,8 @@ def _slots(draw: Draw, kinds: int, nodes: int, seconds: float, longest_gap: floa
     """Draw one slot, given the number of kinds. Half of all slots have no fault."""
     return _Slot(
         gap=draw(_times(longest_gap)),
-        kind=draw(st.integers(0, 2 * kinds - 1)) - kinds,  # The lower half is negative, so shrinking removes the fault.
+        # Hypothesis shrinks the drawn number towards 0. That makes `kind` negative, which means no fault.
+        kind=draw(st.integers(0, 2 * kinds - 1)) - kinds,
         where=draw(st.integers(0, nodes * max(1, nodes - 1) - 1)),
         length=draw(_times(seconds)),
         amount=draw(st.integers(0, _AMOUNTS - 1)),

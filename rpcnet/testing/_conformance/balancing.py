@@ -46,7 +46,7 @@ _DECIDES = "a strategy returns one of workers.nodes, whatever their load; there 
 _FAIR_DECISIONS = 400
 """How many decisions the check of fairness requests for each set of candidates."""
 _FAIR_PART = 4
-"""A fair strategy gives each worker at least 1/4 of an equal share. This is that 4."""
+"""A fair strategy gives each worker at least an equal share of the decisions, divided by this number."""
 _SEED_OFFSET = 20
 """Makes the generator that the strategy gets differ from the generator of the test data."""
 

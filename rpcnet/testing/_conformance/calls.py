@@ -252,7 +252,8 @@ def _check_direct(codec: MethodCodec, example: CallExample, direct: _Outcome) ->
         except Exception as problem:
             rule = "a handler returns what its annotation says"
             raise broken(where, f"{shown(result)} cannot be sent: {problem}", rule) from problem
-    # An error must be one that a caller can receive, unless the example expects what the caller gets instead.
+    # A caller gets an undeclared `ApplicationError` as a bare status, and an exception without a status as `Internal`.
+    # So a handler must not raise such errors, unless the example expects that status or `Internal`.
     if isinstance(error, ApplicationError):
         is_declared = isinstance(error, method.raises)
         what = f"raised {shown(error)}, which raises=[...] does not declare"

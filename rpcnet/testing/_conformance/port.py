@@ -338,7 +338,8 @@ async def _check_closing(bench: _Bench) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(close)
         error = await _error_of_reader(bench, b)
-    # The first round checks the error from above. It then closes again, and gets the error for the second round.
+    # The first iteration checks the error of the reader above. It then closes the port a second time, and reads from
+    # the closed port. The second iteration checks the error of that read.
     for when in ("while another task calls close()", "of a closed port"):
         what = f"raised {shown(error)}" if error else "did not raise"
         is_right = isinstance(error, trio.ClosedResourceError)

@@ -294,7 +294,8 @@ class Maker:
         if kind.__name__ == "ZoneInfo":
             return st.timezone_keys(allow_prefix=False).filter(lambda key: key != "localtime").map(kind)
         if not hasattr(kind, "_constraints"):
-            # What remains without pydantic's constraints is created from its wire type, as a path is.
+            # Only pydantic's URL classes have this attribute. Any other class, such as `Path`, is created from the
+            # string or the bytes as which it is sent.
             return (st.text("ab./") if text.wire is str else st.binary()).map(kind)
         # One of pydantic's classes for URLs.
         (scheme, *_) = kind._constraints.allowed_schemes or ["https"]  # noqa: SLF001 - pydantic has no public name for it
@@ -358,11 +359,12 @@ def _build(cls: Any, values: dict[str, Any]) -> Any:
     model = read_model(cls)  # None, unless the class is a model of a library such as pydantic or msgspec.
     try:
         instance = cls(**values)
+        # A *delegated* field is converted by the library that defines the class, and not by rpcnet.
         is_delegated = any(field.delegate for field in fields_of(describe(cls)).values())
         if model is not None and model.is_validated and not is_delegated:
             # The constructors of msgspec check nothing, so validate the values as a receiver would: take the instance
-            # apart, and build it again. Only an error matters. The fields are copied, because validators may modify
-            # them; the empty dict collects information that is not needed here.
+            # apart, and build it again. The new instance is discarded, because only an error matters. The fields are
+            # copied, because validators may modify them. `copied` lists the originals in the dict, which is unused.
             model.build(copied(model.content(instance), {}))
     except Exception:  # noqa: BLE001 - raised by the user's validator
         return reject()
