@@ -115,7 +115,8 @@ def _watch_queue(queue: GossipQueue) -> None:
         counts[subject] = 0
         deaths[subject] = is_death
         put(subject, update, published_at, is_death=is_death, is_arrival=is_arrival)
-        # `_levels` sorts the queued updates by how often they were sent, and `len(queue)` counts their subjects.
+        # `_levels` has all queued updates, grouped by how often they were sent. `len(queue)` counts their subjects. So
+        # the two numbers are equal if each subject has exactly one update.
         if sum(map(len, queue._levels)) != len(queue):
             raise InvariantBroken(f"more than one update about {subject} is queued")
 

@@ -57,7 +57,8 @@ def _sync_scale(swim: SwimMachine) -> int:
 
     In *anti-entropy*, or a *sync*, two nodes periodically compare all their member records and repair the differences.
     """
-    return max(1, (len(swim.records()) - 1).bit_length() - 4)  # For 17 to 32 records, `bit_length` is 5.
+    # `(n - 1).bit_length()` is log2(n), rounded up. For 32 records it is 5, which the subtraction turns into 1.
+    return max(1, (len(swim.records()) - 1).bit_length() - 4)
 
 
 class Machines:
@@ -125,8 +126,8 @@ class Machines:
     def _randomize_sync_phase(self, now: float) -> None:
         """Move the next anti-entropy exchange to a random point of its period, as in a long-running cluster."""
         syncs = self.swim._syncs  # noqa: SLF001 - only a simulation starts in the middle of a period
-        # `syncs.at` is the time of the next exchange. Stretch the wait to the period of a cluster of this size, and
-        # then take a random part of that period.
+        # `syncs.at` is the time of the next exchange. Multiply the wait until then by the factor for a cluster of this
+        # size, and take a random part of the result.
         syncs.at = now + (syncs.at - now) * _sync_scale(self.swim) * self._rng.random()
 
     # --- input

@@ -319,7 +319,8 @@ def _scaled(fault: Fault, old: int, new: int) -> Fault:
             raise ConfigError(f"{len(fault.groups)} groups need as many nodes, {new} are too few")
         # Scale the boundaries between the groups instead of their sizes, so that the sizes add up despite rounding.
         # For example, (60, 40) of 100 nodes end at 60 and 100. With 10 nodes they end at 6 and 10, which gives (6, 4).
-        # `count` is the number of groups up to a boundary. It is the least end, so that the first groups get a node.
+        # `count` is the number of groups up to a boundary. These groups need a node each, so the boundary must be at
+        # least `count`. Rounding can still leave a later group empty, which `Scenario` then rejects.
         ends = [max(count, round(old_end * new / old)) for count, old_end in enumerate(accumulate(fault.groups), 1)]
         groups = tuple(end - start for start, end in pairwise([0, *ends]))
         order = tuple(dict.fromkeys(node * new // old for node in fault.order))

@@ -115,7 +115,7 @@ class Host:
     stalled_at: float = 0.0
     """The time at which the latest pause began."""
     ill_until: float = -math.inf
-    """The time until which a long pause of this node excuses a wrong declaration of death, by the node or about it."""
+    """Until this time, a long pause of this node excuses false deaths: its own, and those that it declares."""
     backlog: list[Callable[[], None]] = attrs.field(factory=list)
     """What has arrived during the pause, as actions to run when the node resumes."""
     streams: dict[Hashable, None] = attrs.field(factory=dict)
@@ -381,7 +381,8 @@ class World:
     def unite(self) -> None:
         """End a partition. Links that :meth:`block` has blocked stay blocked."""
         self.network.unite()
-        # The excuse was infinite during the partition. Without a partition, `min` keeps this from starting an excuse.
+        # During a partition, `_cut_until` is infinite, so false deaths are now excused for `_HINDSIGHT` more seconds.
+        # If there was no partition, `_cut_until` is already lower, and `min` leaves it unchanged.
         self._cut_until = min(self._cut_until, self.now + _HINDSIGHT)
 
     def block(self, source: int, destination: int) -> None:
@@ -653,7 +654,9 @@ class World:
             return False  # That life of the subject has really ended.
         has_left = subject.local.state is NodeState.LEFT
         if not subject.is_up and not has_left:
-            return False  # The subject has really failed. A node that has said goodbye must not count as failed.
+            # The subject has really failed. A subject that has said goodbye is down too, but it must be listed as
+            # left. So declaring that subject failed is still a mistake.
+            return False
         # A recent long pause of either node, or a recent partition, excuses the mistake.
         return max(subject.ill_until, observer.ill_until, self._cut_until) < self.now
 

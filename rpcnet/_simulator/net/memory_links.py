@@ -207,7 +207,8 @@ class LinkTable(Generic[T]):
             links = [self.find(source, destination)]
         else:
             key = (source, destination, tuple(changes))
-            self._rules.pop(key, None)  # The new rule must come last, instead of taking the place of the old rule.
+            # The latest rule must be applied last. Assigning to an existing key would keep the old rule's position.
+            self._rules.pop(key, None)
             self._rules[key] = changes
             links = [
                 link
@@ -245,7 +246,7 @@ class LinkTable(Generic[T]):
         """
         names = {host: name_of(host) for host in hosts}
         rank = {host: index for index, host in enumerate(names)}
-        # Show every link between two complete hosts, and every other link that exists already.
+        # Show a link if `is_complete` accepts both of its ends, or if the link exists already.
         complete = [host for host in names if is_complete(host)]
         shown = {(source, destination): None for source in complete for destination in complete}
         for source, destination in self._links:

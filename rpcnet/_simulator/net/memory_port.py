@@ -10,7 +10,8 @@ The rules of this file:
 * If the port has sent a datagram to a closed port, the network may answer with a *refusal*, which stands for ICMP "port
   unreachable". :meth:`MemoryPort.refused` returns the addresses that have refused. This is unrelated to the datagrams
   that the port itself refuses to send, which ``_refused`` counts and ``note_refused`` reports.
-* An arrival wakes the reader once. The reader must then read until the queue is empty.
+* :meth:`MemoryPort.wait_readable` returns as long as a datagram is queued. After a refusal, it returns until
+  :meth:`MemoryPort.receive` has found the queue empty.
 """
 
 from __future__ import annotations

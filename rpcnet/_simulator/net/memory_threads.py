@@ -121,7 +121,8 @@ class SimulatedThreads:
         """
         if (caller := current_turn()) is not None:
             # The caller is a simulated thread. Sleeping only helps if the lock may be released by another simulated
-            # thread, or by an asyncio loop to which the caller has given work. `unfinished` may include the caller.
+            # thread, or by an asyncio loop to which the caller has given work. In the second case, `let_thread_wait`
+            # has put the caller itself into `unfinished`, with `waits_for_loop` set.
             if not any(thread is not caller or thread.waits_for_loop for thread in self.unfinished):
                 return False
             caller.sleep(seconds)
@@ -338,7 +339,9 @@ class _Turns:
         if self._sleep is None or not isinstance(self._request, float):
             return False  # The thread is not sleeping.
         if not self._sleep.shield:
-            return False  # Killing a process removes its shields, and a dead process must not run.
+            # `finish` has shielded the sleep, and the shield is gone. Killing a process removes its shields, so this
+            # thread belongs to a dead process, and must not run.
+            return False
         self._sleep.cancel()
         self._give_turn(Value(None))
         return True

@@ -146,7 +146,7 @@ class Recorder:
         """
         self._details.append(((self._count, at, node, what, kind, cause), is_shown))
         if is_shown:
-            self._cached_trace = None  # `_count` has not changed, so `trace` would take its cache for current.
+            self._cached_trace = None  # `trace` notices new records by `_count`, which a detail does not change.
             if kind == "call":
                 self._shown_calls = hash((self._shown_calls, at, node, what))
         if len(self._details) > self._max:

@@ -89,7 +89,8 @@ def _candidates(entries: Sequence[TraceEntry], message: str) -> Iterator[tuple[i
     unusual = [index for index, rank in strangeness.items() if rank > 0]
     yield 8, grouped(sorted(unusual, key=lambda index: -strangeness[index]))
 
-    # Membership events. Many nodes report the same event. In reversed order, the first report overwrites the others.
+    # Membership events. Many nodes report the same event, and only the earliest report is wanted. A dict keeps the last
+    # value for each key, so go through the reports backwards.
     first_reports = {entries[index].what: index for index in reversed(by_kind["event"])}
     yield 3, grouped(index for index in sorted(first_reports.values()) if entries[index].word in _TELLING_EVENTS)
 

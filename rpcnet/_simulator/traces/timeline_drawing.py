@@ -52,7 +52,7 @@ _COLUMN = 2.0
 mark.
 """
 _NARROW = 1e-6
-"""If all entries have the same time, the picture spans this fraction of that time, but at least one second."""
+"""If no selected entry is later than the start time, the picture spans this fraction of it, or at least a second."""
 _STUB = 0.4
 """The length of the line for a lost message, relative to the height of a row."""
 _NO_NODES = ("network", "cluster", "trace")
