@@ -154,7 +154,8 @@ class Question:
             async with self._with_relay_as_seed()._reached(serving, changes_it=changes_it) as stub_of:  # noqa: SLF001
                 await ask(stub_of)
 
-        # Only a `--seed` on the command line gets a warning. The environment may be that of a node, with its seeds.
+        # Only a `--seed` on the command line gets a warning. Operators run commands in the environment of a node, so
+        # seeds in a variable may be meant for that node.
         if changes_it and self.node is None and is_on_command_line(self.context, "seeds"):
             warn_unused("--seed", f"the command changes the node at {LOCAL} unless --node names another")
         self._run(reach, needs_reader=needs_reader)
@@ -296,7 +297,8 @@ class Question:
                 except rpcnet.JoinError:
                     if first is None:
                         raise
-                    return [first]  # The local process is a server without a cluster.
+                    # The local process has answered, but no cluster is found through it. So it is a plain server.
+                    return [first]
                 # Without `--node`, `self.node` is None, and every node passes this test.
                 nodes = [node for node in client.registry.where(selector) if self.node in (None, node.name, node.id)]
                 if not nodes:

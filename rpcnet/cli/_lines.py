@@ -169,7 +169,9 @@ async def wait_reader_gone(output: int = 1) -> None:
     """Wait until the reader of a pipe has gone, as after ``| head``. Except for a pipe on Linux, this waits forever."""
     if sys.platform != "linux" or not stat.S_ISFIFO(os.fstat(output).st_mode):
         await trio.sleep_forever()
-    await trio.lowlevel.wait_readable(output)  # The writing end becomes readable when the reader has gone.
+    # Nothing can be read from the writing end of a pipe. But Linux reports an error on that end when the reader has
+    # gone, and Trio wakes a task in `wait_readable` for errors too.
+    await trio.lowlevel.wait_readable(output)
 
 
 class InputLines:

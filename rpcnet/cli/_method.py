@@ -76,7 +76,8 @@ async def _save(results: AsyncIterator[bytes], files: Transfer, target: Path, pr
 def _without_optional_frames(method: MethodSchema) -> MethodSchema:
     """Return a copy of the method without the fields that also work if the library for frames is missing.
 
-    Such a field has an ``older_type``, as which it was already sent in release 0.4.0, before frames were supported.
+    Release 0.4.0 could not send frames in some fields of classes, and sent another type there. The description of such
+    a field names that other type as its ``older_type``.
     """
     definitions = {
         name: attrs.evolve(named, fields=tuple(field for field in named.fields if field.older_type is None))

@@ -39,7 +39,7 @@ LOCAL = "127.0.0.1:7946"
 """The address of the node to ask if no option or variable names a node."""
 _CERTIFICATES = ("RPCNET_CA", "RPCNET_CERT", "RPCNET_KEY")
 _RESEND_AFTER = (0.2, 0.4, 0.6, 0.8)
-"""Seconds to wait for an answer before the question is sent again. After the last one, no answer is expected."""
+"""The question is sent once for each of these numbers, which is the seconds to wait for an answer afterwards."""
 _MAX_DATAGRAM_BYTES = 1200
 
 

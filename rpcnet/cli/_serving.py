@@ -94,7 +94,8 @@ async def serve(
     """
     start_default_log()
     if isinstance(server, (rpcnet.Node, rpcnet.Server)):
-        # Tell the node that a command runs it. `_assembly` is the private object that holds the parts of a node.
+        # Tell the node that a command runs it. It is then more patient with seeds that are still starting, for example.
+        # `_assembly` is the private object that holds the parts of a node.
         server._assembly.is_command = True  # noqa: SLF001 - the command is part of the package
     # Bind the address for metrics before the server is entered, so that a mistake in it does not make a node join and
     # leave again. That endpoint also answers health probes, from then on until the server has stopped.
@@ -167,6 +168,7 @@ class _Serving:
         """Enter, serve until the end is requested, drain and exit."""
         metrics: AbstractAsyncContextManager[str | None] = nullcontext()
         if self.serve_metrics is not None:
+            # With `has_app`, the endpoint serves the application's own metrics too, besides those of the node.
             metrics = started_in_background(
                 partial(self.serve_metrics, self.server, entered=self._entered, has_app=True)
             )
@@ -187,7 +189,8 @@ class _Serving:
             in_background(partial(notify_service_manager, self._stop_requested)),
         ):
             await self._stop_requested.wait()
-            # Without a signal, the node has drained before it left, or the end of its block is going to drain it.
+            # Only a stop by a signal needs a drain here. After `rpcnet leave`, the node has drained already. After a
+            # `sys.exit` in a signal handler, the end of the server's block drains it.
             if self._signal is not None:
                 await self._drain(self._signal)
 

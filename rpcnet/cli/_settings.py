@@ -357,7 +357,8 @@ class _File:
         try:
             strategy: rpcnet.QuorumStrategy = _STRATEGIES[name](**settings)
         except (TypeError, rpcnet.ConfigError) as error:
-            # The line of the strategy's name is that of its arguments, which may be in a subtable.
+            # The arguments may be in a subtable such as `[partition.strategy.StaticQuorum]`. So report the line that
+            # has the strategy's name, instead of the line that has the word "strategy".
             self._refuse(f"strategy {name}: {error}", "partition", name)
         return strategy
 

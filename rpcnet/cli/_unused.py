@@ -96,8 +96,9 @@ def variables_read(context: typer.Context, *, for_workers: bool = False) -> list
     for option in context.command.params:
         if not is_on_command_line(context, str(option.name)):
             names += _variables_of(option)
-    # The secret is different: the node reads it after the import, and also reads the name of the cluster then, unless
-    # that was set before. So the application may set these two variables, if it runs in the process of the node.
+    # Two variables are read later, when the node is created after the import: the secret, and with it the name of the
+    # cluster, unless the command has got that name already. So an application in the node's own process may still set
+    # them. An application in a worker process cannot, because the node never sees that process's variables.
     uses_secret = source_of(context, "cert") is None
     if uses_secret and for_workers:
         names.append(SECRET_VARIABLE)

@@ -61,7 +61,7 @@ def calls(
         if math.isnan(older_than):
             raise rpcnet.ConfigError("--older-than nan: must be a number of seconds")
         survey = _Survey(older_than, limit, stacks)
-        # Skip the nodes without services. `services` is None if it is unknown, and such a node is asked too.
+        # Skip the nodes without services. If a node's services are unknown, `services` is None, and the node is asked.
         await survey.ask_all([member for member in await members.all() if member.services != ()])
         if question.as_json:
             for node, call in survey.oldest:

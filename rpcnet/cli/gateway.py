@@ -193,7 +193,8 @@ def gateway(
     environment = Hidden(dict(os.environ))  # For the children. `Hidden` keeps the secrets in it out of any `repr`.
     if options.processes > 1 and options.client_middleware:
         # The parent imports the middleware too, to report a mistake only once, and to log in the application's format.
-        # The module may change the directory, but the children must start in this one. `chdir` returns to it.
+        # The imported module may change the working directory, but the children must start in the present directory.
+        # `chdir(".")` changes nothing on entry, and restores the directory on exit.
         with chdir(os.curdir):
             middleware = _middleware(options)
     else:
@@ -325,6 +326,7 @@ def _create_parts(options: _Options, expose: list[str]) -> tuple[Gateway, Gatewa
         drain_timeout=options.drain_timeout,
         max_connections=options.max_connections,
         keep_alive=options.keep_alive,
+        # `/readyz` normally fails without a worker. It must not if requests are meant to wait here for a worker.
         needs_worker=not options.wait_for_worker,
         security=security,
     )

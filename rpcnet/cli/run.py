@@ -358,7 +358,7 @@ class _Supervisor:
             self._send(number)
 
     async def watch_files(self, changes: AsyncGenerator[Iterable[tuple[object, str]], None]) -> None:
-        """End the child when a file has changed. It gets only one SIGTERM, because a second would cut its calls."""
+        """End the child when a file has changed. The child gets only one SIGTERM: a second would cut its calls."""
         async with aclosing(changes):
             async for changed in changes:
                 self._changed_files.update(path for _, path in changed)
@@ -398,7 +398,11 @@ class _Supervisor:
             os.close(reader)
 
     def _remove_bytecode(self) -> None:
-        """Remove the bytecode of changed files. Python misses an edit within the same second that keeps the size."""
+        """Remove the cached bytecode of the changed files.
+
+        Python validates bytecode by the size of the source, and by its modification time in whole seconds. So it would
+        miss a second edit within the same second, if that edit keeps the size.
+        """
         while self._changed_files:
             with suppress(OSError):
                 Path(cache_from_source(self._changed_files.pop())).unlink()
@@ -411,8 +415,9 @@ class _Supervisor:
                 self._is_stale = trio.Event()
                 self._process = await self._start()
                 if sys.platform != "win32" and self._is_stale.is_set():
-                    # A change or a signal arrived while the child was being started, so the previous child got the
-                    # signal. On Windows, the new child already had its pipe.
+                    # A change or a signal arrived while the child was being started. `_process` was still the previous
+                    # child then, so `_send` has missed the new child. On Windows, `_send` writes to `_pipe` instead,
+                    # which already led to the new child.
                     self._send(signal.SIGTERM)
                 code = await self._process.wait()
                 if not self._is_stale.is_set():

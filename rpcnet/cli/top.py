@@ -125,6 +125,7 @@ class _View:
         members = await read_members(self.admin)
         last = self._last
         self._last = report
+        # The load from gossip is rough. `load_of` corrects it with the calls that the member has reported directly.
         members = [attrs.evolve(member, load=self._calls.load_of(member)) for member in members]
         members.sort(key=_busiest_first)
 
