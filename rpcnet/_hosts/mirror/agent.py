@@ -277,7 +277,8 @@ class Agent:
         # Finally report. What has happened during the look counts for this report and for the next. That is why the
         # marks are now read with `has_ended` and `discards`, which do not reset them as the `take_` methods do.
         if had_ended or running or marks.has_ended() or doubt is not Origin.FINISHED:
-            # Without this note, the report takes deletions for a cleaning of the cache, and the script keeps its files.
+            # Tasks may have run. Without this note, the report would assume that somebody has cleaned the cache, and
+            # the script would not follow the deletions.
             changes.note_tasks()
         scratch = {path.removeprefix(self.prefix) for path in discards | marks.discards()}
         return changes.report(Activity(sorted(running) if request.is_early else [], doubt, repeated), scratch)

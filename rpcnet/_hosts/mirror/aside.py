@@ -6,11 +6,13 @@ The *script* is the user's program. The mirror copies files between its machine 
 If two versions of a file compete for one name, the loser must not be lost. It cannot stay beside the winner either,
 because the program's next stage would take it for an input. So it goes into one of these subdirectories:
 
-* ``from-HOST``: versions of a host that have lost a conflict, or that belong to lost tasks;
+* ``from-HOST``: versions of a host that have lost a conflict, or that the host still had when it reconnected after a
+  lost connection. The tasks that wrote those have failed, or have run again elsewhere;
 * ``replaced`` and ``deleted``: versions of the script that a task has replaced or deleted;
-* ``pending``: versions of the script for which it is not decided yet whether they are kept (``ledger.py``).
+* ``pending``: versions of the script that a task has just replaced or deleted. They wait here until ``ledger.py``
+  discards them, or moves them to ``replaced`` or ``deleted``.
 
-The names of all its files end with ``~``, so that a pattern such as ``**/*.csv`` does not find them.
+The names of all files in these subdirectories end with ``~``, so that a pattern like ``**/*.csv`` does not find them.
 """
 
 from __future__ import annotations
@@ -40,15 +42,17 @@ class Aside:
     def __init__(self, project: Project) -> None:
         self._project = project
         self._root = os.path.commonpath(project.roots)
+        """The directory above all of the project. A file that is put aside keeps its path relative to this root."""
         self._lock = threading.Lock()
         self._directories: dict[str, str] = {}
         """The directories ``.rpcnet-kept-*`` of this executor, by their parent directory."""
         self._serials = itertools.count(1)
 
     def path_for(self, name: str, host: str, *, is_directory: bool) -> str:
-        """Return a free path for the version of a host."""
+        """Return a free path for the version of a host. The path is not reserved, so create it exclusively."""
         kept_name = name if is_directory else _backup_name(name)
-        # The version is written anew on whichever disk is chosen, so its size does not matter and is given as 0.
+        # `_directory_for` takes a size to avoid copying a large file between two disks. A host's version arrives over
+        # the network, so there is no such copy to avoid, and the size is given as 0.
         return self._free_path(self._directory_for(name, 0), quote(f"from-{host}", "@#"), kept_name)
 
     def pending_path(self, name: str, size: int) -> str:
@@ -69,8 +73,12 @@ class Aside:
         return pending
 
     def pending_of_others(self) -> list[str]:
-        """Return the directories in which other executors have pending versions."""
-        # `followed` are the symbolic links that `mirror=` lists.
+        """Return the directories in which other executors have pending versions.
+
+        This searches the working directory and the directories that ``mirror=`` lists, but not beside a listed file.
+        """
+        # `mirrored` has the outermost paths of `mirror=`. `followed` has the symbolic links that `mirror=` lists, which
+        # may be inside those paths.
         places = {self._project.directory, *self._project.mirrored, *self._project.followed}
         paths = [path for place in places for path in glob.glob(f"{glob.escape(place)}/{RESERVED}kept-*/{_PENDING}/*")]
         of_others = set(map(directory_of, paths)).difference(self._directories.values())
@@ -105,14 +113,16 @@ class Aside:
     def _place_for(self, name: str, size: int) -> str:
         """Return the parent of the directory ``.rpcnet-kept-*`` for a file.
 
-        That is the working directory. If it is read-only, or if a large file would have to be copied there from another
-        disk, it is the mirrored directory that contains the file.
+        The parent is normally the working directory. If that directory is read-only, or if a large file would have to
+        be copied there from another disk, the parent is the mirrored directory that contains the file.
         """
         project = self._project
         needs_long_copy = size > _MAX_COPIED_BYTES and os.stat(name).st_dev != os.stat(project.directory).st_dev
         if os.access(project.directory, os.W_OK) and not needs_long_copy:
             return project.directory
-        # Find the entry of `mirror=` that covers the file. A listed symbolic link comes first.
+        # Find the entry of `mirror=` that covers the file. With `mirror=["data", "data/big"]`, where `data/big` is a
+        # symbolic link, a file below that link is on the disk of the link's target. So `link_above`, which returns such
+        # a link, takes precedence over `mirrored`, which only has `data`.
         top = project.link_above(name) or next(mirrored for mirrored in project.mirrored if is_within(name, [mirrored]))
         return os.path.dirname(name) if top == name else top  # `mirror=` may list the file itself.
 

@@ -127,8 +127,8 @@ class Changes:
             self.feed.forget_deletions(list(self.feed.deletions()))
         with self._replica.tree() as tree:
             try:
-                # A scan examines every file, instead of following events. It fails if there are more than `MAX_FILES`,
-                # so even an early look reports a tree that has grown beyond that limit.
+                # A scan examines every file, instead of following events, and only a scan enforces `MAX_FILES`. So if
+                # the records have grown beyond that limit, even an early look scans, in order to report the error.
                 stamps = self._find(tree, scans=not is_early or len(self._records) > trees.MAX_FILES)
             except OSError as error:
                 self._problem = {tree.project.directory: Failure(Cause.OTHER, failure_of(error).text)}
@@ -366,7 +366,8 @@ class Changes:
     def settle(self, script_stamps: Mapping[str, Stamp | None]) -> None:
         """Record that the script has taken reported changes, given its stamps of them. None stands for a deletion."""
         if deleted := self._deleted.intersection(script_stamps):
-            # `used_by_tasks` takes the feed's deletions for scratch files. But the script has had these files.
+            # `used_by_tasks` treats each name in the feed's list of deletions as a temporary file. These files were not
+            # temporary, because the script has had them too.
             self.feed.forget_deletions(deleted)
         for name, script_stamp in script_stamps.items():
             del self._pending[name]

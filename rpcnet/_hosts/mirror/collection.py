@@ -179,7 +179,7 @@ class Collection:
         for host in sorted(self._visits):
             self._take_report(self._visits[host])
 
-        # Set aside the deletions that can wait. Any removal that remains in `_changes` is in the way, and happens now.
+        # Postpone the deletions that can wait. Any removal that remains in `_changes` is in the way, and happens now.
         deletions = self._postpone_deletions()
         with Tree(self._project) as tree:
             self._remove(tree, self._changes)
@@ -442,7 +442,7 @@ class Collection:
                     self._receive(visit, tree, name, Arrival(remote.link, progress.count), cleanup)
                 remote.read_answer()
             others = set(taken).difference(files)  # directories, links, and files that only get a new time or mode
-            # A file that is kept aside has no draft, and is already in its place.
+            # A file that is kept aside is in neither list, because `_receive` has already written it.
             for name in sorted([*others, *visit.drafts], key=visit.order_of_writing):
                 try:
                     self._place(visit, tree, name)
@@ -560,7 +560,8 @@ class Collection:
                 continue
             ours = self._ours[name]
             if action is Action.KEEP:
-                # The script has another file under this name. `NEVER` matches no stamp, so that file is sent next.
+                # The host's version has lost to the script's file. `NEVER` matches no stamp, so the script's file
+                # counts as changed, and the next sending brings it to the host.
                 bases[name] = Base(change.digest, NEVER)
             elif action is Action.IGNORE:  # The script does not take this change, so the base stays as it was.
                 bases[name] = change.base
@@ -574,7 +575,8 @@ class Collection:
         remote.settle(bases)
         if remote.link.is_closed:
             return
-        # The script sends the host no disputed file. If the host is cut off later, both lists are shown to the user.
+        # `sending.py` skips the disputed files. If the host is cut off later, the user is told about the disputed files
+        # and about the open files, which have both stayed there.
         remote.disputed = visit.disputed
         remote.open_files = visit.report.open_files
         self.failed[remote] = visit.failed
@@ -583,8 +585,8 @@ class Collection:
         # changes of running tasks, and `confirm` keeps the old versions that wait for those tasks.
         if not (visit.failed or visit.disputed):
             self._ledger.confirm(remote, visit.running)
-        # The copies of scratch files go when all files are back. On a busy host that may never happen, so newer copies
-        # also replace the older ones.
+        # The ledger may discard its copies of scratch files when all files of the host are back. On a busy host that
+        # may never happen. So if this pass has held new copies, the copies from earlier passes are discarded too.
         if visit.held_scratch or not visit.lacks_files:
             self._ledger.release_scratch(remote, except_for=visit.held_scratch)
 

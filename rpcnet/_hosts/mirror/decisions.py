@@ -2,27 +2,32 @@
 
 The *script* is the user's program, and a *host* is another machine that runs its tasks on copies of its files.
 
-A *name* is the path of a file on the script's machine. A *digest* is a hash of a file's content, and a *stamp* is a
-summary of its ``stat``. A version that is *kept aside* goes into a separate directory, so that it is not lost.
+Suppose that a host has received ``out.csv`` from the script, and a task has rewritten it there. The version that the
+host received is the file's *base*: the last version that this host and the script have exchanged.
 
-Throughout, *ours* is the script's side. For each name that hosts have changed, the caller first asks :func:`remover`
-whether the script's file is removed. Then :func:`incoming` gives each host's change an action, and :func:`must_wait`
-says whether that action has to wait.
+* If the script still has the base, it fetches the host's version.
+* If the script has rewritten the file too, that is a conflict. The script's version stays, and the host's version is
+  *kept aside*: it goes into a separate directory, so that it is not lost.
 
-For example, a host has received ``out.csv`` from the script, and a task has rewritten it there. If the script still has
-the version that the host received, it fetches the host's version. If the script has rewritten the file too, the
-script's version stays, and the host's version is kept aside.
+Each decision is about one *name*, a path on the script's machine. Its inputs are what the script has under that name
+(:class:`Ours`), and a :class:`Change` for each host that has changed it. These describe a file with a *digest*, a hash
+of its content, and with a *stamp*, a summary of its ``stat``. The caller asks three questions, in this order:
+
+1. :func:`remover`: is the script's file removed?
+2. :func:`incoming`: which :class:`Action` does each change get?
+3. :func:`must_wait`: is that action postponed until no task runs?
 
 The rules of this file:
 
-* For each name, a host remembers a *base*: the last version that it has exchanged with the script. A side has changed a
-  file if it has something else now. The times of two machines are never compared.
-* A version only replaces or deletes its own base. In any other conflict, the version that loses is kept aside.
+* A side has changed a file if it no longer has the base. The times of two machines are never compared.
+* A host's change may only discard the script's file if that file is still the host's base. In a conflict, the version
+  that loses is kept aside.
 * A version that a failed task may have written loses to a version that deserves more trust, even if the winner has the
-  old content. For example, yesterday's run of the script has left ``out.csv``. Today a task writes half of that file
-  and is lost, and its retry writes yesterday's content again. The half is the only new content, yet it must lose.
-* While tasks run, a finished task's version that has lost is not yet kept aside. It may be a scratch file, which is
-  gone in the end.
+  old content. For example, yesterday's run of the script has left ``out.csv``. Today a task writes half of that file,
+  and its worker process dies. The retry writes yesterday's content again. The half is the only new content, yet it must
+  lose.
+* If a finished task's version loses while tasks still run, keeping it aside is postponed. The file may be temporary, so
+  that the conflict is gone in the end.
 
 Each branch has a named case in ``tests/hosts/test_mirror_decisions.py``.
 """
@@ -37,7 +42,7 @@ from .stamps import DIRECTORY, NEVER, OTHER, Stamp
 
 
 class Base(NamedTuple):
-    """What the script knows about a file of a host."""
+    """The last version of a file that a host and the script have exchanged."""
 
     digest: str
     stamp: Stamp
@@ -51,13 +56,13 @@ class Origin(enum.IntEnum):
     SUSPECT = 1
     """A task that was running on its host has raised ``OSError``, or may have met a full disk."""
     INTERRUPTED = 2
-    """A task that was running on its host was lost or has timed out."""
+    """A task that was running on its host has timed out, or was *lost*: its process or its connection has died."""
     REPEATED = 3
     """A task has begun to write this very file, or has removed it. The task has then failed, and will be retried."""
     INHERITED = 4
     """No task of this run of the script has made the change: an earlier run has, or somebody has cleaned the cache."""
     ABANDONED = 5
-    """It was there when a lost host returned, and belongs to a task that has failed or run again since."""
+    """A lost host still had the version when it reconnected. Its task has failed, or has run again since."""
 
 
 class Ours(NamedTuple):

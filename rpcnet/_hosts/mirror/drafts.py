@@ -84,7 +84,8 @@ class Draft:
     def _open_nameless(self, mode: int) -> int | None:
         """Create a nameless file, and return a descriptor for writing; None if that is not possible."""
         if sys.platform == "linux" and _CAN_BE_NAMELESS and _nameless_drafts.acquire(blocking=False):
-            with contextlib.suppress(OSError):  # Not every file system can. Any other error comes again with a name.
+            # Not every file system has O_TMPFILE. Any other error occurs again when `open` creates a named draft.
+            with contextlib.suppress(OSError):
                 descriptor = os.open(os.path.dirname(self._temporary), os.O_WRONLY | os.O_TMPFILE, mode)
                 with contextlib.suppress(OSError):
                     self._nameless = os.open(f"{_DESCRIPTORS}/{descriptor}", os.O_PATH)
@@ -123,7 +124,7 @@ class Draft:
     def replace(self, parent: int, last: str) -> None:
         """Like :meth:`take_free_name`, but replace an existing file. Only a draft with a name can be renamed."""
         if not self._has_temporary_name:
-            self.take_free_name(parent, self._temporary)
+            self.take_free_name(parent, self._temporary)  # The path is absolute, so `parent` has no effect.
             self._has_temporary_name = True
         os.rename(self._temporary, last, dst_dir_fd=parent)
         self._has_temporary_name = False

@@ -131,7 +131,7 @@ class Ledger:
     # --- what has come back
 
     def fetched(self, name: str, stamp: Stamp | None) -> Fetched | None:
-        """Return which host the script's file has come from, given its current stamp; None if it is the script's own.
+        """Return the change that has brought the script's file, given its stamp; None if the file is the script's own.
 
         A fetched file that the script has changed since counts as the script's own.
         """
@@ -259,7 +259,8 @@ class Ledger:
         """Add later old versions of a name to a trial."""
         versions = trial.setdefault(name, [])
         versions += later
-        # Beside one long task, a checkpoint may be replaced thousands of times. Its first and last versions suffice.
+        # One long task keeps a trial open, while other tasks may replace a checkpoint thousands of times. The first and
+        # the last old version suffice, so the versions between them are released.
         self._released += versions[1:-1]
         del versions[1:-1]
 

@@ -116,7 +116,7 @@ class Marker:
             if isinstance(error, (OSError, subprocess.SubprocessError, MemoryError)):
                 return True
             error = error.__context__ if error.__cause__ is None else error.__cause__
-        with contextlib.suppress(OSError):
+        with contextlib.suppress(OSError):  # In place, `_bell` is empty, so `disk_usage` raises.
             return shutil.disk_usage(self._bell).free < _NEARLY_FULL_BYTES
         return False
 
@@ -179,7 +179,7 @@ class Marks:
         """Return the marks of the chunks that have not ended, including the chunks of dead processes.
 
         If a write may have failed in a chunk, and :meth:`take_doubt` has not seen that yet, the list also has the entry
-        ``_RAISED``. The chunk so counts as running until its failure is reported, instead of seeming to have succeeded.
+        ``_RAISED``. That way the chunk counts as running until its failure is reported, and never as successful.
         """
         chunks = os.listdir(self._directory)
         return [*chunks, _RAISED] if os.path.exists(self._directory + _RAISED) else chunks

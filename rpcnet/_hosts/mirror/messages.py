@@ -1,23 +1,26 @@
 """The protocol of ``mirror=`` between the script and the agent on a host. Both have the same version of rpcnet.
 
-The *script* is the user's program, and a *host* runs its tasks on copies of its files. The host's *agent* begins with a
-:class:`Greeting`, and then answers one request at a time. The response is an :class:`Answer`, unless it is named here:
+The *script* is the user's program. A *host* is a machine that runs the script's tasks on copies of the script's files.
+The *agent* is the host's end of this protocol: it sends a :class:`Greeting`, and then answers one request at a time.
+For example, a task reads ``in.csv`` and writes ``out.csv``::
 
-* To send files: :class:`Remove`, :class:`Store` and :class:`Append`.
-* To bring files back: :class:`Look` (for a :class:`Report`), :class:`Hash` (for :class:`Hashes`), :class:`Fetch`,
-  :class:`Settle`, and later :class:`Commit`.
-* To hold back temporary files: :class:`ListUsed` (for :class:`Used`) and :class:`ListBirths` (for :class:`Births`).
-  If a task writes ``tmp.dat`` directly on the script's disk, the file looks like a new input. But it must not be sent
-  to another host, whose tasks may have a ``tmp.dat`` of their own. So the script asks the receiving host which of the
-  new names its tasks use, and then asks the hosts that share its disk which names their running tasks have created.
+    the script's request                                    the agent's response
+    Store    here is in.csv                                 Answer
+             (the task runs)
+    Look     what has changed?                              Report: out.csv is new
+    Fetch    send out.csv                                   the content, and an Answer
+    Settle   the script has out.csv                         Answer
+    Commit   the script has flushed out.csv to its disk     Answer
 
-A message travels as JSON, and is checked against its annotations. rpcnet's own codec is not used, because importing it
-would delay the start of each host.
+A message identifies a file by its *name*, which is its path on the script's machine. It describes the file with a
+*stamp*, a summary of ``stat``, and with a *digest*, a hash of the content. Both sides remember the last version of each
+file that they have exchanged. That version is the file's *base*, and a *change* is a difference from the base.
 
-A *name* is the path of a file on the script's machine. A host keeps its copies in a *tree*, below a *prefix*, unless it
-shares the script's disk and works *in place*. A *stamp* summarizes a file's ``stat``, a *digest* is a hash of its
-content, and its *base* is the last version that both sides have exchanged. Hosts run tasks in groups called *chunks*.
-An ``Origin`` says how likely a version is to be incomplete, for example because a task has failed.
+A host that shares the script's disk needs no copies, and works *in place*. Of the requests, only :class:`Look` and
+:class:`ListBirths` concern such a host.
+
+A message travels as JSON. The receiver converts each field to its annotated type, as in ``int(value)``, and validates
+nothing beyond that. rpcnet's own codec is not used, because importing it would delay the start of each host.
 """
 
 from __future__ import annotations
@@ -38,12 +41,12 @@ _M = TypeVar("_M")
 
 
 class Greeting(NamedTuple):
-    """The tree of a host. All fields are empty if the host works in place."""
+    """Describes the host's *tree*, the directory with its copies. All fields are empty if the host works in place."""
 
     identity: str = ""
     """A random text that tells this tree from all others."""
     prefix: str = ""
-    """The directory of the tree. A name with this prefix is the path of the host's copy."""
+    """The path of the tree. The host's copy of the script's ``/a/b`` is at ``prefix + "/a/b"``."""
     bases: Mapping[str, Base] = {}
     """The bases that the host still has from earlier runs, by name."""
 
@@ -52,11 +55,13 @@ class Look(NamedTuple):
     """Asks for a :class:`Report`."""
 
     is_early: bool
-    """Whether tasks may be running, so that the files which they are still writing are left out."""
+    """Whether tasks may be running. The report then leaves out the files that those tasks are still working on."""
     follows_crash: bool = False
-    """Whether a worker process has died before it could mark the end of its chunk.
+    """Whether a worker process has died in the middle of a *chunk*, a group of tasks that it runs one after another.
 
-    The agent then sets that mark itself, because the finished tasks of the chunk need their files.
+    An early report leaves out the files that were created since the latest chunk ended. A dead process cannot announce
+    the end of its chunk, so the agent does that for it. Otherwise the results of the chunk's finished tasks would reach
+    the script without their files.
     """
 
 
@@ -66,8 +71,12 @@ class Version(NamedTuple):
     digest: str
     stamp: Stamp
     origin: Origin
+    """Why this version may be incomplete. The origins range from ``FINISHED``, if nothing has failed, to ``ABANDONED``.
+
+    Of two competing versions, the script prefers the version with the lower origin; see ``decisions.py``.
+    """
     is_written: bool
-    """Whether the modification time has changed."""
+    """Whether the modification time differs from that of the base. A new file counts as written."""
     mode: int
     has_new_mode: bool
     """Whether a task has chosen the mode."""
@@ -77,15 +86,18 @@ class Activity(NamedTuple):
     """What the tasks of a host have done since its last report."""
 
     running: Sequence[str] = ()
-    """The chunks that have not ended before the host looked at its files."""
+    """Labels for the chunks that were still running when the host looked at its files, and so may yet fail."""
     doubt: Origin = Origin.FINISHED
-    """The worst failure of a task; ``FINISHED`` if none has failed. No change in the report gets a better origin."""
+    """The worst failure of a task, as an origin; ``FINISHED`` if no task has failed.
+
+    Nobody knows which task has made which change, so each change in the report has this origin or a higher one.
+    """
     repeated: Sequence[str] = ()
-    """The files that failed tasks have begun to write, if those tasks run again. They get the origin ``REPEATED``."""
+    """The files that a failed task has begun or removed, if that task runs again. They get the origin ``REPEATED``."""
 
 
 class Report(NamedTuple):
-    """The changes of a host. The host reports each change again until the script settles it."""
+    """The changes of a host. The host reports each change again until the script sends :class:`Settle`."""
 
     activity: Activity
     versions: Mapping[str, Version] = {}
@@ -97,19 +109,31 @@ class Report(NamedTuple):
     open_files: Sequence[str] = ()
     """The changed files that are held back, because a process has them open for writing."""
     scratch: Sequence[str] = ()
-    """The names in ``deleted`` that one task has both created and deleted. The script usually keeps no copy of them."""
+    """The temporary files among ``deleted``: the names that one task has both created and deleted.
+
+    The script has such a file if it came back with the result of another task. The script normally keeps a backup of a
+    file that a host has deleted, but usually needs no backup of these files.
+    """
     is_partial: bool = False
     """Whether some changes wait for a later report, because running tasks have just made them or still write them."""
 
 
 class ListUsed(NamedTuple):
-    """Asks a host with a tree which of some names are :class:`Used`."""
+    """Asks a host which of some new names its own tasks have :class:`Used`, before the script sends it those files.
+
+    This request and :class:`ListBirths` keep the temporary files of two hosts from colliding. Suppose that host A works
+    in place, and a task there creates ``tmp.dat``. To the script, that file looks like a new input, which host B needs.
+    But a task on B may have a ``tmp.dat`` of its own. So the script asks two questions:
+
+    1. It asks B, with this request, whether the tasks of B use the name ``tmp.dat``.
+    2. It passes the response to A in :class:`ListBirths`, and A names the files that must not go to B yet.
+    """
 
     names: Sequence[str]
 
 
 class Used(NamedTuple):
-    """Names that the tasks of a host have created, and that have not come back, as with temporary files."""
+    """Names that the tasks of a host have created, and that the script has not fetched, such as temporary files."""
 
     present: Sequence[str] = ()
     """The names that exist on the host now."""
@@ -118,12 +142,16 @@ class Used(NamedTuple):
 
 
 class ListBirths(NamedTuple):
-    """Asks a host that works in place for its :class:`Births`."""
+    """Asks a host that works in place for its :class:`Births`. :class:`ListUsed` has an example."""
 
     contested: Used
-    """New names that the tasks of the receiving host use too. They are held back even for a new batch."""
+    """The response to :class:`ListUsed` from the host that would receive the files."""
     is_for_new_batch: bool
-    """Whether the files are sent for a new ``map`` or ``submit``, whose tasks may need the files of earlier tasks."""
+    """Whether the files are sent for a new ``map`` or ``submit``.
+
+    The new tasks may need a file that a running task has created, such as a checkpoint. So the host then only names the
+    files that are ``contested``, unless it has a single worker; see ``Agent._scratch_names``.
+    """
 
 
 class Births(NamedTuple):
@@ -151,7 +179,11 @@ class Fetch(NamedTuple):
 
 
 class Settle(NamedTuple):
-    """Says that the script has taken reported changes, so that the host may replace them."""
+    """Says that the script has taken reported changes, which makes those versions the new bases.
+
+    Until then, the host may have the only copy of a changed file. So it keeps reporting the change, and refuses a
+    :class:`Store` or a :class:`Remove` for that name.
+    """
 
     stamps: Mapping[str, Stamp | None]
     """The script's stamp of each name; None for a file that the host has deleted."""
@@ -161,7 +193,12 @@ class Commit(NamedTuple):
     """Says that the script has flushed the settled files to its disk, so they would survive a power cut there."""
 
     is_last: bool
-    """Whether no further commit follows in this run. What the host writes later is then not blamed on failed tasks."""
+    """Whether no further commit follows in this run.
+
+    During a run, each result brings its files along. So if a host is lost and returns, its unfetched files must be from
+    failed tasks, and the script does not use them. The last commit ends that assumption: a file that is written later,
+    for example by an exiting worker process, is a valid output.
+    """
 
 
 class Remove(NamedTuple):
@@ -193,7 +230,7 @@ class Store(NamedTuple):
 
 
 class Append(NamedTuple):
-    """Says that a file has grown beyond its base. The blocks of its end follow, and then an empty one."""
+    """Says that a file has grown beyond its base. The appended bytes follow in blocks, and then an empty block."""
 
     name: str
     stamp: Stamp
@@ -201,7 +238,7 @@ class Append(NamedTuple):
     digest: str
     """The digest of the whole file."""
     end_digest: str
-    """The digest of the new end alone."""
+    """The digest of the appended bytes alone."""
 
 
 class Answer(NamedTuple):
@@ -227,7 +264,7 @@ def read_request(link: Link) -> Request:
 
 
 def read_message(link: Link, kind: type[_M]) -> _M:
-    """Wait for a message of an agent. Raise ``ValueError`` if it has another form."""
+    """Wait for a message of an agent. Raise ``ValueError`` if it cannot be converted to the given kind."""
     try:
         message: _M = _decoder(typing.cast("Any", kind))(link.read_value())
     except (TypeError, ValueError, AttributeError) as error:

@@ -182,7 +182,7 @@ class Mirror:
         """During a round, fetch what a joining host has left, and send it the script's files. Return the problems."""
         if not (self.is_in_round and remote.prefix) or stop.is_set():
             return []
-        # Files that fail to come back are no problem yet, because the end of the round tries again.
+        # The returned failures are ignored, because the end of the round tries those files again.
         self._collect([remote], Look(is_early=False), expects_leftovers=True)
         problems = self._commit([remote])
         # The new files of tasks that run in place are usually held back, but a batch that began later may need them.
@@ -318,7 +318,8 @@ class Mirror:
                 if remote.link.is_closed:
                     problems += self._left_behind(remote)
             self._taking_part.clear()
-            # The next round scans and sends everything, so forget which outputs were held back.
+            # Forget which outputs were held back. `release` returns their names for sending, but the next round scans
+            # and sends everything anyway.
             self._sender.outputs_in_place.release(self.ledger.now())
             return problems
 

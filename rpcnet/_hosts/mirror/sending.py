@@ -144,7 +144,7 @@ class Sender:
         failures: Failures = {}
 
         def update(remote: Remote) -> None:
-            """Examine the candidates of one host again under its lock, and send what it needs. This runs last."""
+            """Examine the candidates of one host again under its lock, and send what it needs."""
             with remote.lock:
                 differences = self._needed(remote, names[remote])
                 # The next sending checks these names again, whatever happens here.

@@ -18,7 +18,11 @@ from collections.abc import Iterable
 
 DIRECTORY = "directory"
 UNREAD = "unread"
-"""Stands for the digest of a host's new file until that is compared or fetched. Most are then read only once."""
+"""The placeholder that a host reports instead of the digest of a new file.
+
+The host computes the digest when the script asks for it, or while it sends the file. So most new files are read only
+once, instead of once for the report and again for the transfer.
+"""
 TICK = 0.011
 """Seconds. Linux updates the clock of its file systems at least 100 times a second."""
 _LINK = "link:"
@@ -70,7 +74,10 @@ class Stamp(str):
 
     @property
     def directory_mode(self) -> int:
-        """The permissions of a directory; 0 for anything else."""
+        """The permissions of a directory; 0 for anything else.
+
+        This needs a stamp that :meth:`of` has made. A bare ``"directory"`` from an old index raises ``ValueError``.
+        """
         return int(self.partition(":")[2], 8) if self.is_directory else 0
 
     @property
@@ -95,12 +102,17 @@ class Stamp(str):
 
 
 OTHER = Stamp("other")
-"""A special file, or a link that leaves the mirror. It is never replaced, and never travels."""
-NEVER = Stamp("")
-"""A stamp that matches no file, so that the file counts as changed.
+"""The stamp of something that the mirror neither copies nor replaces.
 
-It is the script's stamp of a version that the script has only put aside. It is also a host's stamp of an output that
-the script may not have flushed.
+That is a special file, such as a FIFO, or a symbolic link whose target is not among the mirrored paths.
+"""
+NEVER = Stamp("")
+"""A stamp that matches no file. It is recorded instead of a real stamp, so that the file later counts as changed:
+
+* A host's version has lost a conflict, and the script has only stored it in a backup directory (``aside.py``). With
+  ``NEVER`` as the script's stamp of that version, the script's own file counts as changed, and is sent to the host.
+* The script has fetched a file, but may not have flushed it to its disk, so a power cut could destroy that copy. With
+  ``NEVER`` as the host's stamp in the index, the host reports the file again in the next run (``index.py``).
 """
 
 

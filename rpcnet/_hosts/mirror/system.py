@@ -27,7 +27,7 @@ def _file_system(device: int) -> str | None:
             # A line is `ID PARENT MAJOR:MINOR ... - TYPE ...`; see proc(5).
             if match := re.search(rf"(?m)^\d+ \d+ {os.major(device)}:{os.minor(device)} .* - (\S+) ", mounts):
                 return match[1]
-            return "btrfs"  # Its subvolumes are the usual devices without a mount.
+            return "btrfs"  # A device that has no mount of its own is usually a subvolume of btrfs.
     return None
 
 
@@ -91,7 +91,8 @@ def begin_flush(descriptor: int, start: int, size: int) -> None:
     """Start writing a part of a file to the disk, so that a later flush has little to wait for."""
     if sys.platform == "linux":
         with contextlib.suppress(OSError):
-            os.posix_fadvise(descriptor, start, size, os.POSIX_FADV_DONTNEED)  # Dirty pages stay in the cache.
+            # Linux reacts to this advice by starting to write the dirty pages, which stay in the cache nevertheless.
+            os.posix_fadvise(descriptor, start, size, os.POSIX_FADV_DONTNEED)
 
 
 def flush_file_system(directory: str) -> None:

@@ -143,7 +143,7 @@ class Tree:
 
     def descriptor_of(self, directory: str) -> int:
         """Return a descriptor of a directory, which is valid until the next call of any method."""
-        return self._parent(f"{directory}/.")[0]
+        return self._parent(f"{directory}/.")[0]  # The parent of `directory/.` is the directory itself.
 
     # --- looking
 
@@ -202,7 +202,7 @@ class Tree:
                 if self.is_environment(directory):
                     stamps.pop(directory, None)
                     continue
-                self.__exit__()  # A descriptor that is still open may be that of a directory which has moved.
+                self.__exit__()  # Close the cached descriptor, because its directory may have moved since.
                 if on_directory is not None:
                     on_directory(directory, self.descriptor_of(directory))
                 directories += self._list(directory, stamps)
@@ -359,8 +359,8 @@ class Tree:
         """Flush a file that may be mapped into memory, so that the next write through the map changes its stamp."""
         is_read_too = self._open_for_writing.get(self.path_of(name), False)
         if not is_read_too:
-            # A writable map needs a descriptor for reading and writing. A log has none, and flushing it would delay
-            # tasks.
+            # A writable map needs a descriptor that is open for both reading and writing. A log, for example, is only
+            # open for writing, so it cannot be mapped, and flushing it would only delay tasks.
             return
         with contextlib.suppress(OSError):  # not every file system can
             descriptor = self._open(name)
