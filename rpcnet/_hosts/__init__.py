@@ -3,7 +3,7 @@
 ::
 
     the script                                    a host
-    client - TunnelPort - Tunnel ==== ssh ==== keeper - loopback UDP - node - worker processes
+    client - TunnelPort - Pipe ====== ssh ==== keeper - loopback UDP - node - worker processes
 
 The script starts one command for each host (``launcher.py``), and sends it the source of the keeper (``keeper/``),
 which needs only Python. The keeper stores the program's code (``code.py``), installs packages (``packages.py``), and

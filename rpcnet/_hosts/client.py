@@ -160,7 +160,8 @@ def _silence_timeout(config: RpcConfig) -> float:
 def _with_defaults(host: Host, workers: int | None, variables: Variables) -> Host:
     """Apply the client's ``workers`` and ``env`` to a host. A list in ``env`` implies a number of workers."""
     merged = Variables(variables.values, host.env)
-    # The host's own settings come first: its `workers`, then its `env`. Then the client's follow, in the same order.
+    # The number of workers comes from the first of these that gives one: the host's `workers`, a list in the host's
+    # `env`, the client's `workers`, and a list in the client's `env`.
     count = host.workers or Variables(host.env).workers or workers or merged.workers
     return attrs.evolve(host, workers=count, env=merged.values)
 
@@ -362,7 +363,8 @@ class _Hosts(ClientPorts):
         while True:
             began = trio.current_time()
             await self._run_once(host)
-            # The timer from `_lose` does nothing while a host is setting up. If that setup has failed, check again.
+            # The timer that `_lose` has set spares a host that is just starting its node. That start may have failed
+            # now, and the timer does not fire twice, so repeat its check.
             self._check_patience(host)
             if host.node is None:
                 return  # It has never started, so it is left out.
@@ -383,7 +385,7 @@ class _Hosts(ClientPorts):
                 host.session = session
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._follow, host, session)
-                    await session.run(login.close)  # frees the place for another login as soon as the host greets
+                    await session.run(login.close)  # When the host greets, `login.close` releases the semaphore.
         except* HostLost as group:
             self._lose(host, str(_first(group)))
         finally:
@@ -416,7 +418,8 @@ class _Hosts(ClientPorts):
                                 self._update(host, attrs.evolve(node, address=address), session)
             except RpcNetError as error:
                 problem = f"has lost its node: {on_one_line(str(error))}"
-            # Give the session time to end this task first, because the host's own report usually has a better reason.
+            # The session usually learns a better reason from the host, and raises `HostLost` with it, which cancels
+            # this task. Give it a second for that.
             await trio.sleep(1)
             raise HostLost(problem)
 

@@ -79,7 +79,8 @@ def collect_code(include: Iterable[str | os.PathLike[str]], project: Project | N
     editable = editable_modules()  # the top-level names of the packages that were installed in editable mode
     for root in searched:
         files.add_modules(root, str(root))
-    of_home = _modules_of_home(files.paths.values(), searched)  # now, while `files` has only what the roots lead to
+    # This must come before further files are added, because it is only about the modules below the roots.
+    of_home = _modules_of_home(files.paths.values(), searched)
 
     # Add the modules to which no root leads, each with a new root.
     for name, location in _modules_elsewhere(searched, editable):

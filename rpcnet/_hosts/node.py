@@ -107,7 +107,7 @@ def _layout(settings: NodeSettings, directory: Path, shared: list[str], tree: st
         project=settings.project,
         shared=shared,
         tree=tree,
-        # The directory in which workers leave a marker while they run tasks. Only a mirror needs these markers.
+        # The directory in which workers leave a mark while they run tasks. Only a mirror needs these marks.
         running=str(directory / RUNNING) if settings.project.mirrored else "",
         has_chosen_directory=settings.has_chosen_directory,
     )

@@ -35,7 +35,7 @@ class Output:
         # A progress bar ends its lines with \r. But a \r at the very end may be the first half of \r\n.
         end = max(text.rfind("\n"), text.rfind("\r", 0, -1)) + 1
         self._rest = text[end:]
-        self._show(_LINE.findall(text[:end] + "."))  # `_LINE` only accepts a \r if some character follows
+        self._show(_LINE.findall(text[:end] + "."))  # `_LINE` needs a character after a \r. The dot is not shown.
         if len(self._rest) > _MAX_LINE_CHARS:
             self.flush()
 

@@ -47,11 +47,15 @@ class Project(NamedTuple):
     aliases: Mapping[str, str] = {}
     """Paths with symbolic links by which the script knows directories of the project, and where they lead."""
     mirrored: Sequence[str] = ()
-    """The names that ``mirror=`` lists. No name here is below another."""
+    """The outermost names that ``mirror=`` lists. A listed name that is below another listed name is left out."""
     exclude: Sequence[str] = ()
     """The patterns of ``exclude=``, which are relative to ``directory``."""
     followed: Mapping[str, str] = {}
-    """The symbolic links that ``mirror=`` lists, and their real paths. A host gets a copy of the target, not a link."""
+    """The symbolic links that ``mirror=`` lists, and their real paths. A host gets a copy of the target, not a link.
+
+    Such a link may be below a name in ``mirrored``. With ``mirror=["data", "data/big"]`` and ``data/big -> /mnt/big``,
+    ``mirrored`` has ``data``, and ``followed`` has ``data/big``.
+    """
     translates_text: bool = False
     """Whether a ``str`` with an absolute path of the mirror is translated for hosts, as a ``pathlib.Path`` is."""
 
@@ -61,7 +65,7 @@ class Project(NamedTuple):
 
     def is_repository(self, name: str) -> bool:
         """Return whether a name belongs to the project's ``.git``, which goes to hosts but never comes back."""
-        name = name.lower()  # as the file system may do
+        name = name.lower()  # The file system may ignore case, and `.GIT` would then be the same directory.
         return "/.git" in name and is_within(name, [f"{root}/.git".lower() for root in self.roots])
 
     def carries_link(self, name: str, target: str) -> bool:

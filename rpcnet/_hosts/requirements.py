@@ -85,10 +85,11 @@ class Closure:
                 self._reach(name, "", frozenset())
 
         # Some metadata may not list all that a host needs: Debian and conda omit requirements (`hides_requirements`),
-        # and the wheel for another platform may have more (`is_compiled`). pip resolves such pins, unless they are
-        # broken or depend on a broken package. To meet the missing requirement, pip would change a version, or ask an
-        # index for what may be a private project. A package of the operating system is public, so it is resolved even
-        # then.
+        # and the wheel for another platform may have more (`is_compiled`). So pip resolves such pins.
+        #
+        # The exception is a pin that is broken, or that depends on a broken package. pip would try to meet the unmet
+        # requirement, and would change a version, or ask an index for what may be a private project. A package of the
+        # operating system is public, so pip resolves it even if it is broken.
         unresolvable = {name for name in self._with_requirers(self._broken) if not installed[name].is_of_system}
         resolvable = {
             installed[name]: _with_markers(_pin(installed[name]), markers)
@@ -154,8 +155,9 @@ class Closure:
                     self._reach(required, required_extra, needed)
             elif distribution.source is Source.INDEX and name not in self.replaced and needed:
                 # The script lacks this requirement. If that is because of its markers, another platform may need it.
-                # But a private package may require private names, and the metadata of a replaced package describes a
-                # version that the host does not get.
+                # The condition above excludes two kinds of requirers. A private package may require private names,
+                # which must not go to an index. And the metadata of a replaced package describes a version that the
+                # host does not get.
                 requirement.marker = None
                 line = _with_markers(str(requirement), [needed])
                 if not _applies_here(Requirement(line)):

@@ -26,7 +26,7 @@ _MARKS = (".git", "pyproject.toml", "setup.py")
 
 def checked_paths(argument: str, value: object, example: str) -> list[str]:
     """Return the entries of an argument as text, or raise ``ConfigError`` with the given example of a valid value."""
-    # A value that is no list becomes `[None]`, which fails the check below.
+    # A value that is not a list becomes `[None]`, which fails the check below.
     entries: list[Any] = list(value) if isinstance(value, Iterable) and not isinstance(value, (str, bytes)) else [None]
     if not all(isinstance(entry, (str, os.PathLike)) and "\0" not in os.fsdecode(entry) for entry in entries):
         raise ConfigError(f"{argument} = {value!r}: must be a list of paths, as in {argument}={example}")

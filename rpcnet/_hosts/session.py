@@ -152,7 +152,7 @@ class Session:
         with contextlib.ExitStack() as theirs, contextlib.ExitStack() as ours:
             try:
                 pipes = []
-                for is_input in (True, False, False):
+                for is_input in (True, False, False):  # stdin, stdout and stderr
                     pipe = ours.enter_context(contextlib.closing(Pipe(is_input=is_input)))
                     pipes.append(pipe)
                     theirs.callback(os.close, pipe.theirs)
@@ -202,8 +202,8 @@ class Session:
         self._link.close()
         self._port.detach(self.address)
         self._input.close()
-        # Closing the input has told the keeper to stop. Show its last frames until its output ends. Each read may take
-        # three heartbeats, and all together a little longer than the keeper's own limit for stopping.
+        # Closing the input has told the keeper to stop. Show its last frames until its output ends. Give up if the
+        # keeper is silent for three heartbeats, or if it takes a little longer than its own limit for stopping.
         with trio.move_on_after(STOP_TIMEOUT + 1.5, shield=True) as scope:
             limit = scope.deadline
             with contextlib.suppress(HostLost):
@@ -213,7 +213,8 @@ class Session:
                         await self._process.wait()
                         break
                     self._take(data)
-        # If the command has ended by itself, leave its children: with ControlPersist, other ssh sessions use its proxy.
+        # If the command has ended by itself, its children are not killed. With ControlPersist, such a child may be a
+        # proxy that other ssh sessions still use.
         if self._process.poll() is None:
             await self._end_process_group()
         self._frames.close()

@@ -84,7 +84,8 @@ def _copied_at(path: Path) -> int:
     The time depends on the path, because a job may create its own file from a copied file with ``mv`` or ``cp -p``,
     which preserve the time.
     """
-    # The 26 bits that remain of the checksum span about four years. Some file systems store only even seconds.
+    # The shift leaves 26 bits of the checksum. They are doubled, because some file systems store only even seconds.
+    # The result spans about four years.
     return _COPIED_AT + 2 * (zlib.crc32(os.fsencode(path)) >> 6)
 
 

@@ -60,14 +60,14 @@ class Installation(NamedTuple):
     private: list[tuple[str, str, str]]
     """The name, the version and perhaps the URL of each distribution that must not come from an index."""
     rpcnet_digest: str
-    """Identifies the script's rpcnet. It is only a part of the environment's digest, so other code gets a new one."""
+    """A digest of the script's rpcnet. Its only purpose is that a changed rpcnet gets a new environment."""
     platform: tuple[str, str]
     """The script's :func:`this_platform`. The native engine in the script's rpcnet only runs on that system."""
     compiled: Sequence[str] = ()
     """The pins of compiled packages. On another system, pip resolves their dependencies, because the wheel for that
     system may need packages that the script's wheel does not."""
     builds: Sequence[str] = ()
-    """Digests of the script's packages that are not from an index. With another build, it is another environment."""
+    """Digests of the script's packages that are not from an index. A new build gets a new environment."""
 
 
 def this_platform() -> tuple[str, str]:
@@ -198,9 +198,8 @@ class Environment:
             if code:
                 raise StartFailure("\n".join([problem, *output.strip().splitlines()[-_SHOWN_LINES:]]))
 
-        sent = self.directory / "sent"
+        sent = self.directory / "sent"  # gets the archive of the script, with its rpcnet and its pip
         no_venv = "cannot create a virtual environment; install Python's module venv:"
-        # `sent` gets the archive of the script, with its rpcnet and its pip.
         try:
             unpack(fetch_packages(), sent)
             # The script has sent its pip as a package or as a wheel, if it has one.

@@ -7,7 +7,7 @@ The socket is on loopback, and is connected to the node's socket, so no other pr
 The rules of this file:
 
 * ssh delivers in bursts, which overflow the node's receive buffer if that has the usual small size. QUIC would take the
-  loss for congestion. So the keeper has a descriptor of the node's socket, and on Linux waits until it has room.
+  loss for congestion. So the keeper has a descriptor of the node's socket, and on Linux waits for room in that buffer.
 * The keeper does not wait for a node that has stopped reading, because it must notice the end of its own input.
 """
 
@@ -95,7 +95,8 @@ class NodeSocket:
         """Send datagrams of one size with UDP segmentation offload. Return False if that does not work here."""
         if sys.platform != "win32" and self._can_segment:
             try:
-                self._socket.getsockopt(socket.IPPROTO_UDP, _UDP_SEGMENT)  # before 4.18, it would be one long datagram
+                # This call raises before Linux 4.18, where `sendmsg` would silently send one long datagram.
+                self._socket.getsockopt(socket.IPPROTO_UDP, _UDP_SEGMENT)
                 self._socket.sendmsg(run, [(socket.IPPROTO_UDP, _UDP_SEGMENT, struct.pack("H", size))])
             except OSError:
                 self._can_segment = False

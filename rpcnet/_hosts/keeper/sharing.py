@@ -47,7 +47,7 @@ def touch(directories: Iterable[str]) -> dict[str, tuple[int, int]]:
     identities = {}
     for directory in directories:
         with contextlib.suppress(OSError):
-            _identity(directory)  # it may be a file
+            _identity(directory)  # This raises if the path is a file, which must not be touched.
             _touch(directory)
             identities[directory] = _identity(directory)
     return identities
