@@ -10,7 +10,8 @@ The numbers are the seconds after that timeout at which each step must be over::
     4. open files are flushed                                    19.7
     5. Python frees its objects, and libraries clean up          20
 
-The limit of step 2 is below that of step 1, because it is meant for a server that has stopped early.
+Step 1 usually ends long before its limit, and step 2 then lasts until second 17. If step 1 ends late, step 2 gets one
+more second instead, but ends by second 18.5.
 
 The countdown pauses while the main thread is in step 3. An exit handler may be saving the application's work, and a
 program may rely on Python to wait for it. The pause covers the handlers that were registered during the command.

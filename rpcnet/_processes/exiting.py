@@ -64,7 +64,8 @@ def flush_files() -> None:
     if is_frozen:
         gc.freeze()
     _flush(files)
-    _flush_each([sys.stdout, sys.stderr])  # Python waits for their readers too, however slow they are.
+    # `_flush` skips a full pipe. For the standard streams, wait however slow their readers are, as Python itself does.
+    _flush_each([sys.stdout, sys.stderr])
 
 
 def _open_files() -> list[IO[Any]]:
@@ -89,7 +90,9 @@ def _flush(files: Iterable[IO[Any]]) -> None:
             with_reader.append(file)
     _flush_each(on_disk)
     _flush_each(without_descriptor)
-    _flush_each(on_disk)  # A member of an archive has no descriptor, and has just written to the archive's buffer.
+    # A member of a ZIP archive, for example, has no descriptor. Its flush has only filled the buffer of the archive's
+    # own file, so the files on disk are flushed again.
+    _flush_each(on_disk)
     until = monotonic() + _READER_SECONDS
     # A thread that is stuck in a write to a full pipe or socket holds the lock of its file, perhaps forever.
     _flush_each(file for file in with_reader if _has_room(file, until))

@@ -1,27 +1,34 @@
 """The fork server of a pool: a process that has imported rpcnet once, and forks each worker process.
 
-Forking is quicker than *spawning*, which starts a new interpreter. ``forking.py`` is the node's side.
+The *node* is the process that owns the pool; ``forking.py`` is its side. Without this server, the node *spawns* each
+worker process: it starts a new interpreter, which is slower.
 
-A worker process must become a child of the node, which can only adopt an orphan (``adoption.py``). So the server forks
-a *middle process*, which forks the worker process and exits. They all talk over a *status socket*, which the node
-creates for that one start::
+A worker process must be a child of the node, but a fork of the server would be a child of the server. Linux can only
+give a process a new parent when the old parent exits (``adoption.py``). So the server forks twice::
 
-    node    -> server   on the socket for requests: the status socket, and the descriptors of the worker process
+    server --forks--> middle process --forks--> worker process
+
+The middle process then exits, and the node adopts the orphaned worker process. For each such start, the node creates a
+*status socket*. The first message passes that socket to the server, and all further messages travel on it::
+
+    node    -> server   on the socket for requests: the status socket, and the descriptors for the worker process
     middle  -> node     FORKED, with the id of the worker process
-    node    -> middle   RELEASE, when it is ready to adopt; the middle process exits
-    server  -> node     ORPHANED, when it has reaped the middle process
-    node    -> worker   the environment variables that are hidden from the server, once the node is the parent
+    node    -> middle   RELEASE, when the node is ready to adopt; the middle process exits
+    server  -> node     ORPHANED, when the server has reaped the middle process
+    node    -> worker   rpcnet's own environment variables, such as the cluster's secret, once the node is the parent
 
 The rules of this file:
 
-* The server receives nothing but descriptors, so it has no secret that one of its forks could inherit.
-* The node gives up on a start by shutting down the status socket. Until a fork has received its variables, it does not
-  use its other descriptors, so the node can still pass them to a spawned process instead.
-* If a fork would differ from a new interpreter, the server exits. The node then spawns the processes.
-* A fork undoes all that the server has set up, and returns from :func:`serve`. So it ends like any program,
-  with its threads and exit handlers.
-* The server only ends when the node closes the socket for requests, or when the node dies. A worker process that has
-  started does not need the server.
+* The node hides those variables from the server, and sends it nothing but descriptors. So the server has no secret that
+  one of its forks could inherit.
+* The node gives up on a start by shutting down the status socket. A worker process leaves its other descriptors alone
+  until it has received its variables, so the node can still pass those descriptors to a spawned process instead.
+* A fork must behave like a new interpreter. If the checks at the server's start, such as :func:`has_run_hooks`, show
+  that it would not, the server exits without serving. The node then spawns the processes.
+* A worker process closes the server's sockets, unblocks the signals, and returns from :func:`serve`. It does not end
+  with ``os._exit``, but like any program: it waits for its threads, and runs its exit handlers.
+* A server that has begun to serve only ends when the node closes the socket for requests, or when the node dies. A
+  worker process that has started does not need the server.
 """
 
 from __future__ import annotations
@@ -65,7 +72,8 @@ class Forked(NamedTuple):
 def find_pickler(path: list[str]) -> str:
     """Return the file of cloudpickle in a search path; empty if it is not there.
 
-    cloudpickle is the only library that a spawned process imports from its program's path.
+    cloudpickle is the only library that a spawned process imports from its program's path. So the node tells the server
+    which file a spawned process would import.
     """
     spec = PathFinder.find_spec("cloudpickle", path)
     if spec is None:
@@ -113,7 +121,7 @@ def has_threads_or_files(requests: int) -> bool:
 
 if sys.platform == "linux":  # pragma: no branch: for mypy
     _FOR_NODE = {signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2}
-    """The server blocks these, because systemd and Slurm signal every process of a job."""
+    """The signals that are meant for the node. The server blocks them, because systemd and Slurm signal a whole job."""
 
     def serve(requests_descriptor: int, node: int) -> Forked | None:
         """Fork a worker process for each request of the node.
@@ -178,18 +186,19 @@ if sys.platform == "linux":  # pragma: no branch: for mypy
         except OSError:
             _refuse(status)
             os._exit(1)
-        # This pair carries no data. Each side waits for the end of the other's stream.
+        # The socket pair carries no data. Each `recv(1)` below returns when the other process ends its side.
         if worker != 0:  # This is the middle process.
             to_middle.close()
             # Wait until the worker has called `setsid`. The node kills a worker by its group, which must exist first.
             to_worker.recv(1)
-            _hand_over_and_exit(worker, status)  # only the exit may close `to_worker`
+            # `to_worker` must stay open until the exit, because the worker takes its end as the sign of that exit.
+            _hand_over_and_exit(worker, status)
         # This is the worker process.
         to_worker.close()
         with to_middle:
             os.setsid()
             to_middle.shutdown(socket.SHUT_WR)
-            # Wait until the middle process has exited. Until then, the node's messages on the status socket are for it.
+            # Wait until the middle process has exited. Reading the status socket earlier could steal its RELEASE.
             to_middle.recv(1)
 
     def _hand_over_and_exit(worker: int, status: socket.socket) -> NoReturn:

@@ -78,7 +78,7 @@ class Forker:
         self._has_forked = False
         """Whether the latest server has proved to work."""
         self.turn = trio.Lock()
-        """Lets one process start at a time, because a process needs twice as many descriptors until it runs."""
+        """Lets one process start at a time, because a starting process takes twice the descriptors of a running one."""
 
     def start(self, directory: Path | None) -> None:
         """Start the server if that is possible, and do not wait for its imports. It needs no event loop."""

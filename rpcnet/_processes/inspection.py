@@ -123,7 +123,7 @@ def answering_in_thread(descriptor: int, answer: Callable[..., object]) -> Itera
     try:
         yield
     finally:
-        answer = _no_details
+        answer = _no_details  # `compute` shares this variable, so this drops the thread's reference.
 
 
 def _no_details(*_: object) -> None:

@@ -70,8 +70,8 @@ class Launch:
     def turn(self) -> contextlib.AbstractAsyncContextManager[None]:
         """Return the context manager inside which the caller creates the descriptors of the process, and starts it.
 
-        With a fork server, it is a lock that lets only one process start at a time, because a process needs twice as
-        many descriptors until it runs.
+        With a fork server, it is a lock that lets only one process start at a time, because the node has twice as
+        many descriptors for a process that is starting as for a process that runs.
         """
         return contextlib.nullcontext() if self.forker is None else self.forker.turn
 

@@ -10,7 +10,7 @@ which stands in for the bytes of the request without joining its pieces.
 
 The rules of this file:
 
-* Descriptors travel on a socket pair of their own, so that reading other calls stays as cheap as before. The
+* Descriptors travel on a socket pair of their own, so that they add no cost to reading other calls. The
   descriptors of a call are sent before its frame. So they have arrived when the frame is read, and in the same order.
 * If the descriptors cannot be sent, the whole request is sent as bytes.
 * A worker process maps each part only once, and keeps it only as long as a call uses it.
@@ -66,7 +66,8 @@ class PassedParts:
         """
         if sys.platform != "linux":
             raise NotImplementedError
-        # `socket.recv_fds` ignores its flags, and a subprocess of a handler must not inherit another caller's data.
+        # MSG_CMSG_CLOEXEC keeps a subprocess of a handler from inheriting another caller's data. `socket.recv_fds`
+        # would ignore that flag, so `recvmsg` is called directly. Each descriptor takes 4 bytes.
         _, passed, _, _ = self._socket.recvmsg(1, socket.CMSG_SPACE(4 * MAX_SEALED), socket.MSG_CMSG_CLOEXEC)
         descriptors = [descriptor for _, _, data in passed for descriptor in memoryview(data).cast("i")]
         with ExitStack() as stack:

@@ -560,7 +560,7 @@ class WorkerProcess:
             # process must be for the call to go to another one (`spill_over`).
             key_slot, spill_over = call.affinity
             key = key_slot << 16 | spill_over
-            # This is the claim of the present call, for `has_keyed_backlog`.
+            # `issued` is now the claim of this call. `has_keyed_backlog` checks whether the process has read it.
             self._last_keyed = self._claims.issued
         prefix = header(call, claim).encode()
         request: object = call.body
@@ -757,9 +757,10 @@ class WorkerProcess:
     def _take_result(self, call: IncomingCall, frame: Frame) -> None:
         """End a call with its result, and record which version of the code has computed it."""
         call.code = self.digest
+        # The field `b` is the run time of the handler, or 0 if that is unknown.
         if frame.b and call.arrived_at is not None:
-            # The field `b` is the run time of the handler. The node's clock may have stood still while the handler ran,
-            # so the computed start could lie before the arrival.
+            # The node's clock may have stood still while the handler ran, so the computed start could lie before the
+            # arrival.
             call.started_at = max(self._now() - frame.b * RUN_TIME_UNIT, call.arrived_at)
         self._end_call(frame.call_id, None).succeed(for_sending(frame.body))
 

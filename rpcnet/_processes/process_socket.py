@@ -48,11 +48,14 @@ SOCKET_VERSION = 3
 """Increase it once for each release that changes the messages. Version 1 is that of rpcnet 0.4.0."""
 OLDEST_NODE_VERSION = 1
 OTHER_VERSION = "has a version of rpcnet that does not work with that of its node; restart the node"
-_READ_BYTES = 120 << 10  # the C library maps larger blocks one by one
+_READ_BYTES = 120 << 10  # for a larger buffer, malloc would call mmap each time
 _JOIN_BYTES = 64 << 10
 """Pieces of output are joined into one system call up to this size. Larger pieces are not worth copying."""
 _BUFFER_BYTES = 4 << 20
-"""With the usual 200 KB, the two processes take turns dozens of times for a large body, and a core stays idle."""
+"""The size of the socket's send buffer.
+
+With the usual 200 KB, the two processes take turns dozens of times for a large body, and a core stays idle.
+"""
 _DONT_WAIT: int = getattr(socket, "MSG_DONTWAIT", 0)  # Windows only imports this file
 _MAX_FRAME_BYTES = (1 << 32) - 1
 """No limit is needed here: the node has checked the size of requests, and checks results when it passes them on."""
@@ -79,11 +82,14 @@ class Message(enum.IntEnum):
     HEALTH = 5
     """To the node: the services that the application has marked as not ready."""
     LOG = 6
-    """To the node: a pickled log record."""
+    """To the node: a pickled log record. To the worker process: a number, and a pickled record of the node.
+
+    The worker process confirms such a record by sending its number back (``logs.py``).
+    """
     COUNTERS = 7
     """To the node: counts of waiting calls and threads, and the statistics of batches, loaded values and clients."""
     DRAIN = 8
-    """To the worker process: no further calls follow."""
+    """To the worker process: no further calls follow. With None, or the arguments of ``WorkerProcess.hand_back``."""
     STOP = 9
     """To the worker process: leave the services and exit."""
     WORN_OUT = 10
@@ -296,8 +302,8 @@ class ProcessSocket:
                 else:
                     await self._sender.park()
         finally:
-            # A worker process never frees this object. Through the loop, it would then keep the services alive, so
-            # that they would not close their files.
+            # A worker process never frees this object. If the object still referred to the loop, the loop would keep
+            # the services alive, and the services would never close their files.
             self._host = None
 
     # --- receiving

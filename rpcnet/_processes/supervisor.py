@@ -12,8 +12,9 @@ Words that this file uses:
 * A process *enters* its services when it runs their ``__enter__`` or ``__aenter__``. After that it can become *ready*.
 * A *job* is a call of a method with ``concurrency``. Each process runs a limited number of jobs at a time.
 * Calls with equal *keys* go to the same process, which keeps their state, such as a model cached by ``@loaded``.
-* A process is *stalled* if it starts none of its waiting calls (its *backlog*), as when a handler holds the GIL. It is
-  *frozen* after a second of that, or after two (``KEYS_STAY``) if it has had keys, because moving a key is costly.
+* A process is *stalled* if it starts none of its waiting calls (its *backlog*), as when a handler holds the GIL.
+* A process is *frozen* when its stall has lasted for a second. A process that has had keys gets two seconds instead
+  (``KEYS_STAY``), because moving a key is costly.
 * A process is *worn out* when it has reached ``max_calls`` or ``max_memory_bytes`` (``wear.py``).
 * To *retire* a process is to give it no more calls. It is then ``STOPPING``, and is told to exit when it has no calls.
 * A *reload* replaces all processes, so that they import new code.
@@ -473,7 +474,9 @@ class PoolSupervisor:
         # The process may still be finishing jobs. If it has ended, `lost` has the methods that it was running.
         had_job = bool(process.jobs) or any(route.method.concurrency for route in process.lost)
         if had_job or slot.was_recycled:
-            slot.pause = 0.0  # The job's input is the likely reason, or the end was planned. So no backoff is needed.
+            # Backoff is for a process that keeps failing by itself. If it was running a job, the job's input is the
+            # likely reason for its end. If it was recycled, nothing has failed.
+            slot.pause = 0.0
         else:
             slot.pause = pause_before_restart(slot.pause, process.ready_since)
         await trio.sleep(slot.pause)
@@ -521,7 +524,8 @@ class PoolSupervisor:
             raise self._error_of_start()
 
     def _log_failed_start(self, process: WorkerProcess) -> None:
-        is_repeated = process.failure == self._logged_failure and "\n" in process.failure  # Only tracebacks have lines.
+        # A failure with several lines is a traceback. A short failure is logged in full each time.
+        is_repeated = process.failure == self._logged_failure and "\n" in process.failure
         self._logged_failure = process.failure
         log.error("%s %s", process, "has failed with the same traceback" if is_repeated else process.failure)
 
@@ -553,6 +557,7 @@ class PoolSupervisor:
         finally:
             self._processes.remove(process)
             self._room_since.pop(process, None)
+            # Add its counters to those of the ended processes. The empty list stands for the running processes.
             self._ended_batches = total_batches([], [self._ended_batches, process.batches])
             self._ended_loaded = total_loaded([], [self._ended_loaded, process.loaded])
             self._ended_client = total_client([], [self._ended_client, process.client])
@@ -636,7 +641,8 @@ class PoolSupervisor:
     def _slot_to_renew(self) -> _Slot | None:
         """Return the slot of the oldest process that needs a successor, and whose own predecessor has ended.
 
-        An earlier replacement would cut off the predecessor's calls after ``drain_timeout``.
+        If the process were replaced while its predecessor still runs, the predecessor's calls would be cut off after
+        ``drain_timeout``.
         """
         for process in self._processes:
             slot = self._slots[process.index]
@@ -651,7 +657,8 @@ class PoolSupervisor:
         slot = self._slots[process.index]
         if self._failing or (slot.previous is not None and slot.previous.calls):
             return False  # The successor may never come: starts are failing, or the predecessor must end first.
-        # Assume that future jobs have as much time as the process's most urgent job so far had: `least_time_left`.
+        # `least_time_left` is the shortest time to its deadline with which any job has reached this process. Assume
+        # that future jobs can wait that long.
         patience = min(process.least_time_left, self.config.rpc.queue_timeout or math.inf)
         return patience > slot.longest_start
 

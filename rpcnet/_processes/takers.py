@@ -15,8 +15,8 @@ The rules of this file:
 * Other changes are rare, as when a process starts, stalls or stops. After such a change, everything is recounted.
 * A process that has reached a limit, such as ``max_calls``, is replaced by a *successor* with the same index. From then
   on it has ``needs_successor``. It still takes jobs, unless it is *spent*: new jobs can afford to wait for the
-  successor. Once it is stopping, it is *worn*, and the jobs that it still runs count against the slots of the
-  successor. So each slot passes to the successor when the job in it ends.
+  successor. Once it is stopping, the jobs that it still runs count against the slots of the successor. So each slot
+  passes to the successor when the job in it ends.
 * With ``waits_for_exit``, which the pool of a ``ClusterExecutor`` sets, the successor gets no slot until the old
   process has exited, because a task may hold GPU memory that only the exit frees.
 """
@@ -96,7 +96,7 @@ class Takers:
         }
         """The replaced processes whose jobs still occupy slots of their successors, by index."""
         self._oldest = {process.index: process for process in reversed(pool.processes)}
-        """The oldest process with each index."""
+        """The oldest process with each index. The list is reversed because the last entry for a key wins."""
         self.threads = 0
         """The calls in all takers that have a thread or wait for one."""
         self.vacant = 0
