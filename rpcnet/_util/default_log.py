@@ -74,6 +74,7 @@ def set_default_log(handler: logging.Handler) -> Callable[[], None]:
     configure = logging.basicConfig
     last_resort = logging.lastResort
     console = sys.stdout, sys.stderr
+    # A handler without a `stream` is compared itself, so it never counts as writing to the console.
     exporters[:] = [
         other_handler
         for other_handler in logging.root.handlers

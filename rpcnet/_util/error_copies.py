@@ -31,7 +31,7 @@ def copy_of_error(error: BaseException, traceback: TracebackType | None) -> Base
     for slot in slots:
         with suppress(AttributeError):  # the slot is empty, or read-only
             # Only set what differs. An unset field of OSError reads as None, but would be printed once it is set to
-            # None.
+            # None. The default of `getattr` is `slot`, which equals no value, so an empty slot of the copy is set.
             if slot.__get__(error) is not getattr(copied, slot.__name__, slot):
                 slot.__set__(copied, slot.__get__(error))
     vars(copied).update(vars(error))

@@ -61,7 +61,7 @@ class HomeThread:
         self._queue.put(None)
 
     def submit(self, function: Callable[[], object], report: Callable[[], object]) -> None:
-        """Queue a function. Then ``report`` is called, when the thread already counts as free. Neither may raise."""
+        """Queue a function. ``report`` is called after it, once it no longer counts as running. Neither may raise."""
         self._submitted += 1
         self._queue.put((function, report))
 

@@ -28,8 +28,8 @@ class JsonBudget:
     Args:
         name: the name of the method, for the error.
         size: the encoded size of the message, if it is known.
-        most: the size limit of a message. It never lowers the budget below 16 MiB, because the budget counts a value
-            with more bytes than its text has.
+        most: the size limit of a message. The budget stays at least 16 MiB even with a lower limit, because each value
+            is charged more bytes than its text has.
     """
 
     __slots__ = ("_limit", "_name", "_spent", "_token")

@@ -36,7 +36,10 @@ _CREDENTIAL = re.compile(r"(?i:\b(bearer|basic) +\S{8})|eyJ[\w-]{8,}(\.|$)")
 _TRACEPARENT = re.compile(
     r"(?:(00)|(?!00|ff)[0-9a-f]{2})-(?!0{32})([0-9a-f]{32})-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(?(1)|(?:-[!-~]{0,200})?)"
 )
-"""Matches ``VERSION-TRACE-PARENT-FLAGS`` (W3C Trace Context, section 3.2). Only later versions have more fields."""
+"""Matches ``VERSION-TRACE-PARENT-FLAGS`` (W3C Trace Context, section 3.2). Only later versions have more fields.
+
+Group 1 matches if the version is ``00``, and group 2 is the trace id.
+"""
 
 
 def field_name(key: str) -> str:

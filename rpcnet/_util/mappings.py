@@ -51,7 +51,7 @@ def file_of(memory: object, size: int) -> SealedFile | None:
 def side_by_side(files: Sequence[SealedFile | None], size: int) -> mmap.mmap:
     """Map several files of the same size one after another, and return them as one mapping.
 
-    Each file gets an equal share, which is its size rounded up to whole pages. The share of None is filled with zeros.
+    Each file gets an equal share, which is its size rounded up to whole pages. An entry None gets a share of zeros.
 
     Raises:
         OSError: the system refuses.

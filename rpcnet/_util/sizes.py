@@ -1,4 +1,4 @@
-"""Estimates the size of a value in bounded time: its memory, or the length of its repr."""
+"""Estimates the size of a value without examining all its parts: its memory, or the length of its repr."""
 
 from __future__ import annotations
 
@@ -22,7 +22,12 @@ _FLAT = frozenset({type(None), bool, int, float, str, bytes})
 
 
 def estimated_bytes(value: object) -> int:
-    """Estimate the memory that a value keeps alive, from a sample of the objects at each depth."""
+    """Estimate the memory that a value keeps alive, from a sample of the objects at each depth.
+
+    Few objects are measured, but the elements of each sampled container are listed, which takes linear time. A sampled
+    object stands for the objects that were skipped, even if those are the same object. So a large object to which a
+    long list refers again and again is counted many times.
+    """
     if type(value) in _FLAT:
         return sys.getsizeof(value)
     level = [value]  # the objects at the current depth
@@ -50,6 +55,8 @@ def _contents(value: Any) -> Iterable[object]:
             return list(value)
         if issubclass(kind, dict):
             return [*value, *value.values()]
+        # The other built-in types, such as tracebacks and bound methods, are not opened. Their members lead to frames
+        # and other machinery of the program, and the estimate must depend on the data alone.
         if kind.__module__ != "builtins":
             slots = [
                 member for cls in kind.__mro__ for member in vars(cls).values() if type(member) is MemberDescriptorType

@@ -4,7 +4,7 @@ The rules of this file:
 
 * A byte-order mark determines the encoding; without one it is UTF-8. Nothing is guessed: text in a code page, or in
   UTF-16 without a mark, is an error that explains how to save the file.
-* Every line of the returned text ends with a line feed, whatever the file uses.
+* In the returned text, each line break is a line feed, whatever the file uses.
 """
 
 from __future__ import annotations

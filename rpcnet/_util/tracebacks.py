@@ -118,8 +118,8 @@ def _has_finished(frame: FrameType) -> bool:
 def _clear(frame: FrameType) -> None:
     frame.clear()
     if sys.version_info < (3, 13):
-        # An error tracker that has read `f_locals` has made a copy of the variables. Reading it again empties that
-        # copy.
+        # If an error tracker has read `f_locals`, the frame keeps a copy of its variables, which `clear` misses.
+        # Reading `f_locals` again updates that copy, and so empties it.
         frame.f_locals  # noqa: B018
 
 
@@ -130,7 +130,7 @@ def _finished_frames(error: BaseException | None, until: BaseException | None = 
         traceback = chained.__traceback__
         while traceback is not None:
             frame: FrameType | None = traceback.tb_frame
-            # Clearing a suspended coroutine would close it.
+            # Stop at the first frame that has not finished, because clearing a suspended coroutine would close it.
             while frame is not None and frame not in frames and _has_finished(frame):
                 frames[frame] = None
                 frame = frame.f_back
