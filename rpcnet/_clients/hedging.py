@@ -251,17 +251,24 @@ class HedgingCaller(Caller[NodeInfo]):
         if self._hedging is None:
             return await super()._result_of(attempt, peer)
 
-        # Find out whether a race is needed. Without a delay, wait for the attempt alone, until it ends or is overdue.
-        has_delay = attempt.hedge_delay != inf  # the policy has a delay for this call
+        # A hedge has two possible causes: the policy's delay passes, or the attempt becomes overdue. If the policy has
+        # no delay for this call, wait for the attempt without a race, until it ends or becomes overdue.
+        has_delay = attempt.hedge_delay != inf
         if attempt.is_in_flight and not (attempt.is_overdue or has_delay):
-            await attempt.wait_end()  # also returns if the attempt becomes overdue
-        has_ended = attempt.count_end is None  # The attempt drops this callback when it ends.
-        # An attempt that has neither ended nor a delay is overdue now, or has not been sent yet and may become overdue
-        # later. It needs a race if its call can get a hedge for that. `_add_attempts` checks whether a hedge is due.
-        if has_ended or not (has_delay or (attempt.deadline != inf and self._can_race(attempt.target))):
+            await attempt.wait_end()  # `on_overdue` ends this wait too.
+
+        # `count_end` is the callback that takes the attempt off its node's load. It is cleared when the attempt ends.
+        has_ended = attempt.count_end is None
+        if has_ended:
             return await super()._result_of(attempt, peer)
 
-        # This task waits for the first attempt, while a child task adds the hedges.
+        if not has_delay:
+            # The attempt is overdue now, or it has not been sent yet and may become overdue later.
+            may_hedge_if_overdue = attempt.deadline != inf and self._can_race(attempt.target)
+            if not may_hedge_if_overdue:
+                return await super()._result_of(attempt, peer)
+
+        # This task waits for the first attempt, while a child task adds each hedge when it is due.
         try:
             async with trio.open_nursery() as nursery:
                 race = _Race(self.request_of(attempt), nursery)
