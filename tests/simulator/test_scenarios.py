@@ -9,7 +9,7 @@ import attrs
 import pytest
 
 from rpcnet._simulator.membership.campaign import Report, compare, run_all
-from rpcnet._simulator.membership.scenario import HostGone, Scenario, UpdateTags, resized
+from rpcnet._simulator.membership.scenario import HostGone, Partition, Scenario, UpdateTags, resized
 from rpcnet._simulator.membership.scenarios import SCENARIOS, scenario_named
 
 
@@ -94,3 +94,12 @@ def test_only_the_first_run_records_how_the_nodes_see_each_other(jobs: int) -> N
     assert recorded.recorded.seed == 5
     assert recorded.recorded.beliefs is not None
     assert recorded.samples == plain.samples
+
+
+@pytest.mark.parametrize(
+    ("groups", "scaled"),
+    [((60, 40), (6, 4)), ((99, 1), (9, 1)), ((1, 99), (1, 9)), ((50, 1, 49), (5, 1, 4)), ((98, 1, 1), (8, 1, 1))],
+)
+def test_each_group_of_a_partition_keeps_a_node_in_a_smaller_cluster(groups, scaled):
+    scenario = Scenario(name="uneven", nodes=100, faults=(Partition(10, groups, 5),))
+    assert resized(scenario, 10).faults == (Partition(10, scaled, 5),)

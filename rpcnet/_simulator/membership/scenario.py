@@ -312,19 +312,31 @@ def resized(scenario: Scenario, nodes: int) -> Scenario:
     return attrs.evolve(scenario, nodes=nodes, faults=faults, zones=min(scenario.zones, nodes))
 
 
+def _scaled_groups(groups: tuple[int, ...], old: int, new: int) -> tuple[int, ...]:
+    """Convert the sizes of a partition's groups from ``old`` nodes to ``new`` nodes. No group becomes empty.
+
+    The boundaries between the groups are scaled instead of their sizes, so that the sizes add up despite rounding.
+    For example, (60, 40) of 100 nodes end at 60 and 100. With 10 nodes they end at 6 and 10, which gives (6, 4).
+    """
+    sizes: list[int] = []
+    start = 0
+    for old_end in accumulate(groups):
+        later_groups = len(groups) - len(sizes) - 1
+        end = round(old_end * new / old)
+        end = max(end, start + 1)  # This group needs a node.
+        end = min(end, new - later_groups)  # So does each later group.
+        sizes.append(end - start)
+        start = end
+    return tuple(sizes)
+
+
 def _scaled(fault: Fault, old: int, new: int) -> Fault:
     """Convert a fault for a cluster of ``old`` nodes to the same relative position in a cluster of ``new`` nodes."""
     if isinstance(fault, Partition):
         if new < len(fault.groups):
             raise ConfigError(f"{len(fault.groups)} groups need as many nodes, {new} are too few")
-        # Scale the boundaries between the groups instead of their sizes, so that the sizes add up despite rounding.
-        # For example, (60, 40) of 100 nodes end at 60 and 100. With 10 nodes they end at 6 and 10, which gives (6, 4).
-        # `count` is the number of groups up to a boundary. These groups need a node each, so the boundary must be at
-        # least `count`. Rounding can still leave a later group empty, which `Scenario` then rejects.
-        ends = [max(count, round(old_end * new / old)) for count, old_end in enumerate(accumulate(fault.groups), 1)]
-        groups = tuple(end - start for start, end in pairwise([0, *ends]))
         order = tuple(dict.fromkeys(node * new // old for node in fault.order))
-        return attrs.evolve(fault, order=order, groups=groups)
+        return attrs.evolve(fault, order=order, groups=_scaled_groups(fault.groups, old, new))
     if isinstance(fault, Block):
         source = fault.source * new // old
         destination = fault.destination * new // old
