@@ -1,9 +1,10 @@
 """A small loop of callbacks around Trio, for the runs that rpcnet starts itself.
 
 In Trio, only a task can wait for a socket or a thread, and each wake-up takes one or two *turns* (iterations) of the
-scheduler. A *plain* handler is a ``def`` that runs in a thread. Its call wakes the node twice, and each call that it
-makes wakes the node twice more. These turns cost more than the rest of the call. So this loop does all the waiting, and
-Trio runs in guest mode, only when a task has work. One iteration of the loop takes these steps::
+scheduler. A *plain* handler is a ``def`` that runs in a thread. A call of such a handler wakes the node twice: when the
+request arrives, and when the thread has the result. Each call that the handler itself makes wakes the node twice more.
+These turns cost more than the rest of the call. So this loop does all the waiting, and Trio runs in guest mode, only
+when a task has work. One iteration of the loop takes these steps::
 
     wait for a descriptor, a timer, or Trio's next deadline
     run the callbacks of readable descriptors    the port is read; threads deliver results and start calls
@@ -51,7 +52,7 @@ T = TypeVar("T")
 _Callback = tuple[Context, Callable[..., object], tuple[Any, ...]]
 """A function with its context and its arguments."""
 _MAX_EVENTS = 32
-"""The descriptors that one iteration serves. epoll reports the others first the next time."""
+"""The most descriptors that one iteration serves. If more are ready, epoll reports those first the next time."""
 _MAX_CANCELLED = 100
 """How many cancelled timers the heap may hold, beyond one for each active timer."""
 
@@ -99,12 +100,13 @@ class CallbackLoop:
         self._timers: dict[int, _Callback] = {}
         """The active timers, by their number. Each open connection of a service has one."""
         self._timer_heap: list[tuple[float, int]] = []
-        """When each timer is due, and its number. A cancelled timer stays for a while."""
+        """When each timer is due, and its number. An entry whose number is not in ``_timers`` has been cancelled."""
         self._timer_numbers = itertools.count()
         self._ready: deque[_Callback] = deque()
         self._turn_at = -math.inf
         """When Trio needs its next turn, unless it gets an event before."""
-        self._outcomes: list[Outcome[Any]] = []  # Gets the result of the run when the run has ended.
+        self._outcomes: list[Outcome[Any]] = []
+        """Empty while the run lasts. At its end, Trio appends one item: the result or the error of the main task."""
         self._wakeup: EventWakeup | None = EventWakeup()
         """An eventfd with which other threads wake this loop; None once the loop is closed."""
         self._wakeup_descriptor = self._wakeup.descriptor
@@ -115,12 +117,13 @@ class CallbackLoop:
 
     def close(self) -> None:
         """Close the descriptors of the loop."""
-        self._wakeup = None
+        self._wakeup = None  # The eventfd closes itself when its last reference goes.
         self._epoll.close()
         self._readers.clear()
         self._timers.clear()
         self._ready.clear()
-        # An abandoned thread may keep this loop. It must not keep the services, whose files close when they are freed.
+        # An abandoned thread may still refer to this loop. So drop the references that may lead from the loop to the
+        # services, because the files of a service are only closed when the service is freed.
         self._context = Context()
         with suppress(AttributeError):  # the run has not started
             del self._guest
@@ -138,7 +141,8 @@ class CallbackLoop:
         """Stop watching a descriptor before it is closed; return whether it was watched."""
         if self._readers.pop(descriptor, None) is None:
             return False
-        if os.getpid() == self._pid:  # a forked child shares the epoll object, and would make its parent deaf
+        # A forked child shares the epoll object. If the child unregistered, the parent would get no more events either.
+        if os.getpid() == self._pid:
             self._epoll.unregister(descriptor)
         return True
 
@@ -165,7 +169,9 @@ class CallbackLoop:
     @enable_ki_protection
     def start(self, main: Callable[[], Awaitable[object]]) -> bool:
         """Prepare the run of a function. Return False, without having called it, if Trio lacks a private name."""
-        # In guest mode, Trio hands each step of its scheduler to the host loop as a callback, a *tick*.
+        # In guest mode, Trio hands each step of its scheduler to the host loop as a callback, a *tick*, which lands in
+        # this queue. Normally no tick is ever called: `SteppedGuest` only uses the first one to find the scheduler,
+        # and then steps the scheduler directly.
         ticks: SimpleQueue[Callable[[], object]] = SimpleQueue()
         trio.lowlevel.start_guest_run(
             self._run_main, main, run_sync_soon_threadsafe=ticks.put, done_callback=self._outcomes.append
@@ -174,29 +180,34 @@ class CallbackLoop:
         try:
             self._guest = SteppedGuest(first_tick)
         except AttributeError:
-            # The run has begun, so Trio's public way must take it to its end. `host_loop` is not set, so `_run_main`
-            # returns without calling `main`, and the caller can start again with `trio.run`.
+            # The run has begun and must be finished, so call its ticks one by one, as an ordinary host loop does.
+            # `host_loop` is not set, so `_run_main` returns without calling `main`. The caller can then start again
+            # with `trio.run`.
             first_tick()
             while not self._outcomes:
                 ticks.get()()
-            self._outcomes.pop().unwrap()
+            self._outcomes.pop().unwrap()  # This raises if even the empty run has failed.
             return False
         self._token = trio.lowlevel.current_trio_token()
-        # If code outside a turn gives Trio work, as by waking a task, Trio calls `_request_turn`.
+        # If code outside a turn gives Trio work, as by waking a task, Trio calls `_request_turn`. `on_close` is for a
+        # loop that outlives the run, and must stop watching Trio's descriptor. This loop never waits after the run.
         self._guest.report_to(self._request_turn, on_close=lambda: None)
-        self._guest.close_wakeup_sockets()  # a program may have a blocking client in each of many threads
+        # Trio has a pair of sockets to interrupt its own wait, but here it never waits. Closing the pair saves two
+        # descriptors per run. That adds up if many threads each have a blocking client, which has a run of its own.
+        self._guest.close_wakeup_sockets()
         self._watch(self._guest.descriptor)  # Trio's own epoll object, which is readable when Trio has I/O events
         trio.lowlevel.spawn_system_task(self._stand_in, name="rpcnet callbacks")
         trio.lowlevel.spawn_system_task(self._wait_for_end, name="rpcnet end of callbacks")
         host_loop.set(self)
         self._from_threads = ThreadCalls(cast("EventWakeup", self._wakeup), self._call_for_thread)
-        set_run_soon(self._from_threads.run_soon)
+        set_run_soon(self._from_threads.run_soon)  # rpcnet's threads use this in place of `TrioToken.run_sync_soon`.
         return True
 
     @enable_ki_protection
     def run(self) -> object:
         """Run the function of :meth:`start`, and return its result."""
-        # A signal handler may raise between two turns. Exit handlers must then find no run.
+        # A signal handler may raise between two turns, which leaves the run unfinished. Closing the guest abandons such
+        # a run, so that the program's exit handlers do not find their thread still inside Trio.
         with closing(self._guest), self._guest.as_current_library():
             while not self._outcomes:
                 self._iterate()
@@ -208,7 +219,7 @@ class CallbackLoop:
         return None if has_declined else await main()
 
     async def _stand_in(self) -> None:
-        """Be the current task of the callbacks. A cancel scope that one of them opens must not wake it."""
+        """Be the current task of the callbacks. A cancel scope that a callback opens must not wake this task."""
         self._guest.stand_in = trio.lowlevel.current_task()
         # Refusing every abort makes this wait immune to cancellation. Only `_on_end` ends it.
         await trio.lowlevel.wait_task_rescheduled(lambda _: Abort.FAILED)
@@ -256,21 +267,21 @@ class CallbackLoop:
         if timer_at <= now:
             self._run_timers(now)
         if trio_has_events or self._turn_at <= now:
-            pause = self._guest.turn(has_events=trio_has_events)  # For how many seconds Trio needs no further turn.
-            if pause is None:  # The run has ended.
+            seconds_to_next_turn = self._guest.turn(has_events=trio_has_events)
+            if seconds_to_next_turn is None:  # That was Trio's last turn. It has filled `_outcomes`, so `run` returns.
                 return
-            self._turn_at = perf_counter() + pause
+            self._turn_at = perf_counter() + seconds_to_next_turn
         if ready:
             for _ in range(len(ready)):  # Callbacks that are added meanwhile wait for the next iteration.
                 self._call(ready.popleft())
 
     def _call(self, callback: _Callback) -> None:
-        """Run a callback. If it raises, Trio raises the error again in a callback of its own, which ends the run."""
+        """Run a callback. If it raises, end the run with that error."""
         context, function, args = callback
         try:
             context.run(function, *args)
         except BaseException as error:  # noqa: BLE001 - Trio cancels all tasks, and then raises it
-            self._token.run_sync_soon(Error(error).unwrap)
+            self._token.run_sync_soon(Error(error).unwrap)  # `unwrap` raises the error again, this time inside Trio.
 
     def _call_for_thread(self, function: Callable[[], object]) -> None:
         self._call((self._context, function, ()))

@@ -8,9 +8,11 @@ The rules of this file:
 * dnspython sends and decodes the queries. It is an optional dependency, so it is imported only here, and only when
   needed.
 * A relative name is completed as the system's resolver does it (``search`` and ``ndots`` in resolv.conf(5), res_search
-  in glibc). The first completed name with records wins. If a name does not exist, has no records or its server fails,
-  the next name is tried. A name with a final dot is looked up unchanged.
-* Each lookup has a timeout on Trio's clock. A failure is an ``OSError`` with a readable message.
+  in glibc). The first completed name with records wins. If a name does not exist or has no records, or if all servers
+  answer with an error, the next name is tried. A name with a final dot is looked up unchanged.
+* Silence does not lead to the next name: dnspython repeats an unanswered query, with one server after another, until
+  the lookup times out. That timeout is on Trio's clock, and covers all names together.
+* A failure is an ``OSError`` with a readable message.
 * If no name has records and a server has failed, the result is an error and not an empty list. A seed then keeps its
   last addresses.
 * The system's list of servers is read again for each lookup, so a machine that changes networks needs no restart.
@@ -35,7 +37,11 @@ if TYPE_CHECKING:
     import dns.name
 
 _TIMEOUT = 14.0
-"""Seconds for one lookup, just below the 15 that a seed may take. A dead server costs 2 seconds for each name tried."""
+"""Seconds for one lookup; just below the time that ``seeds/seeds.py`` allows a seed.
+
+By default, dnspython waits 2 seconds for a server before it asks the next server, and each name begins with the first
+server again. So if the first server is dead, each name that is tried takes that long.
+"""
 _PORT = 53
 _KINDS = ("A", "AAAA")
 
@@ -72,7 +78,8 @@ class DnsResolver:
     async def addresses(self, name: str) -> list[str]:
         """Return the addresses of a name, from its A records first, then from its AAAA records. A checkpoint.
 
-        Both are queried at the same time. If one of the queries fails, the other one's result is returned.
+        Both kinds are queried concurrently. If one query fails, the records from the other query are returned. If one
+        query gets no answer at all, that only happens at the timeout.
 
         Raises:
             OSError: the name does not exist, or no server answered in time.
@@ -180,8 +187,8 @@ async def _ask(resolver: dns.asyncresolver.Resolver, name: dns.name.Name, kind: 
             name,
             kind,
             raise_on_no_answer=False,
-            lifetime=math.inf,  # `_search` has the timeout, on Trio's clock.
-            search=False,
+            lifetime=math.inf,  # Repeat the query until a server answers, or the timeout in `_search` cancels it.
+            search=False,  # `_candidates` has applied the search list already.
             backend=dns.asyncbackend.get_backend("trio"),
         )
     except dns.resolver.NXDOMAIN:
