@@ -158,7 +158,7 @@ class CallStream:
         self.may_send: bool = True
         """Whether values can still be sent; otherwise they are dropped."""
         self.requests_failed: bool = False
-        """Whether an error ended the values sent from this end."""
+        """Whether :meth:`send_error` has ended the values that this end sends, which at a client are the requests."""
         self.is_over: bool = False
         """Whether this end has stopped reading and sending."""
         self.error: RpcNetError | None = None
@@ -193,7 +193,7 @@ class CallStream:
 
     @property
     def unread_bytes(self) -> int:
-        """The size of the values that wait to be read, as ``flow.cost`` counts them."""
+        """The size of the values that wait to be read, plus a fixed overhead for each; 0 only if no value waits."""
         return self._window.unread_bytes
 
     # --- sending
@@ -248,7 +248,8 @@ class CallStream:
     def flush(self, now: float) -> float:
         """Send the queued values, unless another stream has just done so; return when to call this again.
 
-        The event loop would send them, but a generator that computes without awaiting does not let it run.
+        Normally the event loop sends the values. But a generator that computes without awaiting keeps the event loop
+        from running, so its values would stay in the queue.
         """
         if now >= self._owner.next_flush:
             self._owner.next_flush = now + FLUSH_INTERVAL
@@ -374,7 +375,8 @@ class CallStream:
         self._window.put(*bodies)  # This checks the sender's credit, even if the values are then dropped.
         if self.is_over:
             self._window.clear()
-        # Forwarding is only tried while the reader waits. The reader is woken if it is not tried, or leaves a value.
+        # If there is a stream to forward to and the reader is waiting, `_pass_on` forwards the values. The reader
+        # sleeps on only if all of them were forwarded.
         elif self.passes_to is None or self._receiver is None or not self._pass_on(bodies, self.passes_to):
             self._wake_receiver()
 

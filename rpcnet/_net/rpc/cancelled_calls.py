@@ -73,6 +73,7 @@ class Cleanup:
         with trio.move_on_after(self._timeout, shield=True):
             for _, _, end in self.left:
                 await end.wait()
+        # After a timeout, the connections would otherwise keep the records of handlers that have not ended.
         for calls, call_id, _ in self.left:
             calls.has_ended(call_id)
 

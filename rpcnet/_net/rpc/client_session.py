@@ -100,7 +100,7 @@ from .shared_arguments import SentPart, SentParts
 
 _SAMPLE_INTERVAL = 0.05
 _MAX_SKIPPED = 7
-"""If measured calls are less than ``_SAMPLE_INTERVAL`` seconds apart, up to this many calls are skipped in between."""
+"""The most calls that go unmeasured between two measurements of a call's duration; see ``_measure``."""
 _MIN_SPLIT_CALLS = 8
 """The fewest results in a burst after which the next calls are sent in two halves; see ``on_lane``."""
 _MAX_UPLOADS = 2
@@ -177,7 +177,7 @@ class ClientSession(Session):
         self.slots: dict[int, RemoteSlots] = {}
         """What is known about the server's slots, by method number."""
         self.path: Path = Path()
-        """How quickly the server answers a demand for slots."""
+        """Times the server's answers to DEMAND frames, to find out whether packets queue on the way there."""
         self.reads_notes: bool = False
         """Whether the server's version understands the notes in a call's metadata; see ``_core/calls/notes.py``."""
         self._lanes: list[int] = []
@@ -199,7 +199,10 @@ class ClientSession(Session):
         self.is_two_way: bool = False
         """Whether the other side may also call on this connection."""
         self.verdicts: dict[tuple[int, str], Limit] = {}
-        """Which calls the server's version of a method accepts, by method and contract (``balancing/versions.py``)."""
+        """Which calls the server's version of a method accepts; a cache that only ``_clients/contracts.py`` uses.
+
+        The key is the method's number and the hash of the caller's version of the method.
+        """
         self.is_draining: bool = False
         """Whether the server has said that it accepts no new calls."""
         self.load_estimator: LoadEstimator | None = None
@@ -253,10 +256,10 @@ class ClientSession(Session):
         """Return the slots of a method at the server; None if it has announced none."""
         if method.slots is not None and method.number not in self.slots:
             send = partial(self._send_demand, method.number)
-            # Whether a call may be uploaded while its slot is still busy. Unless its method is idempotent, such a call
-            # must be tentative, and only unary calls can be tentative.
-            goes_early = method.idempotent or method.shape is Shape.UNARY
-            self.slots[method.number] = RemoteSlots(method.slots, send, self, goes_early=goes_early)
+            # A call that is uploaded while its slot is still busy must be idempotent or tentative. Only unary calls can
+            # be tentative.
+            may_upload_ahead = method.idempotent or method.shape is Shape.UNARY
+            self.slots[method.number] = RemoteSlots(method.slots, send, self, goes_early=may_upload_ahead)
         return self.slots.get(method.number)
 
     def bytes_to_send(self, body: bytes) -> int:
@@ -324,7 +327,10 @@ class ClientSession(Session):
         return await waiter.wait()
 
     def can_send(self, body: bytes) -> bool:
-        """Return whether a call with these arguments can be sent immediately, if the server accepts calls at all."""
+        """Return whether a call with these arguments fits on a lane, and is within the limit of calls in flight.
+
+        This does not check whether the connection has ended, or whether the server drains.
+        """
         return len(body) <= self._lane_limit and len(self._calls) < self._max_calls
 
     def send_call(self, waiter: PendingCall, kind: int, number: int, body: bytes, timeout_ms: int) -> None:
@@ -344,6 +350,7 @@ class ClientSession(Session):
         if queued is not None:  # Calls already wait on the current lane. Join them, to share their packets.
             waiter.lane = self._lane
             queued.append(frame)
+            # The first half of a burst of calls is complete; see `on_lane`. A *busy* pump is about to flush anyway.
             if len(queued) == self._flush_after and not pump.busy:
                 self._flush_after = 0
                 pump.flush()
@@ -357,14 +364,19 @@ class ClientSession(Session):
         if more_may_follow:
             self.write(lane, frame)
         elif self._link is None or not pump.send_at_once(self._link, lane, frame):
-            # Other output is waiting. Flush it now, with this call. `cork` marks the pump as busy, so that `write` does
-            # not wake the pump's flusher task, which would be slower. `finish` flushes.
+            # `send_at_once` has sent nothing: other output is waiting, or the QUIC engine has no such fast path. So
+            # flush now in the usual way. `cork` marks the pump as busy, so that `write` does not wake the pump's
+            # flusher task, which would be slower. `finish` flushes.
             pump.cork()
             self.write(lane, frame)
             pump.finish()
 
     def _measure(self, waiter: PendingCall, estimator: LoadEstimator) -> None:
-        """Begin to measure the duration of a call, unless it is skipped because calls are very frequent."""
+        """Begin to measure the duration of a call, unless it is skipped because calls are very frequent.
+
+        Whenever a measurement begins within ``_SAMPLE_INTERVAL`` seconds of the previous measurement, one more call is
+        skipped before the next, up to ``_MAX_SKIPPED``. After a longer gap, no calls are skipped.
+        """
         if self._to_skip:
             self._to_skip -= 1
         elif self.peer_hello is not None:
@@ -425,7 +437,8 @@ class ClientSession(Session):
         parts = self._sent_parts
         with parts.using(layout) as chosen:
             # Upload the parts, and then make the call. If the server has dropped a part meanwhile, upload it again.
-            # `chosen` has the parts that are worth sharing. Without any, or after the last try, the request goes whole.
+            # `chosen` has the parts that are worth sharing. If there are none, or if a part is still missing after the
+            # last try, the line after the loop sends the whole request.
             for _ in range(_MAX_UPLOADS if chosen else 0):
                 await self._upload(parts, chosen, even_draining=call.even_draining)
                 # A hole is the offset, the size and the upload number of a part that is left out of the request.
@@ -471,7 +484,7 @@ class ClientSession(Session):
                 self._request_bytes.release(size)
 
     async def _wait_to_send(self, size: int) -> None:
-        """Wait until the connection has room for a request, and the server accepts another call."""
+        """Wait until little enough output is unacknowledged, and the limit of calls in flight allows another call."""
         await self.senders.wait_to_call(self.link, size)
         # Both conditions must hold together, and each wait may undo the other.
         while self._closed is None and len(self._calls) >= self._max_calls:
@@ -540,7 +553,7 @@ class ClientSession(Session):
         self._calls.end(stream.call_id)
         self._make_room()
         if stream.stream_id >= 0:  # Otherwise the call has no stream yet. `begin` in `open_call` will reset it.
-            # `add` returns whether the current task is one that will wait for the end of the handler.
+            # Most tasks do not wait for the end of a cancelled handler. `add` returns True if the current task will.
             self._cancel_stream(stream.stream_id, is_awaited=self._cancelled_streams.add(stream.stream_id))
 
     def _cancel_stream(self, stream_id: int, *, is_awaited: bool = False) -> None:
@@ -782,7 +795,10 @@ class ClientSession(Session):
             watcher(self, digest)
 
     def expire_streams(self, timeout: float) -> None:
-        """Cancel stalled streams only if no call waits: a stalled result may belong to any call, and is not resent."""
+        """Cancel stalled streams, but only while no call waits.
+
+        A stalled RESULT stream may hold the answer of any waiting call, and the server would not send it again.
+        """
         if not self._calls:
             super().expire_streams(timeout)
 
@@ -869,8 +885,9 @@ class ClientSession(Session):
     def on_closed(self, reason: LinkClosed) -> None:
         """Fail every call."""
         if self.was_open and reason.kind is CloseKind.UNAUTHENTICATED:
-            # A refusal promises that no call has run, but calls may run from the server's HELLO on. With early data, a
-            # real refusal can follow HELLO, because the server verifies this side again at the end of the handshake.
+            # `error_of_end` turns this kind into an error with `never_ran`. But the server has sent HELLO, so it may
+            # have run calls, and the kind is replaced. A server can really refuse this side after its HELLO: it takes
+            # early (0-RTT) data during the handshake, and verifies this side again at the end of the handshake.
             self._closed = attrs.evolve(reason, kind=CloseKind.PROTOCOL)
         self.is_open = False
         self._on_end()
@@ -957,6 +974,7 @@ class LivenessCheck:
 
     def check(self, session: ClientSession) -> int:
         """Ping the server if calls wait for it; return how many checks in a row found no acknowledgement."""
+        # `backlogs` holds the queues of calls that have not been sent, because they wait for the server's slots.
         if not (session.calls_in_flight or any(slots.backlogs for slots in session.slots.values())):
             self._silent_ticks = 0
             self._last = None

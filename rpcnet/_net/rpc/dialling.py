@@ -5,10 +5,8 @@ address, and the name that the peer must prove in its certificate (or None for a
 is the object that makes the calls on one connection. The *pump* reads the port and sends its output.
 
 To *dial* is to open a connection. A dial begins with a QUIC handshake, and the connection is *open* when both sides
-have sent their first frame, HELLO. *Early* calls are sent before that; see ``early.py``. Once a session has opened, its
-``was_open`` stays true. Its ``is_open`` is cleared when the connection ends, and also while it is *dormant*: so close
-to its idle timeout that each new call must check it first. A server *drains* while it shuts down gracefully. The main
-route through this file is::
+have sent their first frame, HELLO. *Early* calls are sent before that; see ``early.py``. The main route through this
+file is::
 
     connect             repeats `_try` until `connect_timeout`, if the caller wants that
       _try              joins a connection or a dial in progress, or else calls `_dial`; waits until it is open
@@ -20,8 +18,10 @@ The rules for sharing connections:
 * There is one connection per key, shared by all calls to that peer. Concurrent callers dial only once.
 * A connection between two nodes is *two-way*: it carries the calls of both. So before a node dials, it looks for a
   connection that the other node has dialled; see ``shared_links.py``.
-* A connection that ends is forgotten immediately, and the next call dials again. A connection with a draining server
-  gets no new calls, but stays open for the calls that run on it.
+* A connection that ends is forgotten immediately, and the next call dials again. A connection whose server *drains*
+  (shuts down gracefully) gets no new calls, but stays open for the calls that run on it.
+* A two-way connection is *dormant* while it is so close to its idle timeout that each new call must check it first.
+  The session's ``is_open`` is false meanwhile, as it is after the end. Its ``was_open`` stays true for good.
 
 The rules for dials that fail:
 
@@ -163,7 +163,7 @@ class DialledSession(EarlyClientSession):
         self.dialled_at = trio.current_time()
         """When the handshake began, in Trio time."""
         self.has_failed = False
-        """Whether this side has given the handshake up. ``Dialler._ended`` then leaves the record of failures alone.
+        """Whether this side has given the handshake up, so that ``Dialler._ended`` must not record a failed dial.
 
         After :meth:`expire`, the failure is already recorded. After :meth:`abandon` or ``Dialler.forget``, the server
         is not to blame.
@@ -257,7 +257,7 @@ class DialledSession(EarlyClientSession):
     def end(self) -> RpcNetError:
         """The reason why the connection ended before any call ran on it."""
         reason = self._closed
-        if reason is not None and reason.kind is CloseKind.BUSY:
+        if reason is not None and reason.kind is CloseKind.BUSY:  # The server has too many handshakes in progress.
             return ResourceExhausted(reason.message, never_ran=True)
         return self._why_closed(never_ran=True)
 
@@ -473,7 +473,7 @@ class Dialler:
         # `pause` is what the caller wants, and `next_pause` is what applies to the next try.
         next_pause = pause
         # DNS lookups do not count towards `connect_timeout`, because a resolver with one dead name server needs about
-        # as long by itself. So the inner timeout stops during lookups, and the outer timeout limits the total time.
+        # as long by itself. So the clock of `limit` stops during lookups, and the other scope limits the total time.
         with trio.move_on_after(timeout + LOOKUP_TIMEOUT), trio.move_on_after(timeout) as limit:
             while True:
                 try:
@@ -487,7 +487,7 @@ class Dialler:
                         raise
                     next_pause = Pause.ONCE if is_busy else pause  # A busy server gets its pause even with IGNORE.
 
-        # This caller's time is up. The current dial is only ended, as a failure, if its own time is up too.
+        # This caller's time is up. The dial in progress may have begun later, so it only ends if its time is up too.
         self._expire_dial(key)
         session = self._find(key, even_draining=even_draining)  # the other side may have dialled meanwhile
         if session is not None:
@@ -580,8 +580,9 @@ class Dialler:
             self._supersede(key, existing)
         dialled = self._new_session(key)
         self._current[key] = dialled
-        # `may_assume` allows early calls, which assume that the server's HELLO is the same as last time. Send none
-        # after trouble with a server: it may be draining, and would reject call after call.
+        # `may_assume` allows early calls, which assume that the server's HELLO is the same as last time. Send none if
+        # the previous connection was draining (`existing`) or the last dial has failed: the server may be draining,
+        # and would reject call after call.
         dialled.may_assume = existing is None and key not in self.redialling.unreachable
         self._start_handshake(dialled, resolved)
 
@@ -605,7 +606,7 @@ class Dialler:
             on_end=self._ended,
         )
         dialled.load_estimator = self.load_estimator
-        dialled.is_to_member = self._knows_members and bool(key[1])
+        dialled.is_to_member = self._knows_members and bool(key[1])  # A key without a name is not from membership.
         return dialled
 
     def _start_handshake(self, dialled: DialledSession, resolved: Address) -> None:
@@ -685,7 +686,7 @@ class Dialler:
         first = dialled.first
         if first is not None:  # `dialled` is a spare.
             if first.link.closing is not None or first.is_closed or first.is_answered:
-                return  # The first handshake will decide the result of the dial.
+                return  # The first handshake is ending or has an answer, so it decides the result of the dial.
             # The server has refused the spare, so the callers should hear why instead of waiting for the timeout.
             self._supersede(key, first)
             first.abandon("a later handshake was refused")
@@ -711,7 +712,8 @@ class Dialler:
         host, port = parse_address(key[0])
         spare: DialledSession | None = None
         with scope:
-            # `turn` counts on from the failed dials, so that each spare tries the next IP address of a host name.
+            # `turn` selects among the IP addresses of a host name. The first handshake has used the number of failed
+            # dials for that, so counting on from there gives each spare the next address.
             for turn in itertools.count(self.redialling.failures(key) + 1):
                 # The next spare starts after the interval, or as soon as the host name gets a new address.
                 with trio.move_on_after(SPARE_INTERVAL) as interval:

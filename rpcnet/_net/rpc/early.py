@@ -11,7 +11,7 @@ The rules of this file:
   out in the very first packets (0-RTT; RFC 8446, 2.3). An attacker can replay such data, so only calls that may run
   twice are sent early.
 * Without a ticket, early calls go out with the end of the handshake, if the server's certificate shows that the server
-  is the same process as before; see ``on_ready``. These are the same calls: the others always wait for HELLO.
+  is the same process as before; see ``on_ready``. Here too, a call that must not run twice waits for HELLO.
 * The server's new HELLO must promise the same methods and limits as the assumed HELLO. It always does, because a
   restarted server accepts none of the old tickets, and has another certificate.
 * A server that rejects early data has not processed it. The callers get :class:`EarlyDataLost`, and call again.
@@ -79,7 +79,8 @@ class EarlyClientSession(ClientSession):
 
     async def _call_with_parts(self, call: LargeCall, layout: Layout) -> bytes:
         # A request with long, repeated arguments (*parts*) is not sent early. Parts cannot be uploaded before the
-        # handshake is complete, so every waiting call would carry its own copy of them.
+        # handshake is complete, so every early call would carry its own copy of them. This error makes the caller
+        # send the call again.
         if self.is_early:
             raise EarlyDataLost("a long request waits for the handshake", never_ran=True)
         return await super()._call_with_parts(call, layout)

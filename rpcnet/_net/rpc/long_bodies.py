@@ -78,7 +78,8 @@ class LongBodies:
             limit: the send queue's current limit of unacknowledged bytes, which grows with the bytes in flight. It
                 replaces the watermark if it is higher.
         """
-        # Leave this turn to the shorter messages, but only if another acknowledgement will call this method again.
+        # Leave this turn to the shorter messages, but only if some bytes are unacknowledged. Otherwise there may be no
+        # further acknowledgement to call this method again.
         if others_wait and self._had_turn and link.buffered_bytes:
             self._had_turn = False
             return

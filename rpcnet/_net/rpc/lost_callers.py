@@ -40,13 +40,19 @@ from .session import CLOSE_PEER_FAILED
 
 _CHECK_INTERVAL = 0.5
 _MAX_PROBES = 16
-"""How many callers without a report each check probes. While ARP waits 3 s, these probes occupy a sixth of Linux's
-usual send buffer."""
+"""How many callers without a report each check probes.
+
+A probe to a lost host stays in the send buffer while ARP waits, for 3 seconds. At this rate, such probes occupy a sixth
+of Linux's usual send buffer.
+"""
 _MARGIN = 1.0
 """Seconds by which the ping of a running caller may be late."""
 _REPORT_LIFETIME = 3.0
-"""Seconds for which a first report waits to be confirmed by another. A later report counts as a first one again. Linux
-sends one report per second. This must be well above ``REFUSED_FOR``, or no report could ever be confirmed."""
+"""Seconds within which a second report must confirm the first; a report after that time starts anew.
+
+Linux sends only one report per second, and a confirmation only counts ``REFUSED_FOR`` seconds after the first report.
+This time must be well above both, or no report could ever be confirmed.
+"""
 _ROUNDING = 1e-5
 """Seconds by which two computations of the same time may differ."""
 
@@ -148,9 +154,9 @@ class LostCallers:
     def _silent_since(self, session: ServerSession) -> float:
         """Return when the idle timeout began.
 
-        The caller's last packet restarts it, and so does the first packet after that for which the server needs an
-        answer (RFC 9000, 10.1). A server that sends rarely therefore underestimates the silence once, which only delays
-        the result.
+        Each packet of the caller restarts that timeout. Afterwards the server restarts it once more, when it first
+        sends a packet that must be acknowledged (RFC 9000, 10.1). The silence then seems shorter than it is, which only
+        delays the detection of a dead caller.
         """
         engine = session.link.engine
         now = self._pump.clock.current_time()

@@ -82,7 +82,9 @@ class SendQueue:
             return
         self._waiting += 1
         try:
-            async with self._first:  # the next sender runs after this one has sent, and then looks for room
+            # The next sender gets the lock when this method returns, but only runs at this task's next checkpoint.
+            # This task has sent by then, so the next sender sees how much room is really left.
+            async with self._first:
                 if self._must_wait(link):
                     link.awaits_progress = True  # At the next acknowledgement, the session will call `serve`.
                     await self._capacity.park()

@@ -216,7 +216,8 @@ class IncomingCall:
 
     # The code that runs the handlers keeps its own state of a call in the remaining attributes.
     forwarded: ForwardedResponse | None = None
-    """Set if the call was cancelled in a worker process. The handler there runs until this response has ended."""
+    """Set if the call was forwarded to a worker process, and then cancelled. The handler in that process runs until
+    this response has ended."""
     final_error: StatusError | None = None
     """An error from rpcnet or a worker process, not from a handler here. If it ends the call, it is sent unchanged."""
     failed_in: Context | None = None
@@ -411,7 +412,8 @@ class ServerSession(Session):
         """Whether both sides make calls on the connection."""
         if self.reverse is not None:
             return self.reverse.has_called
-        # Without `reverse`, the connection is two-way if this side has dialled it, and the other side has called back.
+        # `reverse` never exists on a connection that this side has dialled (`link.is_client`), because this side
+        # already has a session for its calls there. The other side has called back if it has opened a lane.
         return self._lane_count > 0 and self.link.is_client
 
     def send_goaway(self) -> None:
@@ -479,7 +481,8 @@ class ServerSession(Session):
         is_short = size <= self._short and self._closed is None
         if is_short and not (call.own_stream or call.is_cancelled):
             # The fast path, for most answers. It does the same as `_send`, with fewer function calls. Each result
-            # also tells the client this node's load, and which version of the application's code has produced it.
+            # also tells the client this node's load, and which version of the application's code has produced the
+            # result. `call.code` is 0 unless the handler has run in a worker process.
             del self._incoming[call_id]
             if (load := self._sink.in_progress) > _MAX_LOAD:  # min() is slower
                 load = _MAX_LOAD
@@ -491,7 +494,8 @@ class ServerSession(Session):
             pump = self._pump
             # Waiting for the next flush only pays if other answers may share it.
             is_only_call = load == 1  # The load includes this call.
-            ends_burst = pump.busy and not self._sink.waiting  # The last of the calls that were read together.
+            # The pump is *busy* while a burst of calls that it has read together is being handled.
+            ends_burst = pump.busy and not self._sink.waiting
             is_last = is_only_call or ends_burst
             if not (is_last and pump.send_at_once(self.link, call.stream_id, frame)):
                 self.write(call.stream_id, frame)
@@ -525,7 +529,7 @@ class ServerSession(Session):
             return
         if call.own_stream:
             self.link.reset(call.stream_id, STREAM_CANCELLED)
-        elif call.is_cancelled:
+        elif call.is_cancelled:  # The 0 in the frame is the outcome, `_MAY_HAVE_RUN`.
             self.write(call.stream_id, encode_frame(FrameKind.ERROR, call.call_id, Status.CANCELLED, 0, _CANCELLED))
 
     def open_stream(self, call: IncomingCall, window: int) -> CallStream:
@@ -925,7 +929,7 @@ class ServerSession(Session):
         call = self._own_streams.get(stream_id)
         if call is not None:
             call.cancel()
-        # Without a call, the stream either has never had a complete frame, or is an unanswered state exchange.
+        # The stream has never had a complete frame, or it is a state exchange that has not been answered.
         elif stream is None or stream.call_id is None or stream_id in self._states:
             self.link.reset(stream_id, STREAM_CANCELLED)  # No answer will end this side's half, so end it now.
         self._states.discard(stream_id)
@@ -945,7 +949,8 @@ class ServerSession(Session):
             call.cancel()
             if call.stream is not None:
                 call.stream.fail(Unavailable(f"connection with {self.peer_name} ended: {reason.message}"))
-        # Withdraw each demand on behalf of the client, and decline all offers that are still open.
+        # Pretend that the client has sent a last DEMAND for each method: it wants 0 further offers, and gives back as
+        # many offers as it can possibly hold.
         for number in self._demands:
             if self._sink.on_demand is not None:
                 self._sink.on_demand(self, number, Demand(0, declined=MAX_OFFERS))

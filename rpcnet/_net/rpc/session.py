@@ -190,6 +190,7 @@ class Session(ABC):
     def far_end(self) -> Address | None:
         """The peer's address if this side has dialled it or has verified the peer; otherwise None."""
         link = self._link
+        # `dial_key` is only set on the side that has dialled, and `proof` once the peer's certificate is verified.
         if link is None or (link.dial_key is None and link.proof is None):
             return None
         return link.address
@@ -280,7 +281,8 @@ class Session(ABC):
             if len(parts) == 1:
                 send(stream_id, parts[0])
             elif len(parts[-1]) > LARGE_BYTES:
-                # Joining would copy a large body. Its writer calls this method right after it, so it is at the end.
+                # Joining would copy a large body. Only the last part is checked, because `CallStream` calls this method
+                # right after it has written a large body.
                 for part in parts:
                     send(stream_id, part)
             else:
@@ -366,7 +368,7 @@ class Session(ABC):
     @property
     def throughput(self) -> Throughput:
         """How fast the peer acknowledges output, as of now."""
-        # This comes first, because reading `buffered_bytes` also brings `acknowledged_bytes` up to date.
+        # This comes first: `unsent_bytes` reads `link.buffered_bytes`, which brings `acknowledged_bytes` up to date.
         unsent = self.unsent_bytes if self._closed is None else 0
         self._throughput.update(self.link.acknowledged_bytes, unsent, self._pump.clock.current_time())
         return self._throughput
@@ -472,7 +474,8 @@ class Session(ABC):
             self._long.feed(link, others_wait=bool(self.senders), limit=self.senders.limit(link))
         self.senders.serve(link)
         self._report_all_sent()
-        # Check the attribute first, which is cheap. The property also updates the measurement, which may then be over.
+        # `is_busy` says that a transfer of `_time_transfer` is being timed. The first test is cheap. The second goes
+        # through the property, which counts the new acknowledgements, and may find that the transfer is complete.
         is_measuring = self._throughput.is_busy and self.throughput.is_busy
         # The link reports progress only once per request, so ask again while anything still waits.
         if is_measuring or self._unopened or self._long or self.senders or not self._all_sent.is_set():
@@ -522,8 +525,8 @@ class Session(ABC):
 
     def _meet_stream(self, stream_id: int, data: bytes, *, end: bool) -> InboundStream | None:
         """Begin to read a stream that is not known; return None if there is nothing to read."""
-        # The lowest bit of the id is 0 if the client has opened the stream, and 1 if the server has. The next line
-        # means `(that bit) != is_client`: on the client (True, or 1) it holds for bit 0, and on the server for bit 1.
+        # The lowest bit of the id is 1 if the server has opened the stream, and `is_client` is 1 (True) on the client.
+        # So the two are equal for a stream that the peer has opened, and differ for a stream of this side.
         is_own = stream_id & _OPENED_BY_SERVER != self.link.is_client
         if is_own:  # This side has cancelled and forgotten the stream, and the data was already on its way.
             if end:  # A client waits for this news, which says that the handler of its cancelled call has ended.

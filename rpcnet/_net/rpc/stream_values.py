@@ -263,7 +263,7 @@ async def _send_all(stream: CallStream, values: AsyncIterable[T], encode: Encode
             except Bulky:
                 body = await encode_in_thread(encode, value)
             if not stream.send_nowait(body) and not await stream.send(body):
-                # `send` has waited for room, but the other side accepts no more values.
+                # `send` waits for room if necessary, so it only fails if the other side accepts no more values.
                 return
             if clock() > flush_at:  # A generator that never awaits would keep the event loop from sending the values.
                 flush_at = stream.flush(clock())
@@ -277,7 +277,7 @@ def _sender_without_waiting(stream: CallStream) -> Callable[[bytes], bool]:
     """Return a function that tries to send a value, and returns whether it has.
 
     The function does not send if it would have to wait, or if a checkpoint is due. The value then goes to the Trio task
-    in :func:`_send_all`, which can do both.
+    in :func:`_send_all`, because only a task can wait or pass a checkpoint.
     """
     left = CHUNK
 

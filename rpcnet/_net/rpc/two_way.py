@@ -128,7 +128,7 @@ class ReverseClientSession(ClientSession):
         # From now on, the link has two sessions, so a `TwoWay` must route its events.
         handler = TwoWay(server, lambda: self)
         self.link.handler = handler
-        handler.open_back()
+        handler.open_back()  # This makes the handler store this session, which must hear of progress and of the end.
 
     @property
     def has_called(self) -> bool:
