@@ -181,7 +181,7 @@ async def resolve_all(
         addresses: each is ``"host:port"``.
         environment: resolves names.
         within: seconds after which unanswered lookups are abandoned.
-        needs_one: whether to wait longer as long as no address has resolved.
+        needs_one: whether to wait beyond ``within`` until at least one address has resolved, or all have failed.
     """
     ips: dict[str, list[str]] = {}
     # Every address counts as unanswered until its lookup has ended.

@@ -112,7 +112,8 @@ class HostedTimer:
             self.at = at
             delay = at - self._now()
             delay = max(delay, _RESOLUTION) if delay > 0 else 0
-            # The current context may be that of a handler, whose call the timer would keep in memory.
+            # By default, the timer would keep the current context. If a handler is running, that context refers to the
+            # handler's call, which would then stay in memory until the timer fires.
             self._timer = self._loop.call_later(delay, self._guarded, self._on_timer, context=self._context)
 
     def _guarded(self, callback: Callable[[], None]) -> None:

@@ -188,8 +188,9 @@ class _Connection:
             """Return the request, and then wait until the other end has gone."""
             for message in messages:  # Only the first call gets a message.
                 return message
-            # An application calls again to learn of a disconnect, which shows as an empty read. Any data is kept for
-            # the next request, and shows that the client is still there, so no disconnect is reported.
+            # An application calls again to learn of a disconnect, which shows as an empty read. If data arrives
+            # instead, the client is still there. The data is then kept for the next request, and this call waits until
+            # the application cancels it.
             if data := await self.stream.receive_some(_CHUNK):
                 self.http.receive_data(data)
                 del data  # It may contain a token, which must not appear among the variables of a stack.

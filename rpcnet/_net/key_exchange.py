@@ -75,6 +75,7 @@ class KeyExchange:
         """Load the key file if there is one and it has changed; problems are logged."""
         self._security.refresh(trio.current_time(), self._wall_clock())
         try:
+            # If the configured keys differ from those of the last call, they replace the ring.
             has_changed = self.ring_sync.follow(self._security.gossip_keys)
         except SecurityError as error:
             self._warn(f"the file of gossip keys is not followed: {error}")
@@ -124,7 +125,8 @@ class KeyExchange:
         peer = session.peer_name or ""
         if not self._is_node(session):
             raise Unavailable(f"{peer} is not a node of a cluster", never_ran=True)
-        # An error that the caller is already handling becomes the context of a new error. It must keep its variables.
+        # `clear_variables` also clears the errors in the `__context__` chain. If the caller is handling an error right
+        # now, that error is in the chain, but it has no keys and must keep its variables.
         handled = sys.exception()
         try:
             await self._exchange_notes(session, peer)

@@ -302,7 +302,8 @@ class PortPump(Corkable):
     def note_dial(self, address: Address) -> None:
         """Note that an address was dialled, so that it may report that its server is starting.
 
-        Only dialled addresses enter ``starting_at``, so forged reports cannot push them out of that bounded table.
+        Only this method adds addresses to ``starting_at``, with minus infinity for "has not reported yet". So forged
+        reports from other addresses cannot push the dialled addresses out of that bounded table.
         """
         self.starting_at.renew(address, self.starting_at.get(address, -math.inf))
 
@@ -349,8 +350,8 @@ class PortPump(Corkable):
         after: list[Callable[[], None]] = []
         self.after_reading = after
         # The native engine reads the packets of open connections from the socket by itself, and returns whether more
-        # may be left to read. Any other engine reads nothing here, and returns True. After a flood, `_read_others` runs
-        # in any case, which is how `_is_crowded` gets cleared.
+        # may be left to read. Any other engine reads nothing here, and returns True. Only `_read_others` clears
+        # `_is_crowded`, so it must also run once after a flood has ended.
         has_other_datagrams = self._quic.read_open(now)
         if has_other_datagrams or self._is_crowded:
             self._read_others(now)
@@ -365,9 +366,9 @@ class PortPump(Corkable):
 
     def _read_others(self, now: float) -> None:
         """Read the datagrams that QUIC has not read by itself, and route each one by its first byte."""
-        # The native engine has taken the `held` datagrams from the socket, and left them to this loop. They must all be
-        # handled now, whatever the limit, because they no longer make the socket readable. `receive` returns them
-        # first, then further datagrams from the socket, and then None.
+        # `held` is the queue of datagrams that the native engine has taken from the socket, and left to this loop. They
+        # must all be handled now, whatever the limit, because they no longer make the socket readable. `receive` first
+        # empties that queue, then returns further datagrams from the socket, and then None.
         receive = self._quic.reader(now)
         quic_receive = self._quic.receive
         held = self._quic.held
@@ -465,7 +466,7 @@ class PortPump(Corkable):
             self.busy = False
 
     def _abort_reader(self, _: RaiseCancelT) -> Abort:
-        self._parked_reader = None  # before the task runs again, so that it is not woken a second time
+        self._parked_reader = None  # Trio is waking the task, so `release_reading` must not wake it a second time.
         return Abort.SUCCEEDED
 
     # --- writing

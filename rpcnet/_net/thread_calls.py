@@ -47,7 +47,9 @@ class EventWakeup:
         self._file: io.FileIO | None = None
         if sys.platform == "linux":
             self.descriptor = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
-            self._file = io.FileIO(self.descriptor)  # pyfakefs replaces `os.close`, and would not know the descriptor.
+            # This object only serves to close the descriptor. `os.close` would fail under pyfakefs, which replaces that
+            # function with one that does not know real descriptors.
+            self._file = io.FileIO(self.descriptor)
 
     def wake(self) -> None:
         if sys.platform == "linux":
@@ -70,7 +72,7 @@ class _SocketWakeup:
             writer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
     def wake(self) -> None:
-        with suppress(BlockingIOError):  # The run has enough to wake it.
+        with suppress(BlockingIOError):  # The socket is full of unread bytes, which wake the run anyway.
             self._writer.send(b"\0")
 
     async def wait(self) -> None:
@@ -93,7 +95,7 @@ class ThreadCalls:
 
     def __init__(self, wakeup: Wakeup, call: Callable[[Callable[[], object]], None]) -> None:
         self._wakeup: Wakeup | None = wakeup
-        """None when the token has taken over."""
+        """None after :meth:`close`, when functions go to ``TrioToken.run_sync_soon`` instead of the queue."""
         self._call = call
         self._token = trio.lowlevel.current_trio_token()
         self._waiting: deque[Callable[[], object]] = deque()
@@ -110,10 +112,12 @@ class ThreadCalls:
             if self._wakeup is not None:  # Check again, because `close` may have run in between.
                 wakeup.wake()
                 return
-            try:  # The run may have looked for the last time just before the function was added.
+            # The run may have emptied the queue for the last time just before the function was added. So take the
+            # function back, and give it to the token.
+            try:
                 self._waiting.remove(function)
             except ValueError:
-                return  # The run has taken it.
+                return  # The run has taken the function from the queue after all.
         self._token.run_sync_soon(function)
 
     def run_waiting(self) -> None:

@@ -122,7 +122,7 @@ class Connection(Protocol):
         ...
 
     def allow_more_streams(self, count: int) -> None:
-        """Allow the peer that many more open streams per direction, in addition to the initial 128."""
+        """Allow the peer that many more open streams per direction, in addition to the engine's initial limit."""
         ...
 
     def write(self, stream_id: int, data: bytes, *, end: bool) -> bool:
@@ -152,7 +152,8 @@ class Connection(Protocol):
     def paced_until(self) -> float | None:
         """When the pacer, which spreads packets over time, allows the next burst.
 
-        None if the pacer is not holding packets back, or if that time is too far away for the current flush to wait.
+        None if the pacer is not holding packets back. The native engine always returns None, and sets its timer for
+        such packets instead.
         """
         ...
 

@@ -412,11 +412,10 @@ class QuicEndpoint(ABC):
         peer's ticket is valid, the link gets its handler now. Otherwise this event and all later events are held until
         the handshake is complete, which an attacker cannot achieve with replayed packets.
         """
-        # The ticket is not examined if the limits on connections are reached (`has_slot` is false), because the link
-        # would then be refused after its handshake. Nor is it examined once an event is held in `link.held`, because
-        # this event must not overtake the held ones.
-        has_slot = link.slot is None or self._admission.has_slot(link.slot)
-        name = self._early_name(link) if has_slot and not link.held else None
+        # The ticket is only examined within the limits on connections, because the link would otherwise be refused
+        # after its handshake. And no earlier event may be waiting in `link.held`, because this event would overtake it.
+        is_within_limits = link.slot is None or self._admission.has_slot(link.slot)
+        name = self._early_name(link) if is_within_limits and not link.held else None
         if self._accept_early is None or name is None:
             link.held.append(event)
             return
@@ -457,8 +456,9 @@ class QuicEndpoint(ABC):
         self._count.established += 1
         if link.engine.is_resumed:
             self._count.resumed += 1
-        # A peer may open 128 streams of each direction at first, which is enough for the permanent streams. Only a
-        # verified peer may open more, because one frame can open all allowed streams, and each stream costs over a KiB.
+        # At first a peer may open only a few streams (128 of each kind with aioquic), which is enough for the permanent
+        # streams. Only a verified peer may open more, because one frame can open all allowed streams, and each stream
+        # costs over a KiB.
         link.engine.allow_more_streams(self._config.max_calls_per_connection)
         if link.new_ticket is not None:
             # The engine has already sent the peer a ticket for its next connection. That ticket is valid from now on.
@@ -550,9 +550,9 @@ class QuicEndpoint(ABC):
         while datagrams:
             sent += send(datagrams)
             paced_until = engine.paced_until
-            if paced_until is None or engine.ended is not None:
+            if paced_until is None or engine.ended is not None:  # None: no packets are waiting for the pacer.
                 break
-            now = self._clock()
+            now = self._clock()  # Sending has taken time, so the pacer's pause may be over already.
             if paced_until > now:
                 break
             datagrams = engine.datagrams_to_send(now)
@@ -652,7 +652,9 @@ class QuicEndpoint(ABC):
         else:
             self._timers.cancel(link)
             self._forget(link)
-        self.next_due = 0.0  # the next timer may be later now, so let the pump ask for it
+        # The earliest timer may be later now. The pump only calls `next_timer` if `next_due` is before the time that
+        # the pump has set, so use a time in the past.
+        self.next_due = 0.0
         if link.handler is not None:
             link.handler.link_closed(link, reason)
 

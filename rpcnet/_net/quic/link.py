@@ -319,8 +319,9 @@ class QuicLink(_LinkState):
     def count(self, unacknowledged: int) -> None:
         """Set :attr:`buffered_bytes` to the engine's current count.
 
-        Counting is lazy. An acknowledgement only sets ``acked``. Whoever needs the number next gets here, which turns
-        ``acked`` into ``has_shrunk`` if it has fallen. The endpoint sees that flag, and calls :meth:`report_progress`.
+        Counting is lazy. An acknowledgement only sets ``acked``, and this method runs when the number is next needed.
+        If the number has fallen, this method sets ``has_shrunk``. The endpoint sees that flag later, and calls
+        :meth:`report_progress`.
         """
         self.acked = False
         if unacknowledged < self._buffered:
@@ -543,7 +544,7 @@ class EndpointIdentity(Generic[C_co]):
         return configuration
 
     def prove(self, link: QuicLink) -> Proof:
-        """Verify a link's peer and return its identity. On a dialled link, also look up ``link.remembered``.
+        """Verify a link's peer and return its identity. On a dialled link, also set ``link.memory`` for that peer.
 
         Call it after the handshake, or when TLS has accepted early data.
 

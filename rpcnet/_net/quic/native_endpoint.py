@@ -288,7 +288,9 @@ class NativeEndpoint(QuicEndpoint):
                 self._touched.append(link)
         self.read_directly += taken
         refused = batch.refused
-        if refused:  # Statistics count all of `read_directly` as processed, so correct that.
+        if refused:
+            # The statistics add `read_directly` to the datagrams of links. It includes the datagrams that the engine
+            # has refused, so subtract these.
             self._count.datagrams -= refused
             self._count.refused += refused
         for datagram in batch.others:
@@ -429,12 +431,13 @@ class NativeEndpoint(QuicEndpoint):
             link.report_progress()
         if link.closed is not None or link.dirty:  # The link has ended meanwhile, or its flush is already scheduled.
             return
-        # `has_output` dates from before the events. Completing a handshake may add output, so ask the engine again.
+        # `has_output` dates from before the events. Completing a handshake may add output, so if the link was not
+        # verified before the events, ask the engine again.
         if link.closing is not None or has_output or (not is_verified and connection.has_output):
             self._flush_soon(link, now)
         elif timer is not None and timer < link.wake_at and link.wake_at > now + SOON:
             # Only an acknowledgement may be due: it goes out with the next data, or when the timer fires. The link's
-            # timer is moved forward to the engine's, unless it is about to fire anyway.
+            # timer is set to the engine's earlier time, unless it is about to fire anyway.
             self._wake_by(link, timer, now)
 
     def _handle(self, link: QuicLink, connection: NativeConnection, event: native.Event) -> None:
@@ -481,8 +484,8 @@ class NativeEndpoint(QuicEndpoint):
             return False
         try:
             written: native.Written = connection.write_now(stream_id, data, now)
-        except RuntimeError:
-            self._mark_dirty(link)  # the next flush ends the link
+        except RuntimeError:  # A panic. The next flush ends the link, so the caller need not queue the data.
+            self._mark_dirty(link)
             return True
         if written.is_accepted:  # Otherwise the stream was reset, stopped or finished, and the data is dropped.
             link.count_written(len(data))

@@ -58,7 +58,7 @@ def may_be_relayed(address: str) -> bool:
             return False
         if sock.connect_ex(_NAME.format(port)) != errno.ECONNREFUSED:
             return True  # The mark exists, or its absence is not certain.
-    # The port has no mark. Binding it shows whether it is still open.
+    # The port has no mark. If it can be bound, nobody has it open any more, and the result is True.
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM) as udp:
         try:
             udp.bind((host, port))

@@ -67,7 +67,7 @@ class VerifiedMembers:
         self._by_name = {}
         self._healthy = []
         for node in nodes:
-            if node.is_usable:
+            if node.is_usable:  # The node is alive, or only suspected of having failed.
                 self._by_name[node.name.encode()] = _text_of(node)
                 if (session := endpoint.session(node.address, node.name)) is not None:
                     self._confirm(node, session)
@@ -91,7 +91,7 @@ class VerifiedMembers:
 
     def _confirm(self, node: NodeInfo, session: ClientSession) -> None:
         """Record the IP address of a session on which a member has proved its name."""
-        if session.far_end is not None:
+        if session.far_end is not None:  # The IP address and port of the peer.
             text = _text_of(node)
             self.addresses[text] = session.far_end
             self._verified_at[text] = trio.current_time()

@@ -8,8 +8,8 @@ The rules of this file:
 
 * The port outlives its tunnels. When a tunnel ends, the port opens another one, to any of its relays. The members then
   see a new source address, as after a change of NAT, and the QUIC connections go on.
-* While there is no tunnel, the last few datagrams are kept, and sent on the next tunnel. They are QUIC's probes, and
-  their acknowledgements end QUIC's backoff.
+* While there is no tunnel, the last few datagrams are kept, and sent on the next tunnel. They are QUIC's probes, which
+  it sends at growing intervals. Their acknowledgements let QUIC resume without waiting for its next probe.
 * The client never resolves a member's host name, which is left to the relay. But QUIC needs IP addresses of one family.
   So each host that is not an IPv4 address gets an *alias* from the reserved network 240.0.0.0/5. For example, QUIC
   sends to ``240.0.0.1:7946``, and the frame says ``worker.internal:7946``.
@@ -316,7 +316,7 @@ class RelayPort:
 
     def receive(self) -> tuple[bytes, Address] | None:
         if not self._arrived and self._may_read and self._tunnel is not None:
-            self._may_read = False  # a second read would mostly find nothing
+            self._may_read = False  # Read once per wake-up, because a second read would mostly find nothing.
             try:
                 self._take(self._tunnel.receive())
             except TunnelError as error:

@@ -71,7 +71,10 @@ log = logging.getLogger("rpcnet.relay")
 _PROBE = re.compile(rb"(GET|HEAD) \S*/(livez|readyz)[ ?]")
 """Matches the request of a health check."""
 _PUNYCODE = re.compile(rb"xn--", re.IGNORECASE)
-"""The relay ignores ``Host``, but wsproto would decode such a label, which takes quadratic time."""
+"""Marks a Punycode label of a host name. wsproto would decode such a label in ``Host``, which takes quadratic time.
+
+The relay ignores that header, so ``accept_upgrade`` overwrites the mark before wsproto sees the request.
+"""
 _MAX_HEAD_LINES = 128
 _CHECK_INTERVAL = 5.0
 """Seconds between two checks of an open tunnel."""
@@ -199,7 +202,8 @@ class Relay:
     async def _admit(self, tunnel: Tunnel, host: str) -> tuple[str, list[bytes]] | None:
         """Return the name and the certificates of a client after its proof; None if the connection is refused."""
         if len(self.unauthenticated) >= self.limits.max_unauthenticated:
-            # Make room. Among the connections of the address with the most, `max` returns the first, the oldest.
+            # Make room: close the oldest connection of the address that has the most connections. The dict is in the
+            # order of arrival, and `max` returns the first of equal candidates.
             counts = Counter(self.unauthenticated.values())
             oldest = max(self.unauthenticated, key=lambda scope: counts[self.unauthenticated[scope]])
             del self.unauthenticated[oldest]
@@ -216,7 +220,8 @@ class Relay:
                     self._note_refusal(host, refusal.outcome, refusal)
                 return None
             except TunnelError as error:
-                if tunnel.has_read:  # load balancers check a port by opening and closing a connection
+                # A connection without any bytes is not counted, because load balancers check a port in that way.
+                if tunnel.has_read:
                     outcome = "unauthenticated" if error.code == CLOSE_UNAUTHENTICATED else "invalid"
                     self._note_refusal(host, outcome, error)
                 tunnel.close(CLOSE_UNAUTHENTICATED if error.code == CLOSE_UNAUTHENTICATED else None)
@@ -297,7 +302,11 @@ class _Forwarder:
         self._written_to: dict[Address, bytes] = {}
         """The text of each member that the client has written to, by its IP address and port."""
         self._paid_until = -math.inf
-        """The time by which the bytes forwarded so far would have passed at the client's rate limit."""
+        """The time by which the bytes forwarded so far would have passed at the client's rate limit.
+
+        At a limit of 1 MB per second, forwarding 100 kB moves this time 0.1 seconds ahead. Datagrams are dropped while
+        it is more than ``_BURST_SECONDS`` in the future.
+        """
 
     async def run(self, host: str, name: str, chain: list[bytes]) -> None:
         """Forward in both directions until the tunnel ends. ``chain`` has the client's certificates."""

@@ -177,7 +177,7 @@ class CertificateFiles:
             now: the time of any clock, in seconds. It only spaces the checks.
             wall_now: seconds since 1970.
         """
-        # A negative difference means that the clock has changed, and then the files are checked.
+        # A negative difference means that `now` comes from another clock than last time, so the files are checked.
         was_just_checked = 0.0 <= now - self._checked_at < _CHECK_INTERVAL
         if not was_just_checked:
             self._checked_at = now

@@ -37,7 +37,10 @@ _SALT_BYTES = 16
 _NONCE_BYTES = 12
 _TAG_BYTES = 16
 _NO_NONCE = bytes(_NONCE_BYTES)
-"""A constant nonce is safe, because the salt gives each question its own key."""
+"""The nonce of every question. That is safe, because the salt gives each question its own key.
+
+Answers use the same key, and a repeated question may get different answers. So each answer has a random nonce.
+"""
 
 
 class HealthFlags(enum.IntFlag):

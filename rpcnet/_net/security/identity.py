@@ -469,8 +469,8 @@ def default_name(security: Security, stem: str, rng: Random) -> str:
 def holder_of(security: Security, name: str, leaf: bytes) -> str:
     """Return the name under which limits count a verified peer, given its name and its certificate as DER.
 
-    Limits per peer, such as on its connections, need this. The holder of a certificate for a prefix can choose any
-    number of names, so all of them count as ``prefix*``.
+    A relay limits the tunnels of each peer. The holder of a certificate for a prefix could evade that limit by choosing
+    many names, so all of these names count as ``prefix*``.
     """
     identity = identity_in(parse_certificate(leaf), _PEER) if isinstance(security, _Files) else None
     return f"{identity.name}*" if identity is not None and identity.is_prefix else name

@@ -185,7 +185,7 @@ class SeedBook:
 
         Args:
             within: seconds after which unanswered queries are abandoned.
-            needs_one: whether to wait longer as long as no source has named an address.
+            needs_one: whether to wait beyond ``within`` until some source has named an address, or all have ended.
         """
         deadline = trio.current_time() + within
 
@@ -236,7 +236,8 @@ def _by_label(seeds: Iterable[Seed], known: _Known) -> dict[str, _Source]:
     for seed in seeds:
         label = seed.label
         number = 1
-        # Count up while the label belongs to another object. For strings, both sides of `is not` are None.
+        # Count up while the label belongs to another object of the application. `_source` returns that object. For a
+        # seed that was given as a string it returns None, so equal strings never get a number.
         while label in sources and _source(sources[label].seed) is not _source(seed):
             number += 1
             label = f"{seed.label} ({number})"

@@ -117,7 +117,8 @@ class Lookups:
             await lookup.is_over.wait()
         if lookup.ips:
             return lookup.ips
-        # The lookup has failed, or is late. In the second case, `error` still has its default, which has no `errno`.
+        # The lookup has failed, or is still running. Use the known addresses, unless DNS says that the name does not
+        # exist. While the lookup runs, `error` is a placeholder whose `errno` is None.
         if known is None or lookup.error.errno in _NO_SUCH_NAME:
             raise copy.copy(lookup.error)  # Each waiting task needs its own traceback.
         return known

@@ -9,9 +9,9 @@ The rules of this file:
 
 * Only Linux supports this (ip(7), IP_PKTINFO; ipv6(7)). Sockets elsewhere, and sockets with one address, do without.
 * The source address that :meth:`LocalAddresses.receive` returns is a special tuple, which remembers the local address
-  that the datagram was sent to. QUIC answers to that very object, so its answers are right even if one peer uses
-  several local addresses.
-* Membership (the gossip protocol) sends to a plain tuple that is only equal to the source. Such an answer leaves from
+  that the datagram was sent to. QUIC passes that same object to :meth:`LocalAddresses.send`, so its answers leave from
+  the right address even if one peer writes to several local addresses.
+* Membership (the gossip protocol) builds a plain tuple with the same host and port instead. Such an answer leaves from
   the local address of the peer's latest datagram.
 * If a local address no longer exists, the kernel chooses another one.
 """

@@ -142,9 +142,12 @@ class UdpPort:
         self._local_address = format_address(from_socket(sock.getsockname()))
         self._has_error_queue = _enable_error_queue(sock)
         self._received_when_woken = -1
-        """The value of ``_received`` when the reader was last woken. If it is unchanged when the socket turns out to
-        be empty, no datagram has woken the reader, and so an entry in the error queue must have. ``_received`` does not
-        count the engine's reads, so the error queue is read whenever a lent socket turns out to be empty."""
+        """The value of ``_received`` when the reader was last woken.
+
+        A socket becomes readable for a datagram, or for an entry in its error queue. So if the socket is empty and
+        ``_received`` still has this value, the error queue has woken the reader, and must be read. The engine's reads
+        do not change ``_received``, so the error queue of a lent socket is read whenever that socket is empty.
+        """
 
     def rebind(self) -> None:
         """Replace the socket with a socket on another port number; keep the old socket if that is impossible.
@@ -255,7 +258,7 @@ class UdpPort:
                 size += sendto(data, address)
             except BlockingIOError:  # the buffer is full; as on any network, the datagram is lost
                 continue
-            except OSError as error:  # The error may belong to an earlier datagram. Raising it has cleared it.
+            except OSError as error:  # This may be an earlier datagram's error, which the kernel reports only once.
                 try:
                     size += self._send_again(sendto, data, address, error)
                 except OSError:  # EMSGSIZE, ENETUNREACH, or EPERM from a firewall

@@ -8,11 +8,9 @@
     Engine                 adds client certificates, tickets, stateless resets and rpcnet's interface
 
 A *ticket* is a TLS session ticket from an earlier connection. *Early data* (0-RTT) is sent with a ticket, before the
-handshake is complete.
-A *Retry* packet asks a client to repeat its first packet with a token, which proves the client's address. With a
-*stateless reset*, a restarted process ends a connection that its predecessor has left behind (RFC 9000, 10.3). The
-*link* is the object of rpcnet that owns an engine. ``self._table`` holds the streams (``fast_streams.py``).
-
+handshake is complete. A *Retry* packet asks a client to repeat its first packet with a token, which proves the client's
+address. With a *stateless reset*, a restarted process ends a connection that its predecessor has left behind (RFC 9000,
+10.3). The *link* is the object of rpcnet that owns an engine. ``self._table`` holds the streams (``fast_streams.py``).
 
 The rules of this file:
 

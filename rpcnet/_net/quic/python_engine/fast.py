@@ -198,7 +198,7 @@ class FastConnection(ReceivingConnection):
         """
         if GRANTS_BY_DELIVERY:
             self._open_windows()
-        engine: Any = self
+        engine: Any = self  # For the type checker: the type of `_streams_queue` depends on aioquic's version.
         streams = self._table.queue()
         is_keyed = isinstance(engine._streams_queue, dict)
         if is_keyed:  # From aioquic 1.10 on, the queue is a dict, and only the streams in it grant credit.
@@ -314,6 +314,7 @@ class FastConnection(ReceivingConnection):
         if is_ack_due:
             parts.append(self._acknowledge(established, handlers, room, now))
         ack_bytes = len(parts[0]) if parts else 0
+        # `_fill` returns whether it has added stream data, which the peer has to acknowledge.
         is_eliciting = self._fill(parts, handlers, min(room, self._room_of(window) - overhead) - ack_bytes)
         if not parts:
             return None
@@ -423,6 +424,7 @@ def _is_probed(path: QuicNetworkPath) -> bool:
 def _owes_streams(limit: Limit) -> bool:
     """Whether to allow the peer more streams, by aioquic's own rule.
 
-    That is the case when the peer has fewer unused streams left than the new limit would add.
+    That is the case when the peer has fewer unused streams left than the new limit would add. ``sent`` is the limit
+    that the peer knows, and ``value`` is the new limit.
     """
     return limit.sent - limit.used < limit.value - limit.sent

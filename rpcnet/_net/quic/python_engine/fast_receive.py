@@ -378,7 +378,7 @@ class ReceivingConnection(QuicConnection):
         """Return the stream of a frame, opening it if allowed; None if the inherited code has to report an error."""
         stream = self._streams.get(stream_id)
         if stream is None:
-            if (stream_id & 1) != self._is_client:  # The lowest bit says that only this side may open this stream.
+            if (stream_id & 1) != self._is_client:  # Only this side may open this stream; see `_discard_finished`.
                 return None
             try:
                 stream = self._get_or_create_stream(kind, stream_id)

@@ -139,8 +139,8 @@ class Recovery(QuicPacketRecovery):
         space.ack_eliciting_in_flight -= eliciting
 
         # Measure the round trip, and look for losses. After the loop, `packet` is the newest packet that is
-        # acknowledged for the first time. It only gives a sample if it is the largest one in the frame, and if the peer
-        # had to acknowledge one of these packets promptly, which *eliciting* means (RFC 9002, 5.1).
+        # acknowledged for the first time. It only gives a sample if it has the largest number in the frame, and if some
+        # packet in `acked` was *ack-eliciting*, so that the peer had to answer promptly (RFC 9002, 5.1).
         if packet.packet_number == largest and eliciting and packet.sent_time is not None:
             self._measure(now - packet.sent_time, ack_delay, now)
         oldest_in_flight = next(iter(sent), largest + 1)
