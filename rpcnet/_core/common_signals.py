@@ -23,7 +23,7 @@ class Signal(ClusterEvent):
     """An event that stays inside the node."""
 
     is_droppable: ClassVar[bool] = True
-    """Whether a full mailbox may drop the event, although no later event about its subject replaces it."""
+    """Whether a full mailbox may drop the event even if it is the latest one about its subject."""
 
     def subject(self) -> Hashable:
         """Return what the event is about. A full mailbox keeps the latest event of each class and subject."""

@@ -47,6 +47,7 @@ class WakeUps:
     def after(self, seconds: float, now: float) -> float:
         """Return the regular time that is nearest to ``seconds`` from now. A wait of less than one step stays exact."""
         at = now + seconds
+        # The first regular time after half a step before ``at`` is the one that is nearest to ``at``.
         return at if seconds < self.step else self.next(self.step, at - self.step / 2)
 
 
@@ -63,7 +64,7 @@ class Timers(Generic[K]):
         return len(self._due)
 
     def set(self, key: K, at: float) -> None:
-        """Set the timer of ``key`` to ``at``, replacing any earlier time."""
+        """Set the timer of ``key`` to ``at``, in place of any time that it had before."""
         self._due[key] = at
         self._count += 1
         heapq.heappush(self._heap, (at, self._count, key))

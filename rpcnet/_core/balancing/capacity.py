@@ -45,6 +45,7 @@ class _Usual:
         self.samples.append(seconds)
         if len(self.samples) == _SAMPLES:
             latest = median(self.samples)
+            # Start at the median if there is no estimate yet, or if it is 0, from which it could never rise.
             before = latest if self.seconds in (0.0, math.inf) else self.seconds
             # Go half of the way to the new median, but limit the rise by the time that has passed.
             self.seconds = min((before + latest) / 2, before * (1 + (now - self.at) / _DOUBLES_AFTER))

@@ -12,8 +12,8 @@ The rules of this file:
   requests gets its errors as quickly as ever.
 * A cooldown only holds back retries. New jobs go on, and the first result of a new job ends the cooldown. A new job
   that merely keeps running proves nothing, because it may be waiting inside a pool.
-* A cooldown also ends when the jobs that were running before the failures have ended. Until then, the batch could not
-  have finished anyway, so the wait is free.
+* A cooldown also ends when the jobs that were running before the failures have ended. While these jobs run, the batch
+  cannot finish anyway, so waiting costs nothing.
 * A cooldown delays the errors of bad inputs, so it is short, and happens only once for the same run of failures. A
   ``RetryPolicy`` with more attempts is the remedy for longer outages.
 """

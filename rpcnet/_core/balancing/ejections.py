@@ -80,8 +80,8 @@ The remaining reasons, ``TIMEOUTS``, ``SLOW`` and ``BREAKER``, count as *slow*: 
 class Tie(enum.IntEnum):
     """How firmly a call belongs to one node.
 
-    An ejection only diverts the calls up to a certain tie, its ``breaks``. For example, with ``breaks=Tie.NONE``, calls
-    without a key avoid the ejected node, but calls with a key still go there.
+    An ejection has a field ``breaks``, and only diverts the calls whose tie is no stronger than that. For example, with
+    ``breaks=Tie.NONE``, calls without a key avoid the ejected node, but calls with a key still go there.
     """
 
     NONE = 0
@@ -104,7 +104,7 @@ class Ejection:
     pause: float
     """Seconds until the node's trial; infinite if this table does not time it."""
     is_repeatable: bool = False
-    """Whether a failed trial is repeated on another node."""
+    """Whether the call of a failed trial is retried on another node, so that the trial costs nothing."""
     fails_after: float = 0.0
     """The seconds that the last attempt took to fail."""
     breaks: Tie = Tie.NONE
@@ -170,7 +170,7 @@ class Ejections:
         return known[1]
 
     def _without_ejected(self, method: str, nodes: Nodes, tie: Tie) -> Nodes:
-        """Return the nodes without the ejected ones, but never an empty tuple in place of some nodes."""
+        """Return the nodes without the ejected ones. If all are ejected, the least bad ones stay."""
         here = {(node.id, node.boot_id) for node in nodes}
         in_force = [
             ejection

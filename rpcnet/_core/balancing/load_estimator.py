@@ -140,7 +140,7 @@ class LoadEstimator:
         """
         self._answers: dict[str, _Answers] = {}
         self._waiting: dict[str, float] = {}
-        """By node id: when its *measured* call was sent, which is the call being timed, if that is still unanswered."""
+        """By node id: when the call that is being timed (the *measured* call) was sent, while it is unanswered."""
         self._latencies: dict[str, float] = {}
         """By node id: the estimated seconds of a call, computed from ``_answers`` and ``_waiting``."""
         self._logarithms = self._weight = 0.0  # As in ``_Answers``, but for all nodes together.

@@ -217,8 +217,9 @@ class Outliers:
         self._refused.append((node, now, None))
         suspect.refusals += 1
         if suspect.refusals % _HOPELESS_RUN:
-            return False  # Refusals can be frequent, so the windows are only read for every sixth one.
-        # A full window has lost its older entries. Both windows are cut to the time that both of them cover.
+            return False  # Refusals can be frequent, so the comparison below is only made for every sixth one.
+        # `_recent` and `_refused` each keep a window of the latest attempts, and a full window has lost its older
+        # entries. So the two may reach back to different times. Only the period that both cover is compared.
         full_windows = [window for window in (self._recent, self._refused) if len(window) == _WINDOW]
         since = max([_oldest_end(window) for window in full_windows], default=-math.inf)
         outcomes = self._on_peers(node, self._recent, since) + self._on_peers(node, self._refused, since)

@@ -160,9 +160,9 @@ class Places(Generic[K]):
             run.tried_at = now
 
         # Prepare the pause, with exponential backoff. It only takes effect if ``review`` finds the place to blame.
-        # Only a job that began after the last pause doubles the pause, so jobs that were sent together count once.
-        # `tolerated_length` is normally 1, so a single failure costs no pause. A pause that is still too short to take
-        # effect doubles with every failure.
+        # `tolerated_length` is normally 1, so a single failure costs no pause. Only a job that began after the last
+        # pause doubles the pause, so jobs that were sent together count once. The exception is a pause below `_JITTER`,
+        # which is too short to take effect, and doubles with every failure.
         if run.length > run.tolerated_length and (begun >= run.resumes_at or run.pause < _JITTER):
             first = max(took, _PAUSE_PER_JOB * min(self.job_seconds or 1.0, 1.0))
             run.pause = min(2 * run.pause if run.pause else first, MAX_PAUSE)

@@ -168,7 +168,7 @@ def is_doubtful(error: BaseException) -> bool:
     if isinstance(error, Internal):
         # Neither an error of this client, nor a declared error, which has fields.
         return not error.is_local and error.wire_fields is None
-    # ``hops`` shows that the error comes from a call that the handler has made.
+    # ``hops`` lists the nested calls that the error has come through. If there is one, the handler has made that call.
     return isinstance(error, Unavailable) and bool(error.hops)
 
 

@@ -58,7 +58,7 @@ class RetryChoice:
     is_last: bool
     """Whether this attempt may be the job's last."""
     is_urgent: bool
-    """Whether the caller's retries would need longer than even the latest of their deadlines allows."""
+    """Whether the caller's waiting retries need so long that all of them may miss their deadlines."""
     is_busy: Callable[[PlaceRecord], bool]
     """Returns whether a place is known to run a job."""
     slots_of: Callable[[PlaceRecord], int]

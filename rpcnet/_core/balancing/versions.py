@@ -138,7 +138,7 @@ def _describe_limit(names: list[str], limit: Limit) -> str:
 
 
 _JSON_HEAD = 0x42
-"""The start of the string of two bytes that precedes the arguments of a JSON call."""
+"""The CBOR head of a two-byte string. In a JSON call from a gateway, such a string precedes the arguments."""
 
 
 def count_arguments(body: bytes) -> int:

@@ -320,7 +320,10 @@ class EventRepair:
         self._others[identity] = data
 
     def behind(self, number: int, now: float) -> int:
-        """Return how far the oldest own event that may not have reached all nodes is behind the event ``number``."""
+        """Return how many own events before the event ``number`` may not have reached all nodes yet.
+
+        For example, for event 10 the result is 3 if event 7 is the oldest one that may still be spreading.
+        """
         oldest = number
         for kept in reversed(self._kept.values()):
             if kept.at < now - self._spread_after or number - kept.number > MAX_BEHIND:

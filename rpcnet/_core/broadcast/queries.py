@@ -504,7 +504,8 @@ class QueryMachine:
             ConfigError: the query is too large. Nothing has changed.
         """
         query = self._sent.ask(command, now)
-        # Gossip does not bring this node its own query, so it takes the query here. Otherwise `query` is its end.
+        # Gossip does not bring this node its own query, so the node takes the query here. If no node matches, or the
+        # deadline has passed, `query` is instead an `EndQuery`, the effect that gives the application its outcome.
         return self._take(query, now) if isinstance(query, Query) else [query]
 
     def cancel(self, number: int) -> None:

@@ -219,7 +219,8 @@ class UserEventMachine:
         self._round = min(self._config.gossip_fanout, max(n_members - 1, 1))
         n_own = self._queue.n_own
         taken = self._queue.take_many(budgets, n_members, now)
-        if self._queue.n_own != n_own:  # An own string has been sent often enough, and only those are in the state.
+        # The state has only this node's own strings, so it only changes if one of them has just left the queue.
+        if self._queue.n_own != n_own:
             self._state = None
         return taken
 

@@ -282,7 +282,7 @@ class SlotKind(enum.Enum):
     SHARED = 2
     """A limit that all methods of the node share: ``max_threads`` or ``max_running_handlers``."""
     LIMIT = 3
-    """The setting ``method_limits``, for which only clients with a ``LoadLimit`` wait."""
+    """The setting ``method_limits``. Calls only wait for these slots at their caller if it has a ``LoadLimit``."""
 
 
 @attrs.frozen
@@ -366,7 +366,7 @@ class Hello:
     two_way: bool = False
     """Whether the sender understands the frame ``TWO_WAY``, with which the side that dialled offers to take calls."""
     holds_calls: bool = True
-    """Whether the sender keeps calls that arrive before the HELLO of their caller until that has arrived."""
+    """Whether the sender holds a call that arrives before its caller's HELLO, until that HELLO has arrived."""
     knows_unset: bool = True
     """Whether the sender understands the CBOR key that lists the fields of a model that were never set."""
     knows_slots: bool = True

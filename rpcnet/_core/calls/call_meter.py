@@ -89,7 +89,7 @@ class CallMeter(Generic[K]):
         """Divide the ``seconds`` of a finished call into waiting and running; ``ran`` is None if it never started."""
         counted = self._methods.get(method) or self._add_method(method)
         if ran is not None:
-            ran = min(ran, seconds)  # A worker process rounds up.
+            ran = min(ran, seconds)  # A worker process rounds its time up, so ``ran`` may exceed the total.
             counted.runs[bisect_left(DURATIONS, ran)] += 1
             counted.run_seconds += ran
             seconds -= ran

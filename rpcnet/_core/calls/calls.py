@@ -46,12 +46,15 @@ class MissingPart(Unavailable):
 
 
 def status_error_of(frame: Frame) -> StatusError:
-    """Build the exception for an ERROR frame."""
+    """Build the exception for an ERROR frame.
+
+    ``frame.a`` is the status. ``frame.b`` is 1 if no handler ran, or else ``RETURNED``, ``MISSING_PART`` or 0.
+    """
     if frame.b == RETURNED and frame.a == Returned.status:
         return Returned()
     if frame.b == MISSING_PART and frame.a == MissingPart.status:
         return MissingPart()
-    return decode_error(frame.a, frame.body, never_ran=frame.b == 1)  # ``a`` is the status.
+    return decode_error(frame.a, frame.body, never_ran=frame.b == 1)
 
 
 class OutgoingCalls(dict[int, T | None]):

@@ -34,7 +34,7 @@ import attrs
 
 _GAIN = 1 / 8  # The weight of the latest call in a moving average.
 _MIN_RUNNING = 2
-"""So many calls are always admitted: one uses the resource, and the next is ready for it."""
+"""This many calls may always run: one uses the contended resource, and the next is ready to take it over."""
 # Strong evidence of a queue: recent calls take this share of the timeout, and exceed calls with less company both by
 # this ratio and by this many standard errors.
 _LATE_SHARE = 1 / 3
@@ -83,9 +83,9 @@ class ConcurrencyLimit:
         self._seconds = _Average()
         """The durations of recent calls."""
         self._concurrency = _Average()
-        """How many calls were running at the start of recent calls, including these."""
+        """The concurrency of recent calls: how many calls were running at the start of each, including itself."""
         self._per_call = _Average()
-        """The durations of recent calls, each divided by that number."""
+        """The durations of recent calls, each divided by its concurrency."""
         self._noise = _Average()
         """By how much the duration differs from one call to the next."""
         self._work = 0.0
@@ -159,8 +159,9 @@ class ConcurrencyLimit:
 
     def _add_to_octave(self, octave: int, seconds: float, per_call: float) -> None:
         """Add a call's duration to the average of the calls with similar company."""
-        # Even if all calls queue, `per_call` is only the time of one call alone, so no octave should be far below it.
-        # If an octave is, the method itself has become slower since, and that octave is forgotten.
+        # If all calls queue behind each other, `per_call` is the time that one call would take alone. With less
+        # queueing, it is lower still. So no octave's average should be far below `per_call`. If one is, the method
+        # itself has become slower since that octave was measured, and the octave is forgotten.
         self._by_octave = {known: old for known, old in self._by_octave.items() if old.mean * _SLOWER >= per_call}
         if octave not in self._by_octave:
             self._by_octave[octave] = _Average()

@@ -24,7 +24,7 @@ _SIZE = _NOTE.size
 _MARK = 0xFF
 """The first byte of a note. No CBOR value begins with it, so a note cannot be mistaken for metadata."""
 NOTE_BYTES = 4 + _SIZE
-"""The bytes that precede the arguments of a call that has a note and no metadata."""
+"""The bytes that precede the arguments of a call with a note and no metadata: a length of 4 bytes, and the note."""
 _NOTES_KEPT = 64
 
 
@@ -47,8 +47,9 @@ def implied_note(caller: Hello) -> Note:
     """Return the note that applies to a caller's calls if they carry none, given the caller's HELLO message."""
     if caller.knows_notes:
         return Note()
-    # The caller is too old to send notes. A node of version 0.4, which ``knows_slots`` identifies, relies on getting
-    # threads for nested calls, but marks none. A caller without a node id is a mere client.
+    # The caller is too old to send notes. If it ``knows_slots``, it is of version 0.4. Such a node relies on getting
+    # extra threads for its nested calls, but does not say which calls are nested, so any of them may be. A caller
+    # without a node id is a mere client, whose calls do not count as nested.
     may_be_nested = caller.knows_slots and caller.node_id
     return Note(UNKNOWN_DEPTH if may_be_nested else 0, stays=True)
 

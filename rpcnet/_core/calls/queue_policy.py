@@ -85,9 +85,11 @@ class QueuePolicy:
         self._free = 0
         """How many servers have been free since ``_counted_at``."""
         self._idle = 0.0
-        """The seconds that keeping the queue short has wasted for the average server, beyond ``_TOLERATED_IDLE``. For
-        example, if 11 of 20 servers are free for 0.2 s, that adds (0.55 - 0.05) * 0.2 = 0.1. The queue is no longer
-        kept short once this exceeds ``_SHORT_QUEUE``."""
+        """For how many seconds the average server has been idle while the queue was kept short.
+
+        The share ``_TOLERATED_IDLE`` is not counted. For example, if 55 % of the servers are free for 0.2 s, that adds
+        (0.55 - 0.05) * 0.2 = 0.1. The queue is no longer kept short once the total exceeds ``_SHORT_QUEUE``.
+        """
         self._standing_timeout = 0.0
         """The longest timeout of the calls that a standing queue has refused; 0 if the queue is not standing."""
         self.review_at: float = -math.inf

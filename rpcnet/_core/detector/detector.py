@@ -101,7 +101,9 @@ _RECHECK_LEAD = 0.75  # An accuser probes the suspect once more, this many perio
 _ACCUSERS_FIRST = 3.0  # Other nodes wait for the accusers' verdict for this many times the spreading time of gossip.
 _MAX_REPEATS = 2
 _LONGEST_PAUSE = 60.0  # Announced stalls extend a suspect's time up to this many seconds.
-_GIVE_UP_TIMEOUTS = 4.0  # A node that is cut off gives up the others after this many times a suspect's usual time.
+# A node that is cut off *gives up* silent members: it lists them as failed, but tells nobody. It first waits for this
+# many times the usual time of a suspect.
+_GIVE_UP_TIMEOUTS = 4.0
 _MAX_SLOWDOWN = 4  # Stalls of this node lengthen its periods by at most this factor.
 _SEVERE_STALL = 2.0  # Seconds. A longer stall of this node means that its machine is severely overloaded.
 
@@ -547,9 +549,9 @@ class DetectorMachine:
             return self._probe(node_id, now) if self._local_id in suspicion.accusers else []
 
         # No node convicts on reports alone: it must have just failed to reach the suspect itself, or it probes again.
-        # On a node that keeps stalling, each failed probe may be too old by the time that this code runs. Before
-        # `latest_at`, that only causes a delay which stalls are allowed to cause. From then on, the failed probe may be
-        # older by `slowdown`, the factor by which stalls have lengthened this node's periods.
+        # On a node that keeps stalling, each failed probe may be too old by the time that this code runs, so that the
+        # verdict keeps being put off. Until `latest_at`, stalls are allowed to do that. Afterwards, the age limit for
+        # the probe is multiplied by `slowdown`, the factor by which stalls have lengthened this node's periods.
         slowdown = self._prober.slowdown if now >= suspicion.latest_at else 1
         is_own_failure_stale = now - suspicion.missed_at > _FRESH_PERIODS * self._period * slowdown
         if self._isolation.is_on or is_own_failure_stale:
@@ -661,7 +663,8 @@ class DetectorMachine:
         """
         is_long = lag > self._config.pause_tolerance
         self._judge_from = now + self._period / 4
-        self._tick_at = math.inf  # Until the tick has run, it would make each event report the same stall again.
+        # Until the overdue tick has run, its due time would make `_notice_lag` find this same stall at each event.
+        self._tick_at = math.inf
         longest = partial(self._longest_stall, lag)
         self._prober.delay(lag, now, resume_at=self._judge_from, longest_stall=longest)
         self._prober.slowdown = min(self._prober.slowdown + 1, _MAX_SLOWDOWN)

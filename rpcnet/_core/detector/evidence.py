@@ -37,8 +37,10 @@ from .probe_schedule import Peers
 from .prober import Cycle
 from .suspicion import REFUSED_PHI, SuspicionTable
 
-_LEAST_TARGETS = 5  # A node must have probed this many members before it can seem cut off,
-_FEWEST_TARGETS = 2  # or all of them in a smaller cluster, but at least this many.
+# A node can only seem cut off once it has probed `_LEAST_TARGETS` members. If there are fewer, it must have probed all
+# of them, and at least `_FEWEST_TARGETS`.
+_LEAST_TARGETS = 5
+_FEWEST_TARGETS = 2
 _MOST_INTERVALS_OVERDUE = 4  # Short stalls postpone giving up members by at most this many times the usual wait.
 
 

@@ -8,8 +8,8 @@ and treat it as *degraded*. A *suspect* is a silent member that is declared fail
 The rules of this file:
 
 * Nodes on one machine are overloaded together, and an overloaded node answers only after many short stalls. So if this
-  node has been late repeatedly in the last minute or two, suspects get more time: twice the usual time for one second
-  of lateness in total, three times for two seconds, and at most four times.
+  node has been late repeatedly in the last minute or two, suspects get more time. Each second of lateness in total adds
+  the usual time once more, up to four times the usual time.
 * When 32 or more nodes join within twenty seconds (a *mass join*), they probably share a busy machine. For the next
   twenty seconds, the detector is *lenient*: silence means nothing, and other nodes are not asked to ping a silent
   member, because that alone can keep the machine busy. For twenty seconds more, suspects have four times as much time.
@@ -89,7 +89,8 @@ class OverloadMonitor:
     def observe(self, lateness: float, now: float) -> list[ClusterEvent]:
         """Record the lateness of a tick, and return the events for the application."""
         due = now - lateness
-        # A mass join also explains the lateness that was held back so far.
+        # A tick that was due during a mass join is not announced. The mass join also explains the lateness that was
+        # held back so far, so that lateness is dropped too.
         self._held = 0.0 if due < self.lenient_until else max(self._held, lateness)
         if due < self._hold_until and now <= self._hold_limit:
             self._hold_until += lateness  # Only the time in which the loop runs counts.

@@ -127,7 +127,7 @@ class Credibility:
 
     def __init__(self) -> None:
         self._outcomes: BoundedDict[str, float] = BoundedDict(_WINDOW)
-        """The failures that each target counts for: 0 if it answered, 1 if not, 1.5 if the helpers were silent too."""
+        """The weight of each target's latest cycle: 0 if it answered, 1 if not, 1.5 if the helpers were silent too."""
 
     def observe(self, target: str, *, failed: bool, were_helpers_silent: bool = False) -> None:
         """Record the result of the latest cycle to ``target``, or another sign of life from it."""

@@ -97,8 +97,8 @@ class Peers:
         if at is None:
             return
         if at < self._cursor:
-            # The last member of the list is about to fill the hole. It may still be waiting for its turn, which it
-            # would lose before the cursor. So first swap the member to be removed to the other side of the cursor.
+            # The last member of the list is about to fill the hole. If that member is still waiting for its turn, a
+            # place before the cursor would cost it that turn. So first move the hole to the other side of the cursor.
             self._cursor -= 1
             self._swap(at, self._cursor)
             at = self._cursor

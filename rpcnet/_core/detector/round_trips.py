@@ -56,7 +56,7 @@ class RoundTripModel:
         self._all = math.log(prior)
         """The typical round trip of all peers."""
         self._most = math.log(12.5 * prior)
-        """The limit for predictions from coordinates, unless ``_all`` is higher."""
+        """The upper limit for predictions from coordinates. If ``_all`` is higher, ``_all`` is the limit instead."""
         # The moving mean and variance of ``ln(rtt / predicted)``.
         self._mean = 0.0
         self._variance = 1.0

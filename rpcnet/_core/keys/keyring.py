@@ -128,6 +128,7 @@ class KeyRing:
         """
         if self.find(key) is not None:
             return self
+        # Only a full ring can have taken the ids of all variants. The default, `key`, then makes `KeyRing` raise.
         free = next((variant for variant in key.variants() if self.get(variant.key_id) is None), key)
         return KeyRing((*self.keys, free))
 

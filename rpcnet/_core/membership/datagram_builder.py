@@ -73,7 +73,7 @@ class DatagramBuilder:
         self._loads = loads
         self._user = user
         self._claim = 0
-        """The bytes to which user data is entitled: its shares of recent datagrams that it has not used."""
+        """The bytes to which user data is entitled: the quarters of recent datagrams that it has left unused."""
 
     @property
     def has_news(self) -> bool:

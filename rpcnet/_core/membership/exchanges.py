@@ -341,7 +341,7 @@ class AskerExchange:
         """The records that have not been shown yet, sorted by id."""
         self._max_records = max_records
         self._pages_left = 2 + max_records // _LEAST_PER_PAGE
-        """How many more pages an honest answerer could need, so that no answerer can keep the exchange going."""
+        """How many more pages an honest answerer could need. The limit prevents an endless exchange."""
         self._mask = ALL_BUCKETS
         """The buckets that are being read."""
         self._cursor = ""
@@ -389,7 +389,7 @@ class AskerExchange:
             MessageError: the answer is malformed; the exchange is over and :attr:`records` is empty.
         """
         phase = self._phase
-        self._phase = _Phase.DONE  # Building the next request sets another phase; an error leaves this one.
+        self._phase = _Phase.DONE  # Building a next request changes this. After an error, the exchange stays done.
         self.records = []
         match phase:
             case _Phase.COMPARING:

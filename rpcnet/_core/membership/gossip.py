@@ -85,8 +85,9 @@ class GossipRounds:
     def is_expected(self) -> bool:
         """Whether the last round left news for the next one.
 
-        The timer of that next round must fire even if probes and answers have carried the news away meanwhile.
-        Otherwise the round for the next news would seem to be late.
+        The timer of that next round must fire even if probes and answers have carried the news away meanwhile. Only
+        :meth:`end` clears the expected time. If that time stayed, a round for later news would be measured against it,
+        and would seem to be late.
         """
         return self._expected < math.inf
 

@@ -14,7 +14,8 @@ The rules of this file:
   load after four such intervals or after half a minute, whichever is longer. A load that is not repeated expires.
 * Loads are piggybacked on the pings of the failure detector and their answers, and never cause a datagram. A datagram
   carries at most 16, and a node passes each on four times. So the traffic is at most half a kilobyte per second.
-* The latest report counts. Reports carry their ages, and are too rare for an error of a second or two to matter.
+* The latest report counts, and receivers tell which one that is from its age. Ages may be wrong by a second or two, but
+  a node's reports are too far apart for that to matter.
 
 Loads are sent as one byte string in a datagram's section for user data. ``key`` is the beginning of a node's id, and
 ``boot`` the end of its *boot id*, which tells the starts of a node apart. The layout, with sizes in bytes::
@@ -177,7 +178,7 @@ class LoadGossip:
         """Return a list with one string of loads, of at most ``budget_bytes``; an empty list if no load waits."""
         if self._own or self._reported:  # A node that has become idle must still report that, once.
             self._report(now)
-        entries = self._queue.take(budget_bytes - 1, now)
+        entries = self._queue.take(budget_bytes - 1, now)  # One byte is for ``LOADS``.
         return [LOADS + b"".join(entries)] if entries else []
 
     def _report(self, now: float) -> None:

@@ -10,8 +10,8 @@ The rules of this file:
   by its digest: 4 bytes of size and 8 of hash. The record's tags and services stay empty until the body is here.
 * A body is used only if it matches the size and hash of the digest, and is the canonical encoding of its content.
 * Bodies are identified by content, not by owner: a thousand workers with the same services share one body.
-* An owner is asked first, then twice any member, then an owner again, with exponential backoff. After six attempts, the
-  body is not requested again until :meth:`MetadataStore.want` is called.
+* The first attempt goes to an owner, and the next two go to any member. That cycle repeats, with exponential backoff.
+  After six attempts, the body is not requested again until :meth:`MetadataStore.want` is called.
 * A node that lacks many bodies, because it is new, first asks one member for all of them.
 * The first attempt waits for a random time, longer in larger clusters. So the members do not all ask the owner at once,
   and most find the body elsewhere.
@@ -295,7 +295,10 @@ class MetadataStore:
         return known
 
     def failed(self, fetch: Fetch, now: float) -> None:
-        """Record that a node did not answer. It is then only asked as an owner, unless all other members are silent."""
+        """Record that a node did not answer.
+
+        From now on, it is only asked for the bodies that it owns, unless all other members are silent too.
+        """
         self._silent[fetch.node_id] = None
         self._take(fetch, {}, now)
 
@@ -328,7 +331,7 @@ class MetadataStore:
                 # The store is full.
                 want.at = now + _LONGEST_PAUSE
             elif node_id is None or not self._has_room(chosen, node_id, digest):
-                # No request has room for the body, which soon changes, or there is no live member to ask.
+                # If no request has room for the body, one will soon. If no member is alive, the wait is longer.
                 want.at = now + _SOON if peers else now + _FIRST_PAUSE
             else:
                 chosen.setdefault(node_id, []).append(digest)

@@ -156,7 +156,7 @@ class OwnRecord:
         self._rng = rng
         self._claims = Claims(started)
         self._may_reboot_at = now
-        """The earliest time at which the node may raise its boot id again to outbid news. No process restarts."""
+        """The earliest time of the next *reboot*: raising the boot id to outbid news, without restarting anything."""
         self.has_lost_name = False
         """Whether another node keeps this node's name; this node then sends nothing more."""
         self._set(self._with_digest(roster.local), now)

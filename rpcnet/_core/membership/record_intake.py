@@ -241,7 +241,8 @@ class RecordIntake:
         was_alone = not self._roster.peers()
         effects: list[Effect] = []
         has_gap = False  # Whether the exchange brought news that gossip should have brought.
-        # Half the time for which gone nodes are kept. An exchange cannot express an age above `MAX_AGE`.
+        # From this age on, a gone node that is unknown here is not added. It is half the time for which gone nodes are
+        # kept, with that time capped at `MAX_AGE`, because an exchange cannot express a greater age.
         forgettable = min(self._config.dead_reap_after, MAX_AGE) / 2
         lease = self.lease
         for item in heard:

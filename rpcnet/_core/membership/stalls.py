@@ -15,8 +15,8 @@ The rules of this file:
   So stalls that occur once a minute do not make it oscillate, and others hear of a fall at most once a minute.
 * A single stall may be a garbage collection, but repeated ones mean that the machine is overloaded. So the monitor also
   adds up the lateness of all ticks in those two minutes, except for the worst tick and those that are hardly late.
-* After a stall, a node ticks faster, to measure the next ones exactly. It stops when that sum reaches a second: fast
-  ticks of all nodes would keep their machine overloaded.
+* After a stall, a node ticks faster, to measure the next stalls exactly. It returns to slow ticks when the summed
+  lateness reaches a second, because fast ticks of all nodes would keep their machine overloaded.
 * The application gets one ``LocalDegraded`` when the class reaches ``DEGRADED_STALL``, and no further one until the
   class has been below that again.
 """
@@ -37,7 +37,7 @@ _OVERLOADED = 1.0  # The sum of repeated lateness from which the machine counts 
 
 def stall_class(seconds: float) -> float:
     """Return the class of a stall: the largest of 0.25, 0.5, 1 ... 64 that does not exceed it; 0 for a shorter one."""
-    if not seconds >= _LEAST:
+    if not seconds >= _LEAST:  # Unlike ``seconds < _LEAST``, this also holds for NaN.
         return 0.0
     lower_bound = _LEAST
     while lower_bound < _MOST and lower_bound * 2.0 <= seconds:

@@ -267,12 +267,19 @@ class SwimMachine:
 
     @property
     def _is_gone(self) -> bool:
-        """Whether this node has left or lost its name: it publishes no more news and makes no accusations."""
+        """Whether this node has left, or has lost its name to another node of the same name (``own_record.py``).
+
+        It then publishes no more news and makes no accusations.
+        """
         return self.local.state is NodeState.LEFT or self.has_lost_name
 
     @property
     def _reap_after(self) -> float:
-        """Seconds for which departed nodes are remembered: longer than other nodes may still vouch for them."""
+        """Seconds for which gone nodes are remembered.
+
+        That should be longer than a lease. Until a node's lease has expired, an exchange could bring back its record
+        after it was forgotten here, and that record would be accepted without a check.
+        """
         config = self._config
         # In a large cluster, the refresh interval is `refresh_per_member` times the number of members.
         return max(config.dead_reap_after, _REAP_LEASES * config.refresh_per_member * self.roster.n_present)
@@ -407,8 +414,9 @@ class SwimMachine:
         relays the answer.
         """
         effects = self._apply_answer(ack, origin)
-        # The range of the sequence number tells who wanted the ping. Below the helpers' range, it was a probe. Above
-        # that range, it was the check of an old record, which `_apply_answer` has settled. Both take the same path.
+        # The sequence number tells why this node has sent the ping. The lowest range is for its own probes, the middle
+        # range for pings as a helper, and the highest range for checks of old records, which `_apply_answer` has
+        # settled. From here on, the answer to a check is treated like the answer to a probe.
         if FIRST_RELAY_SEQ <= ack.seq < FIRST_CHECK_SEQ:
             # This node has pinged as a helper of another node.
             return effects + self._responder.relay_answer(ack, carried, origin.at)

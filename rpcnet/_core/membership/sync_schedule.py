@@ -36,8 +36,8 @@ if TYPE_CHECKING:
 _JITTER = 0.2
 _SOON = 2.0
 _AFTER_TURNOVER = 5.0
-_LITTLE_TURNOVER = 4  # Fewer nodes never bring an exchange forward.
-_MUCH_TURNOVER = 0.1  # The share of the cluster that does, on a node that is not new.
+_LITTLE_TURNOVER = 4  # A turnover of fewer nodes never brings an exchange forward.
+_MUCH_TURNOVER = 0.1  # On a node that is not new, the turnover must also reach this share of the cluster.
 _NEW_FOR = 30.0
 _AFTER_TURNOVER_IF_NEW = 1.0
 _CATCH_UP_FOR = 3.0  # Seconds after the last turnover for which a new node in a large cluster keeps exchanging.
@@ -73,6 +73,7 @@ class SyncSchedule:
     @property
     def _interval(self) -> float:
         """The seconds between regular exchanges: the configured interval, times 2 above 32 nodes, 3 above 64, ..."""
+        # The second argument of ``max`` is ``ceil(log2(n_present / 32))``, computed with integers.
         scale = 1 + max(0, (self._roster.n_present - 1).bit_length() - _SCALE_FROM.bit_length() + 1)
         return scale * self._least_interval
 

@@ -57,6 +57,7 @@ class UnverifiedRecords:
             if supersedes(record, known.record):
                 known.record = record
         elif len(self._checks) < _MAX_CHECKS:
+            # The answer's sequence number tells a check from a probe, so the count wraps within the range for checks.
             seq = FIRST_CHECK_SEQ | (self._count & 0x3FFF_FFFF)
             self._count += 1
             self._checks[record.id] = Check(record, seq, now)

@@ -11,7 +11,7 @@ change is *confirmed* when a quorum of the old generation has answered since the
 
 Asking is expensive. Nodes are blind when they are short of CPU time, and often all nodes are. If each of N nodes asked
 a quorum after every change, N² datagrams would make them later still. Asking slowly is no remedy: while a change is
-pending, a smaller loss halts the cluster.
+pending, both generations need a quorum, so it takes fewer lost nodes to halt the cluster.
 
 So nodes share their work. An answer includes a *tally*: the answers that its sender has collected so far. For example,
 if b has heard from c and d, one question from a to b brings the answers of b, c and d. Answers thus multiply with each
@@ -159,7 +159,7 @@ class Confirmations:
         pause = max(_LEAST_PAUSE, _PAUSE_PER_VOTER * n_voters)
         if n_voters <= _LARGE or self._is_urgent(pending, now, interval):
             return 0.0, min(pause, interval)
-        # Each two voters beyond ``_LARGE`` add one answer to a majority. Without sharing, each answer costs a question.
+        # A majority grows by one for every two voters beyond ``_LARGE``. Without sharing, that costs one question.
         saved_questions = (n_voters - _LARGE) / 2
         saved_steps = saved_questions / MOST_QUESTIONS
         wait = min(saved_steps / 2, _MOST_WAITING_STEPS) * interval

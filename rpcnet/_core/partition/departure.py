@@ -32,7 +32,8 @@ from .partition import PartitionSnapshot
 CHECK_INTERVAL = 0.25
 """Seconds between two calls of :meth:`Departure.must_wait`."""
 _MARGIN = 1.0
-_LONGEST = 12.0  # fits into the documented limit of a shutdown, without taking time from service objects
+# The longest stay in seconds. It fits into the documented limit of a shutdown, and takes no time from service objects.
+_LONGEST = 12.0
 _BEARS_A_LOSS = 3  # The fewest voters that keep their quorum whichever of them is lost.
 
 
@@ -50,6 +51,7 @@ class Departure:
         """Return whether the node must stay longer, given the current state of its partition machine."""
         missing = [*seen.suspected, *(node.id for node in seen.lost)]
         is_alone = len(seen.voters) - len(missing) <= 1
+        # ``is_renewing`` says that the voters have generations. Without them, staying cannot help.
         if is_alone or not (seen.writable and seen.is_renewing) or now >= self._deadline:
             return False
         if self._is_needed(seen, missing):
@@ -65,6 +67,7 @@ class Departure:
             was_needed_before = self._needed_at > -math.inf
             if was_needed_before or not is_spare:
                 return True
-        # A host may have vanished unnoticed, and a small old generation could not bear that loss without this node.
+        # A host may have vanished unnoticed. Without this node, an old generation of two or three voters could not bear
+        # that loss. Waiting for its expiry only helps if the newest generation could, by having at least four voters.
         n_newest = len(seen.generations.newest)
         return any(1 < len(generation.boots) <= _BEARS_A_LOSS < n_newest for generation in voted_in)

@@ -222,8 +222,9 @@ class Generations:
     def with_unconfirmed_away(self, confirmed_until: float) -> Generations:
         """Return the generations with the voters marked as away, from the oldest unconfirmed generation on.
 
-        ``confirmed_until`` is the result of :meth:`confirmed_until`. The newest generation is always included: only its
-        successor could have it confirmed. A voter that has restarted is marked with its earliest boot id.
+        ``confirmed_until`` is the result of :meth:`confirmed_until`. The newest generation is always included, because
+        a generation can only be confirmed once it has a successor. A voter that has restarted is marked with its
+        earliest boot id.
         """
         away = self._voters_since(confirmed_until)
         if away is self.away or away.keys() <= self.away.keys():  # The first test is only a shortcut for the second.

@@ -46,7 +46,8 @@ class Trust(enum.Enum):
     before it joined."""
     UNTRIED = enum.auto()
     """It has been writable for that long, but only during a *mass join*: while so many nodes joined that nobody was
-    suspected. It may have joined beyond a cut, so ``Voters.halt_counts`` leaves out no member for its older voters."""
+    suspected. It may have joined beyond a cut, so it follows even a halted member whose voters seem older than its own
+    (``Voters.halt_counts``)."""
     SURE = enum.auto()
     """It trusts its count, whatever others report."""
     UNSURE = enum.auto()
@@ -135,8 +136,8 @@ class HaltFollower:
         """Return the state after a *stable point*: a moment at which the members have not changed for some seconds.
 
         A node stops following if no member is halted by its own count. A new node instead goes with the majority: it
-        stops if those members are fewer than the other members that are not halted, of which there are
-        ``n_not_halted``. (If the node keeps generations of voters, ``partition.py`` skips this method while it is new.)
+        stops following if the members that are not halted (``n_not_halted``) outnumber the members that are halted by
+        their own count. If the node keeps generations of voters, ``partition.py`` skips this method while it is new.
         """
         is_new = self.trust is Trust.NEW
         may_continue = n_not_halted > halt_counts.n_halted if is_new else halt_counts.n_halted == 0

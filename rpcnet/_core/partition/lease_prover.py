@@ -65,12 +65,12 @@ before that, and a request that takes its whole ``timeout`` still ends before th
 _OWNER_OVERDUE = 0.3  # 6 s without an answer of the owner, which is asked every 4 s; then other nodes are asked too
 _OFTEN = 0.025  # 0.5 s between questions while the owner's answer is missing, and at least between knocks
 _SELDOM = 0.2  # 4 s between questions about lost witnesses
-_LONGEST_KNOCK_PAUSE = 3.0  # a minute
+_LONGEST_KNOCK_PAUSE = 3.0  # 60 s: three times the duration of a proof
 
 
 @attrs.define(eq=False)
 class _Claim:
-    """One request for the lease."""
+    """One request for the lease, either running or granted."""
 
     expires_at: float
     """The Trio time at which the grant ends, if the request succeeds."""

@@ -100,7 +100,7 @@ from .sides import Side, decide
 from .standings import AskStanding, Standing
 from .voters import Voters
 
-_LAN_PAUSE = 5.0  # ``_detection_time`` holds for this ``pause_tolerance``, and scales with it.
+_LAN_PAUSE = 5.0  # The ``pause_tolerance`` for which ``_detection_time`` is made. Other values scale that time.
 _LEAST_STABLE = 5.0
 _LATE = 1.0  # A stable point whose timer fires later than this shows that the node was paused.
 _MINUTE = 60.0
@@ -114,7 +114,10 @@ failed after four."""
 
 
 def stable_time(config: PartitionConfig, pause_tolerance: float, n_members: int) -> float:
-    """Return the seconds without a change that make a stable point (at 5 s: 7 for 5 members, 20 for 100)."""
+    """Return the seconds without a change that make a stable point.
+
+    With a ``pause_tolerance`` of 5 s, the default is 7 s for five members, and 20 s for a hundred members.
+    """
     return config.stable_after or _detection_time(pause_tolerance, n_members)
 
 
@@ -419,6 +422,9 @@ class PartitionMachine:
 
         This is the time that a suspect has to refute a suspicion, before it counts as lost.
         """
+        # News spreads like an epidemic (``DisseminationTime`` in ``gossip.py``). A round here is the time in which the
+        # number of informed nodes grows by the factor e, which is ``2 * interval / fanout``. The first logarithm is the
+        # rounds until a typical voter is informed, and the second is the further rounds until nearly all are.
         rounds = math.log(len(self._voters.boots) + 1) - math.log(_UNREACHED)
         return rounds * self._gossip.gossip_interval * 2.0 / self._gossip.gossip_fanout
 
@@ -451,7 +457,7 @@ class PartitionMachine:
         # Events about members.
         if isinstance(event, DeathConfirmed) and self._voters.drop_dead(event.node_id):
             self._postpone(now)
-            self._renewal.resized_at = now  # See the same assignment below.
+            self._renewal.resized_at = now  # A death resizes the cluster, like the departures below.
             return self._conclude(now, event.cause)
         if not isinstance(event, NodeEvent):
             return []
@@ -485,9 +491,10 @@ class PartitionMachine:
         """
         if self._voters.follower.trust is Trust.SURE and not self._is_held_back:
             return False
-        # A node that has been sure before waits anyway until the last halted node continues. So it can ignore the news
-        # that one more node has halted by its own count. Such news may arrive late, because many of the nodes that
-        # would relay it are lost. A report that also changes the tags is not ignored, because tags can change a quorum.
+        # If this node has been sure before, it follows until no member is halted by its own count, however many there
+        # are. So it can ignore the news that one more member has halted in that way. Such news may arrive late, because
+        # many of the nodes that would relay it are lost. A report that also changes the tags is not ignored, because
+        # tags can change a quorum.
         before = self._voters.nodes.get(node.id)
         is_one_more = node.is_halted and not node.is_following and before is not None and before.tags == node.tags
         # A new node ignores no report, because it compares the number of halted nodes with the number of the others.
@@ -719,7 +726,8 @@ class PartitionMachine:
         is_large = (self._is_suspected or bool(self._detected)) and self._is_large(len(lost))
         # A loss only costs the quorum if the side would have a quorum without the loss. For example, two nodes with
         # ``StaticQuorum(3)`` never had a quorum, so the failure of one of them is not a partition. With generations,
-        # the complete voters always count as enough here, even on an outdated node, to which ``_quorum`` denies that.
+        # all voters together always count as a quorum here. ``_quorum({})`` is not asked, because it returns False on
+        # an *outdated* node, which has met a member with much newer voters.
         could_continue = self._has_generations or self._quorum({}) is True
         is_costly = self._config.strategy is not None and quorum is not True and could_continue
         is_by_lease = isinstance(self._config.strategy, LeaseQuorum)

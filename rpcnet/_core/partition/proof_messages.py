@@ -127,7 +127,7 @@ def decode_proof_message(text: bytes) -> AskProof | ProofAnswer:
         return AskProof(sender.hex(), boot_id, asked_at, strategy, digest)
     _, sender, boot_id, asker_boot_id, asked_at, proof_age, *flags, owner, owner_age = Reader(text).unpack(_ANSWER_HEAD)
     has_same_strategy, is_witness, is_presuming = flags
-    if not (proof_age >= 0 and owner_age >= 0):
+    if not (proof_age >= 0 and owner_age >= 0):  # Written in this way, the test also rejects NaN.
         raise MessageError(f"an answer with ages of {proof_age} s and {owner_age} s")
     return ProofAnswer(
         sender=sender.hex(),

@@ -200,7 +200,7 @@ class Prover:
         self._hasten(now)
 
     def _hasten(self, now: float) -> None:
-        """Take the next step as soon as possible. Steps keep a distance, because each one visits all members."""
+        """Take the next step as soon as possible. There is a minimum pause, because each step visits all members."""
         earliest = self._stepped_at + _PAUSE_PER_MEMBER * self._roster().n_present
         self.next_step_at = min(self.next_step_at, max(now, earliest))
 
@@ -274,7 +274,7 @@ class Prover:
         elif sources and is_first_attempt:
             self._ask(sources[:1], now)  # This is the usual case, which costs one question.
         elif len(sources) == _SOURCES and len(witnesses.present) > _FEW_WITNESSES:
-            # If the sources have no proof either, all nodes are asking them. So each waits longer and longer.
+            # If the sources have no proof either, all nodes are asking them. So each node backs off more and more.
             pause = min((now - self._due_since) * _BACKOFF, _COLLECT * self._duration)
             self._ask([node_id for node_id in sources if witnesses.answered_at(node_id) + pause <= now], now)
         else:
@@ -318,7 +318,8 @@ class Prover:
         witness = witnesses.present.get(node_id)
         if witness is None:
             return False
-        # In a small cluster, a witness is asked again immediately if another was added since (at `grown_at`).
+        # `grown_at` is when the newest witness was added. In a small cluster, a witness that was last asked before that
+        # time is asked again immediately.
         if len(witnesses.present) <= _FEW_WITNESSES and witness.asked_at < witnesses.grown_at:
             return True  # The new witness may complete the quorum, for which the application is waiting.
         return now >= witness.asked_at + _RETRY * self._duration

@@ -144,9 +144,8 @@ class Renewal:
     def notice_pause(self, now: float) -> None:
         """If the next step is long overdue, this process was paused, and any node may have continued without it."""
         if now > self.at + self._pause_tolerance:
-            self.at = (
-                now  # The next step is then punctual, so the same pause is neither noticed again nor added as lag.
-            )
+            # Make the next step punctual, so that the same pause is neither noticed again nor added as lag.
+            self.at = now
             self._doubt(self._voters.nodes, now)
 
     def notice_slow_probes(self, now: float, *, by_mass_join: bool) -> None:
@@ -320,8 +319,9 @@ class Renewal:
         confirmations = self.confirmations
         is_sure = voters.follower.trust is Trust.SURE
         needs_answers = self._needs_confirmation or (is_sure and self._is_after_mass_join(now))
-        # A node that is not sure only needs answers if it is blind. After a mass join, it can use none for one overlap,
-        # because it expires nothing until it is sure. So it only asks in the second half of that overlap.
+        # A node that is not sure only needs answers if it is blind, and cannot use them until it is sure, because it
+        # expires nothing before. After a mass join, becoming sure takes one overlap. So such a node only begins to ask
+        # in the second half of that overlap.
         is_too_early = not is_sure and now < self._mass_join_at + self._overlap / 2
         if is_too_early or not (is_writable and len(live) > 1 and needs_answers):
             confirmations.stop()
@@ -366,8 +366,8 @@ class Renewal:
         sure_at = now - standing.age  # When the sender was last sure, on this node's clock.
         if not 0 <= now - standing.asked_at <= overlap / 2:
             return False  # The answer is late.
-        # A node first stays halted for one overlap. While a node of an old version is present, it moreover only adopts
-        # voters if its own are known to be outdated.
+        # This node only adopts voters after it has been halted for one overlap. While a member of an old version is
+        # present (``is_active`` is false), this node's own voters must also be known to be outdated.
         has_been_halted_for_overlap = now >= self._writable_at + overlap
         may_adopt = has_been_halted_for_overlap and (self.is_active or voters.follower.is_outdated)
         if may_adopt and standing.voters == hash_of(voters.present()):

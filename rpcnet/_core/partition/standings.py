@@ -126,7 +126,7 @@ def decode_standing(text: bytes) -> AskStanding | Standing:
         _, sender, asked_at = Reader(text).unpack(_QUESTION)
         return AskStanding(sender.hex(), asked_at, _decode_digests(text[_QUESTION.size :]))
     _, sender, asked_at, age, voters = Reader(text).unpack(_STANDING)
-    if not age >= 0:
+    if not age >= 0:  # Unlike ``age < 0``, this also rejects NaN.
         raise MessageError(f"a standing with an age of {age} s")
     rest = text[_STANDING.size :]
     return Standing(sender.hex(), asked_at, age, voters, _decode_tally(rest) if rest else None)

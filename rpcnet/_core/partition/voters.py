@@ -354,7 +354,7 @@ class Voters:
         A suspect that had no vote before gets the full time for its refutation from now on.
         """
         present = self._present.copy()
-        # Lost voters keep their votes. Without them, every voter is present, and there is nothing to merge.
+        # Lost voters keep their votes. If no voter is lost, every voter is present, and there is nothing to merge.
         self.boots = {**self.boots, **present} if self.lost else present
         for node_id in self._unsettled:  # This includes every suspect, and is usually much shorter than `nodes`.
             if self.nodes[node_id].state is NodeState.SUSPECT and node_id not in self.lost:

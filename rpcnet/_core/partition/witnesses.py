@@ -153,9 +153,9 @@ class StaticWitnesses(Witnesses):
     def count(self, proven_at: float) -> float:
         answered = [witness for witness in self.present.values() if witness.answered_at > proven_at]
         times = sorted((witness.answered_at for witness in answered), reverse=True)
-        # The answer of the n-th most recent witness gives the best possible time. If some of the witnesses were not yet
-        # known at that time, earlier times are tried. For example, with n = 2, A has answered at 10 and B at 8, which
-        # proves the time 8. But if A has only been known since 9, the two answers prove nothing together.
+        # The n-th most recent answer gives the best possible time. If some of the witnesses were not yet known at that
+        # time, earlier times are tried; `dict.fromkeys` skips duplicates. For example, with n = 2, A has answered at 10
+        # and B at 8, which proves the time 8. But if A has only been known since 9, the two answers prove nothing.
         for time in dict.fromkeys(times[self._needed - 1 :]):
             if sum(witness.known_since <= time <= witness.answered_at for witness in answered) >= self._needed:
                 return time

@@ -27,7 +27,7 @@ from .readiness import ready_first
 PERIODIC_TAG = "rpcnet.periodic"
 """The tag whose value is the full names of a node's periodic methods, with commas between them."""
 RUNNING_TAG = "rpcnet.running"
-"""Replaces ``PERIODIC_TAG`` while a node drains. Its name is not longer, so the tags stay within their size limit."""
+"""Replaces ``PERIODIC_TAG`` while a node drains. This name is the shorter one, so the tags stay within their limit."""
 
 
 def with_periodic(tags: Mapping[str, str], methods: Collection[str], tag: str = PERIODIC_TAG) -> dict[str, str]:

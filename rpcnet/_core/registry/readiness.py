@@ -32,7 +32,7 @@ def with_readiness(tags: Mapping[str, str], not_ready: Collection[str]) -> dict[
 
 
 def is_ready(node: Tagged, service: str | None) -> bool:
-    """Return whether a node should get calls of a service. For None, only a mark for all services counts."""
+    """Return whether a node should get calls of a service. With ``service=None``, only ``ALL_SERVICES`` denies that."""
     listed = node.tags.get(NOT_READY_TAG)
     if listed is None or (service is not None and service.startswith(BUILTIN_PREFIX)):
         # Built-in services, such as health, are always ready.

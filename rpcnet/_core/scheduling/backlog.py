@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 _STEP = 8
 """How many more workers are asked at each review."""
 _QUICK_WIDTH = 32
-"""How many more workers may be asked for a new call before the next review."""
+"""After a new call, up to this many more workers are asked as others turn out to be full, before any review."""
 REVIEW_INTERVAL = 0.1
 _CALM_INTERVAL = 0.5
 """The seconds between reviews when all workers have been asked, and no call has a deadline."""
@@ -65,7 +65,7 @@ class Reach(enum.Enum):
     DIALLING = enum.auto()
     UNREACHABLE = enum.auto()
     UNLIMITED = enum.auto()
-    """The worker takes every call."""
+    """The worker announces no slots for the method, and takes every call."""
     UNANNOUNCED = enum.auto()
     """The worker is of an earlier version, and does not say when it is full."""
 
@@ -89,7 +89,7 @@ class Workers(Protocol):
         """
 
     def slots_under_repair(self) -> int:
-        """For a backlog of retries, return the slots of the workers that keep failing these calls; otherwise 0."""
+        """For a backlog of retries, return the number of slots on the workers that keep failing them; otherwise 0."""
 
     def admits(self, job: Job, node: NodeInfo) -> bool:
         """Return whether the upload of a call with a deadline may begin now; if so, it counts as begun."""
@@ -169,7 +169,8 @@ class RemoteSlots:
     def take(self, job: Job, *, is_large: bool) -> bool:
         """Give room to a call that has no offer; return whether there was room.
 
-        A large job always needs an offer, unless its only limit is one that all methods of the node share.
+        A large job gets no room here, and must wait for an offer. The exception is a method whose slots are ``SHARED``:
+        it has no limit of its own, only the threads and handlers that all methods of the node use.
         """
         if self.in_flight >= self.room or self.backlogs or (is_large and self.rule.kind is not SlotKind.SHARED):
             return False
@@ -190,8 +191,8 @@ class RemoteSlots:
             backlog = min(self.backlogs, key=Backlog.first_order)  # This backlog has the oldest waiting call.
             node = self.backlogs[backlog]
             job = backlog.oldest()
-            # The last ``early`` offers are for busy slots. Without a known cost, nobody can tell when these are free,
-            # and another worker may be idle meanwhile. A call could then miss a deadline that it would have met there.
+            # The last ``early`` offers are for busy slots. Without a known cost, nobody can tell when such a slot will
+            # be free. If another worker is idle meanwhile, the call could miss a deadline that it would meet there.
             is_risky = left <= early and not self.cost and backlog.has_unused_slots(besides=self)
             if backlog.workers.is_at_limit(node):
                 backlog.on_worker(node)  # This withdraws the backlog's demand from a worker at the client's limit.
@@ -203,9 +204,8 @@ class RemoteSlots:
                 self.request_bytes = len(job.body)
                 left -= 1
                 backlog.remove(job)
-                job.move(
-                    JobState.EARLY if left < early else JobState.OFFERED, self
-                )  # ``left`` now excludes this offer.
+                # ``left`` now excludes this offer, so ``left < early`` means that it was among the last ``early`` ones.
+                job.move(JobState.EARLY if left < early else JobState.OFFERED, self)
                 backlog.workers.wake(job, node)
 
         # The node must hear of declined offers and of the end of the demand. With large requests, the demand also
@@ -215,7 +215,7 @@ class RemoteSlots:
             self.tell(declined=left)
 
     def probe(self) -> None:
-        """Ask for an offer, only to see how soon it comes; see ``Path`` in ``transfers.py``.
+        """Ask for an offer only to time the reply, which shows whether the route is congested (``transfers.Path``).
 
         If no call waits when the offer arrives, :meth:`on_offer` declines the offer and ends this demand.
         """
@@ -326,8 +326,9 @@ class Backlog:
             for slots in self._asked:
                 slots.tell()
 
-        # Each new call brings in its preferred worker, or else two random ones. Calls that do not wait for slots have
-        # no policy, and consider all workers. Even if ``_widen`` adds no worker, it serves the direct ones.
+        # With each new call, the backlog considers that call's preferred worker, or else two more random workers. A
+        # backlog without a policy does not wait for slots, and considers all workers. ``_widen`` is called even if it
+        # adds no worker, because it also gives the calls to the workers that need no offers.
         if preferred is not None:
             self._consider(preferred)
         self._quick_width = len(self._considered) + _QUICK_WIDTH
@@ -362,7 +363,7 @@ class Backlog:
         return [self._calls[order] for order in sorted(self._calls)]
 
     def large_bodies(self) -> list[bytes]:
-        """Return the large ones among the arguments of the oldest and the newest call. These two stand for all."""
+        """Return the encoded arguments of the oldest and the newest call, if large. They serve as a sample."""
         calls = (self.oldest(), next(reversed(self._calls.values()))) if self._calls else ()
         return [call.body for call in calls if len(call.body) > SMALL_BYTES]
 
@@ -388,7 +389,7 @@ class Backlog:
     # --- workers
 
     def check_workers(self) -> None:
-        """Refresh if the usable workers have changed. This precedes the use of an offer, whose worker may be gone."""
+        """Refresh if the usable workers have changed. Call this before using an offer, whose worker may be gone."""
         nodes = self.workers.usable()
         if nodes is not self._nodes and nodes != self._nodes:
             self.refresh()
@@ -431,7 +432,7 @@ class Backlog:
         self._widen(min(len(self._considered) + 2, self._quick_width))
 
     def _widen(self, width: int) -> None:
-        """Consider random further workers until ``width`` are considered, and then serve the direct ones."""
+        """Consider further random workers, up to ``width`` in total. Then give calls to those that make no offers."""
         nodes = self._nodes
         while self._calls and len(self._considered) < min(width, len(nodes)):
             # Take a random worker, or else the nearest worker before it that is not considered yet.
@@ -518,17 +519,20 @@ class Backlog:
         measured = [slots for slots in self._asked if slots.cost]  # These workers have said how long a call takes.
         if not measured:
             return
-        # The average seconds of a call over all slots: their number, divided by the calls per second that they finish.
+        # ``cost`` is the average seconds of a call: the number of slots, divided by the calls that they finish per
+        # second. For example, one slot at 1 s and one at 0.25 s finish 5 calls per second, so the cost is 0.4 s.
         n_slots = sum([slots.slots or 1 for slots in measured])
         cost = n_slots / sum([(slots.slots or 1) / slots.cost for slots in measured])
-        # Callers take turns, so this caller can count on the slots that it is using now.
+        # ``servers`` is the number of slots that work on this backlog. A node offers its slots to all callers in turn,
+        # so this caller cannot count on all of them, but can expect to keep as many as it is using now.
         servers = sum([min(slots.in_flight, slots.slots) for slots in self._asked])
         servers = max(servers + sum([self.workers.in_flight(node) for node, _ in self._direct.values()]), 1)
         # The best recent pace counts, because one long job, or a moment in which other callers have the slots, says
         # little about a long wait.
         _, servers, cost = self._best_pace.including(_Pace(servers / cost, servers, cost), now)
         # A backlog of retries also counts the slots of the workers that keep failing its calls, because refusing a
-        # retry would lose a job that a repair could have saved. The policy sees no calls run, so it is told the pace.
+        # retry would lose a job that a repair could have saved. At a caller, the policy cannot measure running calls
+        # itself, so ``assume`` gives it the number of slots and the cost.
         policy.assume(servers + self.workers.slots_under_repair(), cost, now)
         # The policy needs the method (always 0) and the start of each running call. Assume evenly spaced starts.
         running = [(0, now - cost * (index + 1) / servers) for index in range(servers)]

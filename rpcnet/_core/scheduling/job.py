@@ -53,7 +53,8 @@ class JobState(enum.IntEnum):
     WAITING = enum.auto()
     """The job is in a backlog."""
     OFFERED = enum.auto()
-    """A node keeps a slot for the job. A large job keeps this state until its answer, the first sign of its arrival."""
+    """A node keeps a slot for the job. A large job stays in this state after it is sent, until the node answers,
+    because the answer is the first sign that the upload has arrived."""
     EARLY = enum.auto()
     """Like ``OFFERED``, but the slot is still busy. The arguments can travel in the meantime."""
     RUNNING = enum.auto()

@@ -4,7 +4,12 @@ A node has a number of *slots* for a method: the calls that it runs concurrently
 their caller, which sends a :class:`Demand`. When slots become free, the node sends an :class:`Offer`, and keeps these
 slots for that caller. An *early* offer is for a slot that is still busy, so that large arguments can travel meanwhile.
 
-Both frames belong to no call, so they use the header's field for the call id to carry one more number.
+A frame's header has three numbers, ``call_id``, ``a`` and ``b`` (``framing.py``). These two frames belong to no call,
+so ``call_id`` is free to carry another value. Both frames use all three numbers::
+
+              call_id   a        b        body
+    DEMAND    upload    method   wanted   backlog, declined, refused
+    OFFER     early     method   calls    slots, room, cost
 """
 
 from __future__ import annotations
@@ -20,7 +25,12 @@ MAX_OFFERS = 1024
 REFRESH_INTERVAL = 5.0
 """Seconds after which a waiting caller repeats its demand."""
 PATIENT_AFTER = 10.0
-"""A call with fewer seconds left does not wait for a thread at its caller, but at its node, which sheds load best."""
+"""A call is *patient* if its deadline is more than this many seconds away.
+
+If a method has no limit of its own, its slots are the threads and handlers that all methods of a node share. When these
+are all busy, only a patient call may wait at its caller for an offer. A call with less time is sent immediately, and
+queues at the node, because the node is best at shedding load: at refusing the calls that would be late.
+"""
 _BODY = struct.Struct(">III")
 _MAX_NUMBER = 0xFFFF_FFFF
 _TICKS_PER_SECOND = 10_000  # Durations are sent in units of 0.1 ms.
@@ -36,7 +46,7 @@ class Demand(NamedTuple):
     declined: int = 0
     """How many offers the caller gives back."""
     refused: int = 0
-    """How many waiting calls the caller has refused since its last report."""
+    """How many waiting calls the caller has refused as too late since its last demand. This is for statistics."""
     upload: float | None = 0.0
     """The seconds that the upload of the next call will take.
 
@@ -54,14 +64,18 @@ class Offer(NamedTuple):
     room: int
     """How many calls the node accepts at a time: its slots, plus the short calls that it takes in advance."""
     cost: float
-    """Seconds that a call usually takes; 0 if that is unknown, or if no call is to be refused for being late."""
+    """Seconds that a call usually takes; 0 if that is unknown.
+
+    From this value, the caller predicts how long its calls will wait, and refuses the calls that would miss their
+    deadline. It refuses nothing while all nodes report 0, so a node with ``refuse_late_calls=False`` always sends 0.
+    """
     early: int = 0
-    """How many of the offered calls, the last ones, would find their slot still busy."""
+    """How many of these offers are early. With ``calls=3`` and ``early=1``, the third call's slot is still busy."""
 
 
 def encode_demand(method: int, demand: Demand) -> bytes:
     """Encode a DEMAND frame."""
-    # An old caller sends 0 in this field, so a measured time is sent with 1 added.
+    # An old caller always sends 0 as the ``call_id``. To tell that from an upload time of 0, 1 is added to the ticks.
     ticks = 0 if demand.upload is None else min(1 + round(demand.upload * _TICKS_PER_SECOND), _MAX_NUMBER)
     body = _pack(demand.backlog, demand.declined, demand.refused)
     return encode_frame(FrameKind.DEMAND, ticks, method, demand.wanted, body)

@@ -271,9 +271,9 @@ class SlotScheduler(Generic[C, P]):
         self._turns: OrderedDict[_Waiter[P], None] = OrderedDict()
         """The waiters that can use another offer, in the order in which they get one."""
         self._unanswered: dict[_Waiter[P], int] = {}
-        """The waiters with a new demand, each with 0 offers so far. They get an answer even if the node is full.
+        """The waiters that have just begun to wait. Each must get an ``Offer``, for 0 calls if the node is full.
 
-        :meth:`advance` takes this dict over, and goes on counting its offers in it.
+        The values are always 0. :meth:`advance` uses them as the start of its count of new offers for each waiter.
         """
         # The claims on slots: calls that do not run yet, but for which room is kept. All three count by method. A call
         # moves from `_offered` to `_held` when it arrives and has to wait, and to `_starting` when it gets its slot.
@@ -286,7 +286,7 @@ class SlotScheduler(Generic[C, P]):
         self.durations: defaultdict[int, Durations] = defaultdict(Durations)
         """The durations of the calls that had a result, by method."""
         self._ended_at = -math.inf
-        """When the latest of these calls ended."""
+        """When the latest call with a result ended."""
         self.awaits_transfers: bool = False
         """Whether an offer may soon be due although no call arrives or ends, because it depends on a transfer.
 
@@ -322,7 +322,8 @@ class SlotScheduler(Generic[C, P]):
                 return Verdict.RETURN  # The call must not overtake the callers that wait.
             if capacity.spare(method, *self._promised) + self._prefetch(caller, method, capacity, now) <= 0:
                 return Verdict.RETURN  # There is no room.
-        # A short call takes less than `_SHORT` horizons. This call may wait for twice that time.
+        # The call was prefetched, or has come without an offer and found room. If it has to wait, it is returned after
+        # twice the longest time that a short call takes, which is `_SHORT` horizons.
         return self._on_prefetched(call, method, capacity, now + 2 * _SHORT * _horizon(caller))
 
     def on_large_call(self, call: C, caller: P, method: int, capacity: Capacity, now: float) -> Verdict | None:
@@ -503,7 +504,7 @@ class SlotScheduler(Generic[C, P]):
 
         stuck = [call for call, held in self.held.items() if held.returns_at <= now]
         for call in stuck:
-            # The call has not started as soon as expected, so the estimate of the method's duration was wrong.
+            # Release the call. It has not started as soon as expected, so the method's mean duration was wrong.
             self.durations[self.release(call).method].restart_mean()
         return attrs.evolve(self.advance(capacity, now), give_back=stuck)
 
@@ -611,7 +612,7 @@ class SlotScheduler(Generic[C, P]):
         caller = waiter.caller
         upload = waiter.upload
         cost = self.durations[waiter.method].mean or 0.0
-        # Predicting a free slot needs calls that still end regularly. So the time since the last end counts too.
+        # A free slot can only be predicted while calls end regularly, so this also checks the time since the last end.
         if not is_worth_hiding(upload, cost, now - self._ended_at):
             return 0
         self.awaits_transfers = True
@@ -649,7 +650,8 @@ class SlotScheduler(Generic[C, P]):
         cost = self.durations[method].usual  # The seconds that a call takes.
         if cost is None or max(cost, now - self._ended_at) >= _SHORT * horizon:
             return 0  # Calls are not known to be short, or none has ended for a long time.
-        # The horizon is twice the latest round trip. Repeat the test with twice the `distance`, which ignores stalls.
+        # A stall can inflate the latest round trip, and with it the horizon. So test again whether calls are short,
+        # with a horizon of twice the caller's `distance`, which is its round-trip time without queues and stalls.
         if cost >= 2 * _SHORT * max(caller.distance.seconds, _DISTANT):
             return 0  # Calls only seem short, because a stall has inflated the round-trip time.
         # The seconds of work that the slots finish within the horizon.
@@ -660,4 +662,5 @@ class SlotScheduler(Generic[C, P]):
             return 1
         if work > cost * MAX_OFFERS:
             return MAX_OFFERS
+        # A `cost` of 0 only gets here if `work` is 0 too, so testing `work` prevents a division by zero.
         return int(work / cost) if work else 0

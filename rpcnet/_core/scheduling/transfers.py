@@ -212,8 +212,9 @@ def early_offers(upload: float, slots: int, cost: float, since_end: float) -> in
     1 s. So one slot is offered, from 1 s after the end of the last job on.
     """
     lead = 2 * upload  # A slot is offered this many seconds before it is expected to be free.
-    # Busy slots become free at the rate ``slots / cost``. Offer the ones that are expected within the lead time: no
-    # more than become free in any time of that length, and no more than are due by its end, counting from the last job.
+    # Busy slots become free at the rate ``slots / cost``. Offer the slots that are expected within the lead time. Two
+    # counts limit them: how many slots become free in any period of that length, and how many are due between the end
+    # of the last job and the end of the lead time.
     freed_in_any_lead = math.ceil(slots * lead / cost)
     due_since_last_end = int(slots * (since_end + lead) / cost)
     return min(slots, freed_in_any_lead, due_since_last_end)
@@ -289,9 +290,9 @@ class Path:
                 self._queued_at = now
 
     def passes(self, since: float) -> bool:
-        """Return whether this route bypasses the link that is filled by the uploads that have been running ``since``.
+        """Return whether this route avoids the link that other uploads are filling. They began at the time ``since``.
 
-        That takes a quick answer to a demand that was sent after these uploads had had the time to fill a link.
+        Uploads need a few round trips to fill a link. So the evidence is a quick answer to a demand sent after that.
         """
         return self._clear_at >= since + _TRIPS_TO_FILL * self.usual.seconds + _JITTER
 
