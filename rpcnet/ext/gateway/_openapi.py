@@ -78,15 +78,18 @@ def openapi_document(
         "components": {"schemas": schemas},
     }
 
-    # `choices` lists the alternative sets of credentials that a request may have. The first set has all of them. There
-    # are two credentials: the gateway's own token, and an `Authorization` of the user that is passed on to handlers.
+    # There are up to two credentials. The gateway's own token is required. The user's `Authorization`, which is passed
+    # on to handlers, is optional. OpenAPI expresses that as `choices`: alternative sets, of which a request needs one.
     bearer = {"type": "http", "scheme": "bearer"}
     token_scheme = bearer if token_header is None else {"type": "apiKey", "in": "header", "name": token_header}
-    choices = [{"token": token_scheme} if has_token else {}]
+    required_schemes = {"token": token_scheme} if has_token else {}
+    all_schemes = required_schemes
+    choices = [required_schemes]
     if "authorization" in headers:  # OpenAPI ignores a parameter with this name, so it becomes a security scheme.
-        choices.insert(0, {**choices[0], "user": bearer})
-    if choices[0]:
-        document["components"]["securitySchemes"] = choices[0]
+        all_schemes = {**required_schemes, "user": bearer}
+        choices = [all_schemes, required_schemes]
+    if all_schemes:
+        document["components"]["securitySchemes"] = all_schemes
         document["security"] = [{name: [] for name in choice} for choice in choices]
     return document
 
@@ -133,11 +136,12 @@ class _Operation:
         self._description = method.description
         self._json = method.json
         self._schemas = schemas
-        # An alias is another name for a parameter. The order is reversed, so that the first alias is written last.
+        # `json.aliases` maps each alias to the name of its parameter, and one parameter may have several aliases. In
+        # the dict comprehension below, the last entry for a name wins. So the order is reversed, for the first to win.
         aliases = reversed(method.json.aliases.items()) if method.style is Style.FASTAPI else ()
         self._keys = {parameter.name: parameter.name for parameter in method.description.parameters}
         """The key of each parameter in a request: its first alias in FastAPI's style, and otherwise its name."""
-        self._keys |= {name: key for key, name in aliases}
+        self._keys |= {name: alias for alias, name in aliases}
 
     def describe(self, shared: list[Schema]) -> Schema:
         """Return the method's OpenAPI operation. ``shared`` has the header parameters that all methods take."""
@@ -160,7 +164,12 @@ class _Operation:
     def _adopted(self, schema: Schema) -> Schema:
         """Copy the named schemas that a schema refers to into the document, and return it with updated references."""
         service = self._description.service
-        return adopt(self._schemas, self._method.service.schemas, schema, lambda name: key_of(f"{service}.{name}"))
+        return adopt(
+            target=self._schemas,
+            source=self._method.service.schemas,
+            root=schema,
+            name_of=lambda name: key_of(f"{service}.{name}"),
+        )
 
     def _request(self) -> Schema:
         """Describe the body of a request: the arguments, a stream of bytes, or a stream of JSON lines.
@@ -211,10 +220,15 @@ class _Operation:
         # The Connect protocol requires the fields in base64 as `value`, and allows a readable copy as `debug`.
         full_name = f"{self._description.service}.{name}"
         properties = {"type": choice_schema([full_name]), "value": {"type": "string"}, "debug": self._adopted(fields)}
-        detail = {"detail": object_schema(properties, list(properties), is_input=False)}
-        # Add the schema to the document under a name of its own, and return a reference to it. `adopt` only copies
-        # named schemas, so the schema has the temporary name "detail".
-        return adopt(self._schemas, detail, reference("detail"), lambda _: key_of(f"{full_name}-Detail"))
+        detail = object_schema(properties, list(properties), is_input=False)
+        # Add `detail` to the document as `Service.Error-Detail`, and return a reference to it. `adopt` copies the
+        # schemas of `source` that `root` refers to. So `detail` gets a temporary name, and `root` refers to that name.
+        return adopt(
+            target=self._schemas,
+            source={"detail": detail},
+            root=reference("detail"),
+            name_of=lambda _: key_of(f"{full_name}-Detail"),
+        )
 
     def _query_parameter(self, field: FieldSchema) -> Schema:
         """Describe an argument in the query. A complex value is written there as JSON."""
@@ -237,6 +251,8 @@ def _with_gaps(schema: Schema, parameters: Iterable[FieldSchema]) -> Schema:
 
     Arguments are sent by position, and such a node cannot fill in a skipped argument. So if a request gives a later
     argument, it must also give each earlier argument whose default only the node knows.
+
+    The methods of such a node have no aliases, so the keys in ``schema`` are the names of the parameters.
     """
     needed: list[str] = []  # The earlier parameters whose defaults only the node knows.
     for field in parameters:
