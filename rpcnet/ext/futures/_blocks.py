@@ -9,10 +9,10 @@ piece that is stored only once, however many streams contain it. For example, wi
     first task    A  B  a short piece with the rest of the first task
     second task   A  B  a short piece with the rest of the second task
 
-This file has three parts:
+This file does three things:
 
 * :func:`shared` replaces the long pieces of a stream with blocks, for the time that the task waits.
-* :func:`joined` puts the pieces together for sending, and :class:`Reader` presents pieces to an unpickler.
+* :func:`joined` joins short pieces into larger *parts* for sending. :class:`Reader` presents pieces to an unpickler.
 * :class:`Repeats` reorders the values of a task, so that its pieces are likely to equal those of the previous task.
 """
 
@@ -71,7 +71,9 @@ def shared(pieces: Iterable[bytes]) -> Iterator[bytes | Block]:
             yield piece
             continue
         # Look the piece up by a few evenly spaced bytes. Only a block that is found is compared in full.
-        odd_step = len(piece) // _SAMPLES | 1  # `| 1` makes the step odd.
+        # `| 1` makes the step odd. In an array, an even step might hit the same byte of each number, such as its top
+        # byte, which may be 0 in all of them.
+        odd_step = len(piece) // _SAMPLES | 1
         sample = len(piece), piece[::odd_step]
         ranks[sample] += 1
         key = (*sample, ranks[sample])
@@ -88,7 +90,8 @@ def joined(pieces: Iterable[Any]) -> Iterator[Any]:
     A piece of ``SHARED_BYTES`` (128 KiB) or more is yielded by itself, so that it is not copied.
     """
     plain_pieces = [piece.data if isinstance(piece, Block) else piece for piece in pieces]
-    # The last piece usually differs between tasks. Keeping it apart lets the joined parts before it be equal.
+    # Tasks with the same large argument usually differ only in their last piece. Joining that piece to the pieces
+    # before it would make the whole part differ, so that the tasks could not share it. So a long stream keeps it apart.
     last = [plain_pieces.pop()] if len(plain_pieces) > _FEW_FRAMES else []
     short_pieces: list[bytes] = []
     size = 0
@@ -132,11 +135,16 @@ def one_copy_of(piece: Any) -> Any:
     """Let tasks that are being sent share the memory of their equal parts.
 
     If :func:`joined` has filled a part up to ``_JOINED_BYTES``, return a read-only copy that all equal parts share for
-    as long as it is in use; ``unchanging`` keeps the table of such copies. Return any other piece unchanged.
+    as long as it is in use; ``unchanging`` keeps the table of such copies. Without that, each task in flight would hold
+    its own joined copy of a large stream.
+
+    Return any other piece unchanged. A piece that :func:`joined` has yielded by itself was not copied. A part that is
+    not full is a copy, and stays its task's own.
     """
     # A full part ends with the short piece that has reached the limit, so it exceeds the limit by less than that piece.
     if type(piece) is bytes and _JOINED_BYTES <= len(piece) < _JOINED_BYTES + SHARED_BYTES:
-        # `unchanging` would return a view of `bytes` as it is, without looking for an equal copy. Hence the bytearray.
+        # `unchanging` only looks for an equal copy if it gets writable memory, and returns read-only memory as it is.
+        # `bytes` is read-only, so the part is passed as a temporary bytearray.
         return unchanging(memoryview(bytearray(piece)))
     return piece
 
@@ -159,7 +167,10 @@ class Repeats:
         Unpickling the result gives ``task``.
         """
         values = list(islice(_values_in(task, _MAX_LEVELS), _MAX_VALUES))
+        # Moving a scalar gains nothing: a number or a short string fills no frame, and a long string is a piece by
+        # itself wherever it stands. Small numbers are also often the same object in both tasks by mere chance.
         repeated = [value for value in values if id(value) in self._values and not _is_scalar(value)]
+        # `zip` stops at the end of `repeated`, so this tests whether `values` begins with the repeated values.
         are_first_already = all(wanted is actual for wanted, actual in zip(repeated, values, strict=False))
         return task if are_first_already else _Reordered(repeated, task)
 

@@ -92,10 +92,11 @@ _SHORT_CALL = 0.5
 _LARGE_CALL = 1 << 20
 """Bytes. A task of this size should travel while the previous task runs."""
 _EXTRA_SECOND_RUNS = 64
-"""How many second runs do not count as calls in flight. With more workers than this, it is one for each worker."""
+"""How many second runs may be in flight in addition to the usual limit of calls; see ``_has_room``. An executor with
+more workers than this allows one for each worker."""
 _MAX_CALLS = 3
-"""How often a task is sent if its hosts keep getting lost. The task itself may bring them down, or may need more time
-than a batch system gives to a host."""
+"""The most times that a task is sent if its hosts keep getting lost. A limit is needed because the task itself may
+bring the hosts down, or may need more time than a batch system gives to a host."""
 _INITIALIZER_STAGES = (Stage.LOADING_INITIALIZER, Stage.INITIALIZING)
 _OutcomesAndRest = tuple[dict[int, Outcome], list[Task]]
 """What has become of a chunk: the outcomes of its finished tasks by position, and the tasks to send again."""
@@ -181,7 +182,8 @@ class Dispatcher:
         self._kept_functions = Kept[int]()
         """With ``keep_globals``: the sizes of the functions that some worker has kept, by their digests."""
         self._farm = Farm(self._count_workers)
-        self._are_calls_short = self._is_closing = False  # The first flag follows the duration in the latest reply.
+        # `_are_calls_short` says whether the chunk of the latest reply has run for less than `_SHORT_CALL`.
+        self._are_calls_short = self._is_closing = False
         self._over = threading.Event()
         """Set when the thread has ended the workers."""
         self._thread = threading.Thread(target=Context().run, args=(self._run,), name="rpcnet executor", daemon=True)
@@ -200,11 +202,12 @@ class Dispatcher:
         async def follow_slots(client: rpcnet.ClusterClient) -> None:
             """Make the farm count the slots for tasks, from now on."""
             async with client.keep_warm(Tasks):  # This connects to the nodes, which then announce their slots.
-                # Register the method with the farm, which then follows its slots. The number of calls is unlimited.
+                # Make the farm follow the slots of the method. Infinity means that any number of calls may come.
                 self._farm.note(remote.caller, remote.target, math.inf)
                 caller = client._caller  # noqa: SLF001 - as below
                 if self._roster.hosts:
-                    # Tell the client's queue now that the method has slots, so that even the first call waits for one.
+                    # `caller.waiting` is the client's queue of calls that wait for a free slot. Tell that queue now
+                    # that the method has slots, so that even the first call waits there.
                     for node in caller.workers_of(remote.target):
                         if isinstance(slots := caller.waiting.reach(remote.target, node), RemoteSlots):
                             caller.waiting.learn(remote.target, slots.rule)
@@ -299,8 +302,8 @@ class Dispatcher:
             for group in chosen:
                 group.is_cancelled = True
             if groups is None:
-                # No task is left that needs the mirror's current transfer to the hosts, so interrupt that transfer. The
-                # thread allows transfers for later tasks when it reads the following message.
+                # No task is left that needs the mirror's current transfer to the hosts, so interrupt that transfer now.
+                # Later tasks need transfers again, so the dispatcher's thread lifts the stop when it reads its mailbox.
                 self._files.stop_sending(is_stopped=True)
                 self._mailbox.put(partial(self._files.stop_sending, is_stopped=False))
             self._mailbox.put(partial(self._end_cancelled, list(chosen), kills=kills))
@@ -472,7 +475,7 @@ class Dispatcher:
     def _has_room(self, group: Group) -> bool:
         """Return whether the next chunk of a group may be taken now."""
         if self._hosts.are_all_away():
-            # No host runs yet, so tasks have to wait. The exception is a group whose future was cancelled, for which
+            # No host runs now, so tasks have to wait. The exception is a group whose future was cancelled, for which
             # `count_waiting` is 0. Its task needs no host, and taking the task removes the group from the queue.
             return not group.count_waiting()
         far_ahead = self._far_ahead()  # The hosts that must pause until more of their output files are back.
@@ -494,7 +497,7 @@ class Dispatcher:
             return  # The future was cancelled.
 
         # Choose the hosts that the call must avoid. The first task decides, because all tasks of a chunk avoid the same
-        # hosts. `avoided_by` only returns None for a second run.
+        # hosts. `first_run` is set if this is a task's second run, and only then can `avoided_by` return None.
         chunk = chunk._replace(hosts=self._roster.hosts)
         avoided = self._hosts.avoided_by(group, tasks[0])
         first_run = tasks[0].first_run
@@ -511,7 +514,7 @@ class Dispatcher:
         # Avoid those hosts too, but only if some other host remains.
         if far_ahead and self._hosts.running() - avoided - far_ahead:
             avoided |= far_ahead
-        # With several hosts, the chunk gets a verdict, through which the farm will learn whether its host has failed.
+        # With several hosts, the chunk gets a verdict, which will tell the farm whether the host has failed the tasks.
         # With one host, there is no choice to make: if that host had to be avoided, the tasks were held above.
         if len(self._roster.hosts) > 1:
             earlier_verdict = None if first_run is None else first_run.verdict
@@ -565,13 +568,14 @@ class Dispatcher:
         )
         parts = pack([task.arguments for task in tasks], limits)
         request = prepare_call(remote, (self._function_parts(chunk), parts), {})
-        # The result is the serialized request. But if the call cannot take the client's fast path, it is an async
-        # function that makes the call, and that needs a Trio task. `NEVER` means that the call has no deadline.
+        # `request` is usually the serialized request. But if the call cannot take the client's fast path, `request` is
+        # an async function that makes the call, and so needs a Trio task. `NEVER` means that the call has no deadline.
         if callable(request):
             return BridgedTask(bridge, remote.name, NEVER, partial(request, None), self._mailbox)
         if group.waiting and type(request) is not bytes:  # Only a request without long parts is plain bytes.
-            # Further chunks of the group will only differ in argument 1, the tasks. Tell the client that the long parts
-            # of the function will repeat, so that it need not send them each time.
+            # The call's arguments are the function (index 0) and the tasks (index 1). Further chunks of the group only
+            # differ in the tasks. So tell the client that the function's long parts will repeat, and need not be sent
+            # each time.
             expect_repeats(request, 1)
         return UnaryCall(bridge, remote, request, NEVER, self._mailbox)
 
@@ -587,6 +591,7 @@ class Dispatcher:
             return pack(pickles, independent)
         # If workers are replaced after a number of calls, new workers without the function keep appearing.
         is_needed = self._options.counts_calls or chunk.tasks[0].needs_function
+        # Only a function with `keep_globals` has a digest.
         if digest is not None and not is_needed and self._kept_functions.get(digest):
             return []
         return pack([pickled.for_sending(in_files=False) for pickled in pickles], independent)
@@ -675,7 +680,7 @@ class Dispatcher:
         # The exception becomes the outcome of the task, unless the task gets a second run.
         error = partial(failure.error, results[-1], _machine(node.name))
         outcomes = self._record_outcomes(chunk, node.name, [*results[:-1], error], reply.files)
-        # With `needs_proof`, the failure alone causes no warning about the host: a second run must show its fault.
+        # With `needs_proof`, there is only a warning about the host if a second run succeeds on another host.
         self._hosts.note_failure(node.name, failure.summary, needs_proof=may_be_fault_of_host)
         if may_be_fault_of_host and self._may_repeat(chunk) and not group.is_cancelled:
             # The exception is taken out of the outcomes. It is only passed on if no host is left for the second run.
@@ -737,7 +742,7 @@ class Dispatcher:
         if never_ran and (self._hosts.are_all_away() or self._roster.hosts is not chunk.hosts):
             return {}, tasks  # A host is expected, or the hosts have changed. So a later call may succeed.
         # The farm has already retried an idempotent call. Another call is still worthwhile in two cases:
-        # * The chunk has several tasks. Only one of them may be the cause, so each is sent alone.
+        # * The chunk has several tasks. Perhaps just one of them is the cause, so each is sent alone.
         # * The host was lost. The farm gives up when no host runs, but new hosts may come, as when the allocations of a
         #   batch system expire together.
         # A host counts as lost if its state differs from the state that it had when the chunk was sent.
@@ -750,7 +755,8 @@ class Dispatcher:
     def _after_crash(self, chunk: _Chunk, host: str, remains: Remains) -> _OutcomesAndRest:
         """Handle a chunk whose process has crashed or timed out, with the help of the journal that it has left."""
         group, tasks, *_ = chunk
-        # A crash counts against the host. A timeout, which has a stack in `hung_at`, does not.
+        # `hung_at` is the stack of a task that has timed out, and None after a crash. Only a crash counts against the
+        # host.
         self._report_to_farm(chunk, has_failed=True if remains.hung_at is None else None)
         if self._files.mirror is not None:
             self._files.mirror.note_crash(host)
@@ -803,7 +809,8 @@ class Dispatcher:
         # The worker cannot run the initializer, or cannot load the task. Only another host can help with that.
         if stage in _INITIALIZER_STAGES:
             self._hosts.note_failed_initializer(node.name, node.boot_id)
-            has_chance = self._hosts.expects_other_than(frozenset())  # A host with a failed initializer never counts.
+            # The set can be empty, because `expects_other_than` itself skips the hosts whose initializer has failed.
+            has_chance = self._hosts.expects_other_than(frozenset())
         else:
             # A second run is sent again even if no host is left, because `_send` then passes on the first run's error.
             avoided = group.refused_by | task.refused_by | {node.name}
@@ -818,7 +825,8 @@ class Dispatcher:
         if failure.summary.startswith(ModuleNotFoundError.__name__):
             text += f"; {INSTALL}"
         self.advisor.warn((node.name, failure.summary), text, node.name, failure.summary)
-        # Keep this host from getting the whole group if it cannot load the function, and else from getting this task.
+        # If the host cannot load the function, the whole group avoids it. If it cannot load the arguments, only this
+        # task does.
         if stage is Stage.LOADING_FUNCTION:
             group.refused_by |= {node.name}
         return task._replace(refused_by=task.refused_by | {node.name}) if stage is Stage.LOADING_ARGUMENTS else task
@@ -855,7 +863,7 @@ class Dispatcher:
     #
     # * A task stays in its group until the hosts have its input files.
     # * After the call, its outcome waits in a parcel until the output files of its host are back. If the host is lost
-    #   before that, so are the results.
+    #   before that, the results in the parcel count as lost too.
     # * A *round* lasts from the first chunk of an idle executor to the outcomes of the last chunk. The dispatcher moves
     #   files itself only at the start and at the end of a round. In between, the mirror's own threads do that.
 
@@ -891,7 +899,7 @@ class Dispatcher:
 
     def _far_ahead(self) -> set[str]:
         """Return the hosts that get no further chunks for now, because too many of their parcels wait for files."""
-        # The second argument is the average number of workers per host. A host with no more parcels is never paused.
+        # A host is only paused if it has more parcels than the second argument, the average number of workers per host.
         return hosts_far_ahead(self._parcels, self.workers / len(self._roster.hosts)) if self._parcels else set()
 
     def _deliver_parcels(self) -> None:

@@ -271,8 +271,8 @@ class ClusterExecutor(Executor):
         else:
             group.size = pickled.size
             group.pickling_seconds = time.perf_counter() - begun
-            # Workers import modules from their files, so they may miss what the script has assigned to the variables
-            # of a module. These variables are the *settings*, which the workers check in order to warn of that.
+            # Workers import modules from their files, so they may miss an assignment such as `config.DEBUG = True` in
+            # the script. `settings` lists such variables. The workers check them, and the executor warns of a miss.
             group.settings = self._dispatcher.advisor.check_modules(group.contents)
             self._dispatcher.add(group, [Task(0, pickled)])  # The only task of its group has the index 0.
         return group
@@ -294,8 +294,8 @@ class ClusterExecutor(Executor):
         ordered = task if repeats is None else repeats.put_first(task)
 
         if dispatcher.keeps_globals:
-            # `remembered` reuses the pickler of a function that was submitted before. Its `result` is the function's
-            # pickle, and `pickled` has the arguments. Each pickler checks its own size, so only the sum is left.
+            # `remembered` reuses the pickler of a function that was submitted before. `pickler.result` is the
+            # function's pickle, and `pickled` has the arguments. Each is within the size limit, so check the sum.
             pickler, pickled = dispatcher.remembered.pickled(
                 fn, ordered, group.contents, in_files=dispatcher.uses_files
             )

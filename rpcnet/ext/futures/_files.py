@@ -41,8 +41,8 @@ _MAX_MAPPINGS = 16_384
 """Beyond this many mappings, a worker copies buffers. A task may keep its arrays forever, and Linux allows a process
 65,530 mappings by default."""
 _COLLECT_AFTER = 4096
-"""The garbage collector runs after this many mappings. Globals form cycles, which keep the arrays of old tasks
-mapped."""
+"""The garbage collector runs whenever the number of live mappings is about to reach a multiple of this. The functions
+and globals of a finished task form reference cycles, which keep its arrays mapped until a collection."""
 _NO_RESERVE = 0x4000
 """``MAP_NORESERVE``, from the headers of Linux. Without it, a private mapping cannot be larger than the memory."""
 _SAMPLES = 64
@@ -197,7 +197,8 @@ class Original:
         self._file: tuple[int, int, int] | None = None
         """The descriptor, the offset and the size; None if copies have to be made from ``_memory``."""
         if not isinstance(place, FileAddress):
-            # The buffer has arrived in the call. `_part` is the transport's sealed file behind it, if there is one.
+            # The buffer has arrived in the call. If the RPC transport has delivered it in a sealed file, `_part` is
+            # that file, which each task can map.
             self._memory = place
             self._part = part_behind(memoryview(place)) if maps else None
             if self._part is not None:
@@ -277,6 +278,7 @@ def file_of(memory: memoryview) -> BufferFile | None:
     if sys.platform != "linux":
         return None
     # Look for an equal file by a few evenly spaced bytes. Only a file that is found is compared in full.
+    # `| 1` makes the step odd, because an even step might hit the same byte of each number in an array.
     odd_step = len(memory) // _SAMPLES | 1
     key = os.getpid(), len(memory), memory[::odd_step].tobytes()
     try:

@@ -50,9 +50,11 @@ _CHUNK_BYTES = 2 << 20
 _MAX_CHUNK_BYTES = 32 << 20
 """Replaces ``_CHUNK_BYTES`` if the application has chosen a ``chunksize``."""
 _MAX_COPIED_BYTES = 16 << 20
-"""The limit for the function's arrays in a chunk of several tasks. Each task needs its own copy of those arrays, which
-the worker has to make if they are not in files. Beyond this size, a copy costs as much as a call. So each task is then
-sent alone, and uses the arrays that its call has brought."""
+"""If the worker has to copy more bytes of the function's arrays than this for each task, every task is sent alone.
+
+Each task needs its own copy of those arrays. Unless they are in files that it can map, the worker makes that copy for
+all tasks of a chunk but the last, which uses the arrays that the call has brought. Beyond this size, a copy costs as
+much as a call."""
 
 Outcome: TypeAlias = Pickle | Callable[[], BaseException]
 """A result, or a function that makes the exception."""
@@ -273,7 +275,7 @@ class Submission(Group):
             self._future.set_result(value)
 
     def cancel(self, tasks: list[Task]) -> None:
-        # `cancel` has no effect on a running future. The base class then gives that future a `CancelledError`.
+        # `Future.cancel` has no effect on a running future. The base class then gives that future a `CancelledError`.
         if tasks:
             self._future.cancel()
         super().cancel(tasks)

@@ -107,7 +107,7 @@ class _InterruptibleEvent(threading.Event):
 
     def wait(self, timeout: float | None = None) -> bool:
         try:
-            return any(map(super().wait, _steps(timeout)))
+            return any(map(super().wait, _steps(timeout)))  # `any` stops at the first step in which the event is set.
         except KeyboardInterrupt:
             for dispatcher in self.dispatchers:
                 dispatcher.cancel(kills=True)

@@ -83,8 +83,8 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         if n_jobs == 0:
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
         n_jobs = self.default_n_jobs if n_jobs is None else n_jobs
-        # For a result of 1, joblib would run the jobs in the user's program. That is wrong for -1 ("all workers"),
-        # because the only worker may be on another machine.
+        # If this method returns 1, joblib runs the jobs in the user's program. But `n_jobs=-1` asks for the workers
+        # even if there is only one, which may be on another machine. So the result for -1 is at least 2.
         least = 2 if n_jobs == -1 and self.parallel is not None else 1
         # As everywhere in joblib, -1 means all workers, -2 means all but one, and so on.
         return n_jobs if n_jobs > 0 else max(self._dispatcher.workers + 1 + n_jobs, least)
@@ -133,7 +133,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         """
         if not self._running:
             return  # No call is in progress.
-        # `more` is never negative, because the dispatcher's `workers` is the most workers that it has ever had.
+        # `more` is never negative, because `dispatcher.workers` only ever grows.
         more = self.effective_n_jobs(self._asked_n_jobs) - self._n_jobs
         if not more:
             return
@@ -187,8 +187,8 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         has run in its worker instead, unless the batch carries much data.
         """
         if self._latest_seconds is not None:
-            # joblib doubles its batches while they take less than MIN_IDEAL_BATCH_DURATION. The duration is scaled, so
-            # that this happens while they run for less than `least`.
+            # Batches should grow until they run for `least` seconds. joblib enlarges them until they are reported to
+            # take MIN_IDEAL_BATCH_DURATION. So scale the duration such that `least` is reported as that constant.
             # `chunk_seconds` is how long the chunks of `map` should run, which grows with the number of workers.
             least = max(_LEAST_SECONDS, chunk_seconds(self._n_jobs) / 2)
             duration = self._latest_seconds * self.MIN_IDEAL_BATCH_DURATION / least
@@ -242,7 +242,8 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
                 # `call` is the task's function and its arguments, and `{}` its keyword arguments. The lock must not be
                 # held here: if the future is done immediately, joblib's callback may run inside `_submit`.
                 group = self._submit(future, *call, {}, batch=self._call)
-            except RuntimeError as error:  # the executor is shut down; in a callback, joblib would miss it and hang
+            except RuntimeError as error:
+                # The executor is shut down. If this were raised inside a callback, joblib would not see it, and hang.
                 future.set_exception(error)
                 return
             if group.contents.has_writable_memmap:

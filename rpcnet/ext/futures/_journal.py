@@ -53,7 +53,7 @@ class Journal:
     def begin(self) -> None:
         """Begin a chunk of several tasks.
 
-        If nothing can be written, as with ``ulimit -f``, it runs without a journal.
+        If nothing can be written, as with ``ulimit -f``, the chunk runs without a journal.
         """
         self._has_begun = self._write(_BEGUN)
 
@@ -107,7 +107,8 @@ class Remains(NamedTuple):
     @classmethod
     def of(cls, response: Sequence[memoryview]) -> Remains | None:
         """Parse a response from the node of a dead worker. Return None if it is the ordinary response of a worker."""
-        # The node's response has three parts: an empty one, the cause, and the content of the journal.
+        # The node's response has three parts: an empty one, the cause, and the content of the journal. In a worker's
+        # response, the first part is never empty.
         if len(response[0]):
             return None
         content = bytes(response[2])

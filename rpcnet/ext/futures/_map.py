@@ -69,10 +69,10 @@ class Map(Group):
         try:
             # With `keep_globals`, the executor reuses the pickle from an earlier use of the same function.
             make_pickler = dispatcher.remembered.pickler if dispatcher.keeps_globals else FunctionPickler
-            # `in_function` returns the function, but if it is a `partial` with a global random generator as an
-            # argument, that generator is replaced by a copy. `despite_annotations` calls `make_pickler` with the other
-            # arguments; if that fails, it tries again with annotations as text. `in_files` says whether long buffers
-            # may reach the workers as files in memory.
+            # This calls `make_pickler(function, contents, in_files=...)`, with these additions:
+            # * If pickling fails, `despite_annotations` tries again with annotations as text.
+            # * If the function is a `partial` that holds a global random generator, `in_function` puts in a copy.
+            # * `in_files` says whether long buffers may reach the workers as files in memory.
             pickler = despite_annotations(
                 make_pickler, GeneratorCopies().in_function(function), contents, in_files=dispatcher.uses_files
             )

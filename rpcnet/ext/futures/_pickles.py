@@ -87,7 +87,8 @@ def _captured(memory: memoryview | FileRange, *, in_file: bool) -> Buffer | _Fil
     # Read-only memory may be a mapped file that is larger than the RAM. So it is only copied when its task is sent.
     if in_file and not memory.readonly and (file := file_of(memory)):
         return file
-    # This copies writable memory. Equal buffers share one copy if they are longer than the second argument.
+    # This copies writable memory, and returns read-only memory as it is. The second argument makes equal buffers share
+    # one copy from `SHARED_BYTES` on.
     return unchanging(memory, SHARED_BYTES - 1)
 
 

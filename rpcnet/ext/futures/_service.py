@@ -72,7 +72,7 @@ class Limits(NamedTuple):
     seconds: float
     """After this time, the worker starts no further task of the chunk."""
     result_bytes: int
-    """Nor does it start another task once the results have this total size."""
+    """Once the results have this total size, the worker starts no further task of the chunk."""
     digest: bytes | None = None
     """With ``keep_globals``: the key under which the worker keeps the function. The call may then lack the function."""
     settings: Sequence[Setting] = ()
@@ -110,7 +110,7 @@ class Reply(NamedTuple):
     failed: tuple[Stage, Failure] | None
     """If a task has failed: where and how. The last pickle is then its exception."""
     copy_seconds: float = 0
-    """How long it took to load functions and arguments, where that has imported no module."""
+    """How long it took to load functions and arguments. A load that has imported a module is not counted."""
     run_seconds: float = 0
     """How long the function itself has run."""
     copied_bytes: int = 0
@@ -303,7 +303,8 @@ class _RunningChunk:
         finally:
             self._journal.stop_clock()
             self._run_seconds += time.perf_counter() - loaded
-            # A cache lasts from task to task, unless its entries depend on this task. These functions lose theirs.
+            # A cache lasts from task to task, unless its entries depend on this task. `dropped` names the functions
+            # whose cache does not last, if that deserves a warning.
             dropped = () if caches is None else caches.end()
             if watch is not None:
                 self._reports += watch.reports() + [Refilled(f"the cache of {name}()") for name in dropped]

@@ -76,7 +76,7 @@ class UnequalHosts:
         self._serial = itertools.count(1)
         self._seen: object = None
         """The value of ``Roster.hosts`` at the last :meth:`take_news`. The roster replaces that mapping whenever a host
-        changes. A method that changes a record in a way that matters sets this to None, which also counts as news."""
+        changes. Setting this to None makes the next :meth:`take_news` return True even if no host has changed."""
 
     def avoided_by(self, group: Group, task: Task) -> frozenset[str] | None:
         """Return the hosts that must not get a task; None if there is no host for its second run.

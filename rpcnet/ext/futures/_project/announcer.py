@@ -138,7 +138,7 @@ class Announcer:
         if dir_fd is not None:  # as in shutil.rmtree
             path = os.path.join(os.readlink(f"/proc/self/fd/{dir_fd}"), path)
         path = os.path.abspath(path)
-        if not path.startswith(self._tree):
+        if not path.startswith(self._tree):  # In place, the tree is "", so every path passes.
             return ""
         # `name` is the file's path on the script's machine, with the symbolic links to project directories resolved.
         name = self._project.without_alias(path.removeprefix(self._tree))

@@ -125,9 +125,9 @@ class ProjectFiles:
         """
         if self.mirror is None:
             return tasks
-        # The new tasks may need the outputs that the script has received so far, but only those of other batches. The
-        # tasks of one batch (such as one `map`) do not need each other's outputs. So the mirror is told that the tasks
-        # need the outputs which were fetched before the latest delivery of another batch.
+        # Once the script has got a result, new tasks may read the files that the result's task has written. But the
+        # tasks of one batch (such as one `map`) do not need each other's outputs. So find the latest moment at which
+        # another batch has delivered a result. The new tasks need the outputs that were fetched before that moment.
         of_others = [moment for batch, moment in self._deliveries.items() if batch is not group.batch]
         moment = self.mirror.note_submission(max(of_others, default=0), begins_batch=not group.batch.has_begun)
         group.batch.has_begun = True
@@ -183,8 +183,7 @@ class ProjectFiles:
     def _error(self, problems: list[str], *, is_wanted: bool = True) -> Callable[[], BaseException]:
         """Return an ``OSError`` in the form of an outcome.
 
-        Normally the error counts as unseen until it has been raised. With ``is_wanted=False``, it does not, so
-        ``shutdown`` will not raise it.
+        ``is_wanted`` says whether ``shutdown`` must raise the error if the script has not seen it by then.
         """
         error = OSError("\n".join(problems))
         self._errors = self._unseen()  # Forget the errors that the script has seen by now.

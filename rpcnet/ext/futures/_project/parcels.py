@@ -78,5 +78,5 @@ def hosts_far_ahead(parcels: Sequence[Parcel], workers_per_host: float) -> set[s
         return set()
     waiting = [(parcel.remote.host, parcel.ended_at) for parcel in parcels if parcel.remote is not None]
     counts = Counter(host for host, _ in waiting)
-    # A host with no more parcels than workers is not paused. So each worker can run a task even during a long transfer.
+    # Only pause a host that has more parcels than workers, so that each worker can run a task during a long transfer.
     return {host for host, ended_at in waiting if ended_at <= long_ago and counts[host] > workers_per_host}

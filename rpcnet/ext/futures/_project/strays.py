@@ -63,8 +63,9 @@ class Strays:
         warned = self._warned.setdefault((access.use is Use.WRITE, access.area), set())
         if len(warned) >= _MAX_WARNINGS:
             return
-        # A warning covers everything below its subject. The exception is the project's directory, which only covers
-        # the files directly in it. For that subject, the test of `_subject` below prevents a second warning.
+        # `warned` has the files and directories of earlier warnings. A warning about "data" also covers "data/a/b.csv".
+        # But the project's directory must not cover the whole project, so it is left out here. It only stands for the
+        # files directly in it, whose warning the comparison with `_subject` below keeps from being repeated.
         if is_within(access.name, warned - {self._project.directory}):
             return  # An earlier warning covers this file.
         problem = self._problem(host, access)
@@ -136,7 +137,8 @@ def _stays_behind(theirs: Identity, ours: Identity) -> bool:
     if theirs.inode is None or ours.directory_inode is None:
         return False
     if ours.inode is None:
-        # A network file system may show a new file late. So only another directory proves that the file stays behind.
+        # The script does not see the file, but a network file system may show a new file late. So the file only counts
+        # as left behind if the two machines have different directories under that path.
         return ours.directory_inode != theirs.directory_inode
     # Both machines have a file there. An equal inode, or an equal size and time, makes it count as the same file.
     return ours.inode != theirs.inode and ours.size_and_time != theirs.size_and_time

@@ -94,7 +94,8 @@ class FileWatch:
         self.room = 0
         """How many more calls of the current chunk are looked at. It is 0 between chunks, and while watching pauses."""
         # A host runs a temporary copy of the code. `host.homes` pairs that copy with the directories that also have the
-        # data files, on a shared disk or in the mirror. If it is empty, a path that comes from `__file__` has no data.
+        # data files, on a shared disk or in the mirror. Without such directories, `__file__` points into the copy, so
+        # a task that looks for data beside its `__file__` may miss that data.
         self.is_needed = bool(self._foreign_roots) or not self._is_at_home or not host.homes
         """Whether a path may mean another file on this host than on the script's machine."""
 
@@ -283,7 +284,7 @@ def _wrap_functions(watch: FileWatch) -> None:
     for name in {*hooks, *of_os} if watch.is_needed else hooks:
         vars(os)[name] = _Watched(os, name, of_os.get(name), watch, hooks.get(name))
     if sys.version_info >= (3, 13) and watch.is_needed:
-        # In these versions, `Path.glob` has saved the original functions of `os` when it was imported.
+        # In these versions, `Path.glob` saves the original functions of `os` at import, and so bypasses the wrappers.
         glob = _Watched(Path, "glob", _globbed, watch)
         setattr(Path, "glob", functools.wraps(Path.glob)(lambda *args, **kwargs: glob(*args, **kwargs)))  # noqa: B010, PLW0108 - a method
 

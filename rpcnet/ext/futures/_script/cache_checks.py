@@ -8,8 +8,8 @@ four cases, each later task gets a new, empty cache instead, which is always cor
 * The task has changed a value that the cached function uses. For example, a cached ``setup()`` fills a global. If its
   entry lasted, later tasks would skip ``setup()``, and their copies of that global would stay empty.
 * An entry refers to a mutable object of the task, such as one of its arguments. Later tasks have their own copies of
-  that object. So they would never find the entry if the object is its key, and would get a stale copy if it is its
-  value.
+  that object. If the object is the entry's key, they would never find the entry. If it is the entry's value, they
+  would get a stale copy.
 * An entry refers to a function of the script. Later tasks that call this function would use the globals and the closure
   of the task that has made the entry.
 * These checks take longer than the tasks that add entries, so the cache saves little.

@@ -95,8 +95,8 @@ def _find(version: Version | None, parameters: dict[str, Any]) -> Any:
     cache = _caches.pop(version.address, None)
     is_new = cache is None or cache.version != version
     if cache is None or is_new or not cache.is_lasting:
-        # Start with no entries. A new version gets its chance to last. Otherwise this version has failed a check in
-        # `cache_checks.py`, so `is_lasting` stays False, and each further task gets an empty cache too.
+        # Start with no entries. The entries of a new version last until it fails a check in `cache_checks.py`. A known
+        # version only gets here after such a failure, so `is_lasting` stays False, and each task gets an empty cache.
         cached = _find(None, parameters)
         cache = Cache(version, cached, cached.__wrapped__, is_lasting=is_new)
     _caches[version.address] = cache

@@ -66,11 +66,12 @@ _MAX_PICKLES = 64
 """How many supplements and independent classes a function may have."""
 _EXACT_SUPPLEMENTS = 16
 _EXACT_SUPPLEMENT_BYTES = 64 << 20
-"""Up to that number and this total size, supplements are exact; see :meth:`FunctionPickler.supplement_with`."""
+"""Until the supplements reach this number or this total size, each is made for the classes of just one item; see
+:meth:`FunctionPickler.supplement_with`."""
 _MAX_SUPPLEMENT_BYTES = 512 << 20
 """The limit for all pickles of a function, because each call to a worker carries them all."""
 _LARGE_SUPPLEMENT_BYTES = 256 << 10
-"""Only a larger supplement is worth being continued by another supplement."""
+"""A supplement above this size may be continued by a later supplement, which then need not repeat its data."""
 _MISSING = object()
 """Stands for a variable that does not exist."""
 _WITHOUT_STATE = (
@@ -218,7 +219,10 @@ class FunctionPickler(TaskPickler):
         self.supplemented.add(id(definition))
 
     def comes_with(self, definition: object, others: list[object]) -> bool:
-        """Return whether a definition is in a supplement that was made for some of the ``others``, and nothing else."""
+        """Return whether some supplement has a definition, and was made only for definitions among ``others``.
+
+        For example, a base class comes with its subclass, because the supplement for the subclass contains both.
+        """
         return any(
             id(definition) in supplement.definitions and made_for.issubset(others)
             for made_for, supplement in self._supplements.items()
@@ -245,7 +249,7 @@ class FunctionPickler(TaskPickler):
             return None
         self._room -= 1
         if not is_exact:
-            wanted = wanted.union(*self._supplements)  # With all classes so far, it serves many later items too.
+            wanted = wanted.union(*self._supplements)  # Add the classes of all earlier supplements, which are the keys.
         pickled, supplement = self._shortest_supplement(wanted)
         # The first supplement may have any size. If a later one exceeds the limit, no further pickles are tried.
         if self._supplements and self.result.size + pickled.size > _MAX_SUPPLEMENT_BYTES:
@@ -474,7 +478,8 @@ class ItemPickler(TaskPickler):
         is_new = address not in function.supplemented and address not in function.independent
         if is_new and self._is_for_all_items(value):
             function.add(value)
-        # If the item's other classes bring this definition anyway, a copy from elsewhere would be a second one.
+        # If the supplement for the item's other classes has this definition anyway, take the definition from there.
+        # Otherwise the task would get two copies.
         if address in function.supplemented or function.comes_with(value, self._supplemented):
             self._supplemented.append(value)
             return True

@@ -169,8 +169,9 @@ class _Attempt:
                 self._hashed.append((cls, instance, value))
             return value
 
-        # The wrapper is only installed if the pickle will replace it. A metaclass may have added `__hash__` in this
-        # process alone, and then the wrapper would stay forever. `open_classes` only has hooks that the pickle names.
+        # Nothing removes the wrapper but the pickle, when it sets the class's `__hash__`. If a metaclass has added
+        # `__hash__` in this process alone, the pickle has none, and the wrapper would stay forever. So check in
+        # `open_classes`, which only has the hooks that the pickle is going to set.
         is_replaced_later = "__hash__" in self.open_classes.get(cls, ())
         if is_replaced_later and isinstance(own_hash, FunctionType):
             cls.__hash__ = noted_hash

@@ -100,7 +100,8 @@ class Advisor:
 
     def check_memory(self, pickles: list[Pickle]) -> None:
         """Warn if the pickles of the waiting tasks take much memory, even though equal parts are stored only once."""
-        # Check again after a quarter more, so that the checks of a growing queue become rarer.
+        # Check again when another quarter of the present size has been submitted, so that the checks of a growing queue
+        # become rarer.
         self._bytes_until_check = max(WAITING_BYTES, sum(pickled.size for pickled in pickles)) // 4
         # A pickle consists of `pieces`, which are its stream, and of `buffers`, such as the data of large arrays.
         parts = (
@@ -137,7 +138,7 @@ class Advisor:
                 self._warn_of_copies(f"the largest global is {name!r}", size)
             elif function_size > arguments_size:
                 self._warn_of_copies("most of it comes with the function", function_size)
-            self._patience *= 2  # This only matters if there was no remedy: the next comparison then comes later.
+            self._patience *= 2  # If there was no remedy, and so no warning, the next comparison comes later.
         self._copy_seconds = self._run_seconds = 0
 
     def _warn_of_copies(self, cause: str, size: int) -> None:
