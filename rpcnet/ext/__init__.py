@@ -1,4 +1,4 @@
-"""Integrations with other software. Each module here is optional: nothing else in rpcnet imports it.
+"""Integrations with other software. Each module here is optional: ``import rpcnet`` loads none of them.
 
 A module is imported when it is first used, so ``import rpcnet`` is enough for ``rpcnet.ext.sync.connect(...)``.
 """

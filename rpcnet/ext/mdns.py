@@ -182,12 +182,13 @@ class LocalNetwork:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Withdraw the announcement and stop listening. A checkpoint that takes less than a second."""
+        """Withdraw the announcement and stop listening. This takes less than a second, and cannot be cancelled."""
         opened = self._listening
         self._listening = None
         self._found = None
         if opened is not None:
-            with trio.CancelScope(shield=True):  # bounded: zeroconf says goodbye three times
+            # The shielded wait is short: zeroconf only sends the withdrawal three times, and awaits no answer.
+            with trio.CancelScope(shield=True):
                 await trio.to_thread.run_sync(opened.close)
 
     async def addresses(self) -> Sequence[str]:
@@ -222,7 +223,9 @@ def _addresses_of(ips: Iterable[str], port: int) -> list[str]:
                 format_address((f"{ip}%{name}", port)) for _, name in socket.if_nameindex() if name != _LOOPBACK
             ]
         else:
-            addresses.append(format_address(from_socket(to_socket((ip, port)))))  # adds the interface
+            # zeroconf gives an interface by its number. Converting to a socket's address and back replaces that number
+            # with the name, so `fe80::1%2` may become `fe80::1%eth0`. An address without "%" stays the same.
+            addresses.append(format_address(from_socket(to_socket((ip, port)))))
     return addresses
 
 

@@ -66,7 +66,7 @@ def _report(record: logging.LogRecord) -> bool:
             marks = vars(record.exc_info[1])  # The attributes of the exception.
             if _REPORTED in marks:
                 # The calls of a batch fail with one shared exception, and each call needs its own event. SDK 3 would
-                # drop all but the first, because it marks an exception that it has sent. So remove that mark.
+                # drop all but the first, because it marks a sent exception as `_handled_by_sentry`. Remove that mark.
                 marks.pop("_handled_by_sentry", None)
             marks[_REPORTED] = True
         sentry_logging.EventHandler().emit(record)

@@ -159,9 +159,9 @@ class Guard:
         def send_with_headers(message: Message) -> Awaitable[None]:
             nonlocal has_deadline
             if message["type"] == "http.response.start":
-                # Only the result of a call is a 200 to a POST. It is sent within that call's deadline. It never has
-                # security headers of its own, so all are added without a search. Other responses, such as the docs,
-                # may have some, and only get the missing ones.
+                # A 200 to a POST is always the result of a call, and is sent within that call's deadline. A result has
+                # no security headers of its own, so all are added without a search. Other responses, such as the docs,
+                # may have some of these headers, and only get the missing ones.
                 has_deadline = scope["method"] == "POST" and message["status"] == 200
                 present = message["headers"]
                 if has_deadline:

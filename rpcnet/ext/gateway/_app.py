@@ -2,8 +2,8 @@
 
 A request first passes the request log (``_request_log.py``), and then the *guard* (``_access.py``), which checks its
 token and its source. It is then routed here. A ``POST`` for an exposed method becomes an ``Exchange``
-(``_exchange.py``), which makes the call and writes the response. The ``Catalog`` knows which methods the *workers*
-have, the nodes that offer the exposed services.
+(``_exchange.py``), which makes the call and writes the response. A *worker* is a node that offers an exposed service,
+and the ``Catalog`` knows which methods the workers have.
 
 The rules of this file:
 
@@ -202,7 +202,9 @@ class Gateway:
 
     def _guarded(self, scope: Scope, receive: Receive, send: Send) -> Awaitable[None]:
         """Pass a request to the guard, which calls :meth:`_answer` if it permits the request."""
-        if closes_after_a_body(scope):  # An early answer must not close the connection while the body arrives.
+        # If the connection closes while the body is still arriving, the client may never see an early answer, such as
+        # a 401. So `answer_and_linger` reads the rest of the body first.
+        if closes_after_a_body(scope):
             return answer_and_linger(self._guard, scope, receive, send)
         return self._guard(scope, receive, send)
 

@@ -123,7 +123,8 @@ class Catalog:
         """The context variables for the background tasks, which must not inherit those of a request."""
         self._has_warned = False
         self._cluster = cluster
-        # `passed` removes the wrapper through which asyncio uses a Trio object. It is too slow for every request.
+        # `passed` removes the wrapper through which asyncio uses a Trio object. Each request reads the registry, and
+        # the wrapper is too slow for that.
         self._registry: rpcnet.NodeRegistry = passed(cluster.registry)
         self._exposure = exposure
         self._nodes: tuple[rpcnet.NodeInfo, ...] = ()

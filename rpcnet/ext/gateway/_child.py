@@ -47,7 +47,8 @@ class Message(enum.IntEnum):
 
 def tell(other: ProcessSocket, message: Message, argument: object = None) -> None:
     """Send a message; it is dropped if the other process has ended."""
-    # The frames are made for calls. Here, only one of their numbers is used, for the message, and the body.
+    # A frame has a kind, three numbers and a body, because frames are made for calls. Only two of those matter here:
+    # the second number, which the receiver reads as `frame.a`, is the message, and the body is its argument.
     other.send(FrameKind.STATE, 0, message, 0, pickle.dumps(argument))
 
 
@@ -72,9 +73,10 @@ class PassedConnections(socket.socket):
         """Return the next connection, or raise ``BlockingIOError``."""
         if sys.platform == "win32":
             raise NotImplementedError
-        # The kernel drops a connection for which this process has no free descriptor. So fail first, as accept(2) does.
+        # If this process has no free descriptor when it receives a connection, the kernel drops that connection. So
+        # test with `dup` first. It raises EMFILE and leaves the connection waiting, as accept(2) would.
         os.close(os.dup(self.fileno()))
-        descriptors = socket.recv_fds(self, 1, 1)[1]
+        descriptors = socket.recv_fds(self, 1, 1)[1]  # A message is one byte of data, which carries one descriptor.
         if not descriptors:  # Another thread has taken the last free descriptor since the check above.
             raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
         os.set_inheritable(descriptors[0], False)  # noqa: FBT003 - it takes no keywords
@@ -142,7 +144,7 @@ class GatewayChild:
 
         loop = asyncio.get_running_loop()
         loop.add_reader(self._socket.fileno(), answer_scrape)
-        # uvloop has just made the socket non-blocking, so the end of a long message would stay unsent.
+        # uvloop's `add_reader` makes the socket non-blocking. Undo that, or a long message would be sent only in part.
         self._socket.setblocking(True)  # noqa: FBT003 - it takes no keywords
         timer = loop.call_later(_WAITING_AFTER, tell, self._parent, Message.WAITING, "")
         task = asyncio.create_task(report_drain())

@@ -36,8 +36,8 @@ if sys.platform == "linux":
 
 IDLE_TIMEOUT = 30.0
 _TLS_SHUTDOWN_TIMEOUT = 24 * 3600.0
-"""Practically disables asyncio's timeout, which would cut off a client that is still reading. The check of progress
-takes its place."""
+"""Practically disables asyncio's timeout for closing TLS, which would cut off a client that is still reading.
+``_Connection._check_progress`` takes its place."""
 _SIOCOUTQNSD = 0x894B
 """Linux's ioctl for the number of bytes that a socket has not sent yet."""
 _MAX_GROUP = 128
@@ -56,7 +56,7 @@ class _Stage(enum.Enum):
     """
 
     ACCEPTED = enum.auto()
-    """Its task has not begun. Cancelling that task would leave the socket open."""
+    """Its task has not begun. It cannot be replaced yet, because cancelling that task would leave the socket open."""
     UNREAD = enum.auto()
     """It has no TLS, and no byte has been read."""
     UNDECRYPTED = enum.auto()
@@ -64,7 +64,7 @@ class _Stage(enum.Enum):
     ARRIVING = enum.auto()
     """The first bytes have been read. If they are a request, its task reaches the guard in the next iteration."""
     SEEN = enum.auto()
-    """The guard has had its turn."""
+    """If the first bytes were a request, the guard has checked it."""
 
 
 class _Connection(HttpConnection):
@@ -193,8 +193,8 @@ def _has_input(client: socket.socket) -> bool:
 def _unsent_by_system(client: socket.socket) -> int:
     """Return the bytes that wait in a socket; 0 if that is unknown.
 
-    Linux buffers megabytes, and only takes more when a third has left. Until then, only this number shows that a client
-    is reading.
+    Linux buffers megabytes for a socket, and only accepts more when a third of them has been sent. Until then,
+    asyncio's own buffer does not shrink, so only this number shows that a slow client is reading.
     """
     if sys.platform == "linux":
         with contextlib.suppress(OSError, ValueError):  # it is closed
@@ -271,7 +271,8 @@ class LimitedServer:
         """Accept the rest of a *group* of waiting connections, without waiting.
 
         An iteration of a busy loop takes long, so one connection per iteration would be too slow. But a group is only a
-        small part of the limit, so that a new connection can send its request before it becomes the oldest.
+        small part of the limit. Otherwise a new connection could become the oldest idle connection, and be replaced,
+        before its client has sent the request.
         """
         with contextlib.suppress(OSError):  # none waits; sock_accept reports any other error
             # The caller has already accepted the first connection of the group.
@@ -299,6 +300,7 @@ class LimitedServer:
 
 def _hang_up(connection: _Connection, task: asyncio.Task[None]) -> None:
     """Close a connection, given the task that runs it."""
-    # The task only closes the socket in a later iteration of the loop. Until then, a request could start its call.
+    # The cancelled task only closes the socket in a later iteration of the loop. End the requests now, so that none of
+    # them starts its call in between.
     connection.end_requests()
     task.cancel()

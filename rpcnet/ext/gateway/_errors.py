@@ -179,8 +179,8 @@ def public_error(error: Exception, path: str) -> HttpError:
 
 def is_own_error(error: StatusError) -> bool:
     """Return whether the called service has raised an error itself, and not passed it on from a call of its own."""
-    # `hops` lists the nodes through which the error has passed. If the service's own call was rejected before it could
-    # run, that call adds no hop, and `is_passed_on` is set instead.
+    # `hops` lists the nodes through which the error has passed, so an error of the service itself has at most one. But
+    # if the service makes a call that is rejected before it runs, that call adds no hop. `is_passed_on` marks that.
     return len(error.hops) <= 1 and not error.is_passed_on
 
 

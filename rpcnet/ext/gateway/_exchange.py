@@ -155,8 +155,8 @@ class Exchange:
             if self._reason is not None:  # Without a reason, the client has gone, and there is nobody to answer.
                 raise self._reason from None
         except (TimeoutError, rpcnet.DeadlineExceeded) as error:
-            # `TimeoutError` comes from the time limits in this file. `DeadlineExceeded` comes from the call. If time
-            # is left, some other deadline has passed, such as the deadline of a call that the handler has made.
+            # `TimeoutError` comes from the time limits in this file, and `DeadlineExceeded` from the call. If the
+            # request still has time, that error is about another deadline, such as that of a call by the handler.
             if isinstance(error, TimeoutError) or self._remaining() < _CLOCK_TOLERANCE:
                 raise self._deadline_error() from None
             raise
@@ -240,7 +240,8 @@ class Exchange:
                             await self._try(method, metadata, errors)
                         if method not in errors:  # The request has been answered.
                             return
-            # Prefer to raise `NoWorkers`, because a version without workers might have accepted the arguments.
+            # Prefer to raise `NoWorkers`, because a version without workers might have accepted the arguments. Without
+            # such an error, all keys are False, so `max` returns the error of the first version that was tried.
             raise max(errors.values(), key=lambda error: isinstance(error, rpcnet.NoWorkers), default=not_found())
         finally:
             errors.clear()  # Their tracebacks refer to this dict, and the cycle would keep the body alive.
@@ -297,8 +298,8 @@ class Exchange:
     async def _passes_as_probe(self, shedder: Shedder, begun: float) -> bool:
         """Let a refused request wait here if the shedder picks it as a *probe*, to learn how patient its client is.
 
-        Return True if the request was a probe, and still has time for its call: after a wait of 4 s, more than 2 s.
-        If the client leaves meanwhile, the disconnect cancels this method.
+        Return True if the request was a probe, and still has time for its call. That needs more than half as much time
+        as the probe has waited. If the client leaves meanwhile, the disconnect cancels this method.
         """
         # `start_probe` returns how long the probe should wait, or 0 if no probe is due.
         seconds = min(shedder.start_probe(begun), self._remaining() - _CLOCK_TOLERANCE)

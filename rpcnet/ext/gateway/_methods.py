@@ -68,8 +68,8 @@ class Method:
         )
         """Converts between JSON data and the method's values."""
 
-        # The functions that turn the parts of a request into arguments. A request may omit an argument before one that
-        # it gives. `fills_gaps` says that the node fills such a gap with its own default, which older nodes cannot do.
+        # The functions that turn the parts of a request into arguments. For `f(a=1, b=2)`, a request may give only `b`.
+        # `fills_gaps` says that the node fills the gap at `a` with its own default, which older nodes cannot do.
         reader = RequestReader(description, self.values, self.json, fills_gaps=not self.is_of_older_node)
         self.signature = reader.signature
         self.arguments_from_body = reader.from_body
@@ -113,7 +113,8 @@ class Method:
         if type(result) is JsonText:
             return result.text
         with JsonBudget(self.description.full_name):
-            # The result of a newer node is already plain data, which was parsed for the middleware.
+            # Unless the node is older, the result only gets here if its JSON was parsed for the client's middleware.
+            # It is then plain data already.
             data = self.values.to_json(result, self.description.result) if self.is_of_older_node else result
             return json_text(data, self.style)
 

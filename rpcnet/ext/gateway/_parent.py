@@ -215,8 +215,8 @@ class GatewayParent:
         with trio.move_on_after(COLLECT_TIMEOUT):
             for child in asked:
                 await child.metrics_arrived.wait()
-        # A part is (labels, metrics). The labels tell the processes apart in the metrics that cannot be added up. With
-        # None, for the children that have ended, such metrics are left out.
+        # A part is (labels, metrics). `merged` adds up what it can, and uses the labels to tell the processes apart in
+        # the other metrics. The children that have ended have None as their labels, which leaves those others out.
         parts: list[Part] = [(None, self._ended_metrics)]
         parts += [({"process": str(child.index)}, child.metrics) for child in self._children]
         return merged(parts)
@@ -233,7 +233,7 @@ class GatewayParent:
             self._stopping.set()
 
     def _end_drain(self) -> None:
-        """End the children immediately, after a second signal. A child that drains has had SIGTERM, and gets SIGINT."""
+        """End the children immediately, after a second signal. A child that is draining cuts that short on SIGINT."""
         for child in self._children:
             if child.state is _State.ENDING:
                 child.send_signal(signal.SIGINT)
@@ -329,8 +329,8 @@ class GatewayParent:
     def _note_exit(self, code: int) -> None:
         """Let the command fail if a child may have lost requests during the shutdown."""
         interrupted = 128 + signal.SIGINT
-        # A negative code means that a signal has killed the child. SIGTERM and SIGINT only do that while it does not
-        # serve, because it has no handlers for them then.
+        # A negative code means that a signal has killed the child. While a child serves, it handles SIGTERM and SIGINT.
+        # So if one of these has killed it, it was not serving, and has lost no request.
         is_clean = code in (0, interrupted, -signal.SIGTERM, -signal.SIGINT)
         if not is_clean and self._exit_code in (0, interrupted):
             self._exit_code = 1

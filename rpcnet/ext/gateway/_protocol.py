@@ -86,7 +86,7 @@ class _Request:
         self.unread = bytearray()
         """The part of the body that has arrived, and that the application has not taken yet."""
         self.is_last = is_last
-        """Whether the connection is closed after its response."""
+        """Whether the connection is closed after the response to this request."""
         self._expects_continue = expects_continue
         """Whether the client still waits for ``100 Continue`` before it sends the body."""
 
@@ -258,8 +258,8 @@ class HttpConnection(asyncio.Protocol):
         """Close the connection when all that has been written is sent."""
         self.end_requests()
         self._is_closed = True
-        # While slices are unwritten, `_write_slices` calls this method again later. The transport is closed only once,
-        # because asyncio can no longer abort a transport with TLS that was closed twice.
+        # If slices are still unwritten, `_write_slices` calls this method again later. Close the transport only once:
+        # after a second `close`, asyncio could no longer abort a transport with TLS.
         if not self._unwritten and not self.transport.is_closing():
             self.transport.close()
 
@@ -331,6 +331,7 @@ class HttpConnection(asyncio.Protocol):
         self._unparsed = b"" if self._parser is None else data[start:]
         incoming = self._incoming
         is_full = len(self._unanswered) > 1 or (incoming is not None and len(incoming.unread) > _UNREAD_BYTES)
+        # Reading must be paused exactly while `is_full`, so only act if the two differ.
         if is_full is not self.is_paused and not self.transport.is_closing():
             self.is_paused = is_full
             if is_full:

@@ -87,7 +87,8 @@ def _add_request_id(scope: Scope) -> None:
     if not isinstance(scope["headers"], list):
         scope["headers"] = list(scope["headers"])
     others = [header for header in scope["headers"] if header[0] != _REQUEST_ID]
-    # Change the list in place. The gateway later hides the tokens in this list, and would miss those in a copy.
+    # Change the list in place. The gateway later hides the tokens in this list from tracebacks. If it got a new list,
+    # the server's original would still show them.
     scope["headers"][:] = [*others, (_REQUEST_ID, uuid.uuid4().hex.encode())]
 
 

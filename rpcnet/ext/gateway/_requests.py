@@ -52,7 +52,8 @@ _THREAD_BYTES = 32 << 10
 _LINES_AT_ONCE = 256
 """The most lines that are converted and passed on as one group."""
 _MAX_GAPS = 4096
-"""How many runs of blank lines are remembered. For an item before those, an error names its number, not its line."""
+"""How many of the latest runs of blank lines are remembered; see ``IncomingRequest._gaps``. If an error is about an
+item before all of those, it names the item's number instead of its line."""
 _ITEM = re.compile(r"item ([0-9]{1,18}) of the stream: (.*)", re.DOTALL)
 """The message with which a node refuses an item."""
 _RARE_HEADERS = (b"content-encoding", b"connect-protocol-version")
@@ -96,7 +97,8 @@ class IncomingRequest:
     """
 
     def __init__(self, scope: Scope, receive: Receive, limits: GatewayLimits) -> None:
-        self._headers: dict[bytes, bytes] = dict(reversed([*scope["headers"]]))  # the first of each name counts
+        # A dict keeps the last value for a key. Reversing makes the first header of each name count instead.
+        self._headers: dict[bytes, bytes] = dict(reversed([*scope["headers"]]))
         self._encoding = self._headers.get(b"content-encoding", b"identity").decode("latin-1").lower()
         self._query: bytes = scope.get("query_string", b"")
         self._receive = receive
@@ -288,7 +290,9 @@ class IncomingRequest:
         """Return a node's error unchanged, unless it is about an item of the stream: then name that item's line."""
         if self._gaps and is_own_error(error) and (match := _ITEM.fullmatch(error.message)):
             refused_item = int(match[1])
-            for item, line in reversed(self._gaps):  # From the last pair at or before the item, no line is blank.
+            # Find the last pair at or before the refused item. No blank line lies between the two, so they are as many
+            # lines apart as items.
+            for item, line in reversed(self._gaps):
                 if item <= refused_item:
                     return InvalidInput(f"line {line + refused_item - item}: {match[2]}")
         return error

@@ -54,7 +54,7 @@ RESETS = "rpcnet.resets"
 """A server puts this key into ``scope["state"]`` if it resets the connection when a body without a length fails."""
 _EVENT = b"data: %b\n\n"
 _WRITE_BYTES = 16 << 10
-"""A write takes no further event once it is so long."""
+"""Once the collected events have this size, they are written without adding more."""
 _JSON_TYPE = (b"content-type", JSON.encode())
 _UNBUFFERED = (b"x-accel-buffering", b"no")
 """Tells nginx to pass a stream on as it arrives."""
@@ -269,7 +269,8 @@ class _Events:
             self._comment_at = now + KEEP_ALIVE_INTERVAL
             # If the previous comment is still being written, because the client reads slowly, no second one starts.
             self._comment = self._comment or self._loop.create_task(self._write_comment())
-        # `_flush` only moves `_comment_at`, and not the timer. So the timer must also run while that is infinite.
+        # `_flush` makes `_comment_at` infinite while it writes, and afterwards sets it without restarting the timer.
+        # So the timer must fire again even if `_comment_at` is infinite now.
         self._timer = self._loop.call_at(min(self._comment_at, now + KEEP_ALIVE_INTERVAL), self._on_timer)
 
     async def _write_comment(self) -> None:

@@ -63,7 +63,7 @@ class GatewayServer:
         drain_timeout: seconds that running requests get after a signal.
         max_connections: how many connections may be open.
         keep_alive: seconds that a connection stays open between two requests.
-        needs_worker: whether ``/readyz`` requires a worker. It must not if requests are meant to wait for a worker.
+        needs_worker: whether ``/readyz`` requires a worker. Pass False if requests are meant to wait for a worker.
         security: the credentials of the gateway's client. ``/readyz`` fails if their certificate has expired.
 
     Raises:
@@ -190,7 +190,8 @@ class GatewayServer:
             listener = socket.create_server((host, port), family=family, backlog=_BACKLOG)
         except OSError as error:
             raise rpcnet.ConfigError(f"--bind {self._bind}: {error.strerror or error}") from error
-        # asyncio only turns off Nagle's algorithm for sockets that name their protocol.
+        # `create_server` leaves the protocol at 0, but asyncio only turns off Nagle's algorithm for sockets whose
+        # protocol is IPPROTO_TCP. So wrap the same descriptor in a socket that names that protocol.
         return socket.socket(listener.family, listener.type, socket.IPPROTO_TCP, listener.detach())
 
     @contextlib.contextmanager

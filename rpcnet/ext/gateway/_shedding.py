@@ -33,17 +33,17 @@ from collections import deque
 from rpcnet._core.calls.concurrency_limit import ConcurrencyLimit
 
 _MIN_DISCONNECTS = 3
-"""The patience is unknown before this many disconnects, at as many moments."""
+"""The patience is unknown until there have been this many disconnects, and also this many separate moments."""
 _RECENT = 16
 """How many waits and answers are remembered."""
 _FORGET_AFTER = 5.0
-"""Seconds after a disconnect at which the patience expires, in addition to three times that client's wait."""
+"""The patience expires after the last disconnect: by this many seconds, plus three times that client's wait."""
 _CLEARLY_LONGER = 1.2
 """Two waits count as different if they differ by more than this factor."""
 _MOMENT = 0.1
 """Seconds within which disconnects may have one cause."""
 _RECOVERY_SHARE = 0.8
-"""The share of the patience that calls get while clients leave in spite of refusals.
+"""If clients still leave although requests are being refused, a new call must fit into this share of the patience.
 
 A queue moves faster while clients leave it. Without a margin, it would grow too long again, and oscillate.
 """
@@ -92,8 +92,8 @@ class Shedder:
         """Return whether a new request without a deadline would be answered too late."""
         if now > self._forget_at or self._patience == math.inf:
             return False
-        # Only refused requests become probes, so `_probed_at` is a time of refusals. `_moment_at` is a time at which
-        # a client left. If both are recent, clients leave in spite of refusals; see `_RECOVERY_SHARE`.
+        # Only refused requests become probes, so a recent `_probed_at` means that requests are being refused. A recent
+        # `_moment_at` means that clients are leaving. If both hold, be stricter; see `_RECOVERY_SHARE`.
         is_recovering = now < min(self._moment_at, self._probed_at) + 2 * self._patience
         allowed_seconds = self._patience * _RECOVERY_SHARE if is_recovering else self._patience
         return self._limit.refusal(allowed_seconds, now) is not None
@@ -165,7 +165,7 @@ class Shedder:
         return seconds < min(self._answers, default=0.0)
 
     def _note_stay(self, seconds: float, now: float) -> None:
-        """Record a client that has not left as a stay, if it has waited clearly longer than the clients that left."""
+        """Record a stay if a client is still there after waiting clearly longer than the clients that left."""
         if seconds > self._shortest_stay and now <= self._forget_at:
             self._add_wait(math.inf)
 

@@ -24,7 +24,7 @@ _RETRY_INTERVAL = 2.0
 """Seconds between attempts. A worker that was unreachable, or has not described itself, may recover without an
 event."""
 _SCRAPED_FOR = 120.0
-"""Seconds after a scrape for which the gateway's own metrics are taken to show its demand."""
+"""For this many seconds after a scrape of the gateway's own metrics, a node need not count the waiting requests."""
 
 
 class WaitingRoom:

@@ -45,7 +45,8 @@ class RpcNetInstrumentor:
 
     def uninstrument(self, **options: object) -> None:
         """Do not trace the nodes, servers and clients that are created from now on."""
-        instruments.middleware = instruments.forwarding_middleware = tuple  # This leaves a list of middleware as it is.
+        # Both are functions that get a list of middleware. `tuple` returns the same middleware, and adds nothing.
+        instruments.middleware = instruments.forwarding_middleware = tuple
 
 
 class _AutomaticTracing(Tracing):

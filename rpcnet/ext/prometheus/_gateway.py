@@ -50,8 +50,8 @@ class GatewayExporter(Collector):
 
     def collect(self) -> Iterator[Family]:
         """Read the metrics."""
-        # A gateway may report its waiting requests to a node, which then exports that number. The time of this scrape
-        # tells the gateway that it need not, because Prometheus reads the number here.
+        # If nobody reads the gateway's metrics, it reports its waiting requests to a node, which exports that number.
+        # Record this scrape, so that the node does not count requests that Prometheus already sees here.
         self._gateway._backend.waiting.scraped_at = time.monotonic()  # noqa: SLF001 - a part of the same package
         statistics = self._gateway.statistics()
         return (metric.family(statistics) for metric in GATEWAY)

@@ -186,7 +186,8 @@ def save_file(
     # A *bridge* starts jobs in a Trio thread. `own` is a client that connects to nothing, and only serves to provide
     # such a thread. `opened` starts the thread, and returns its bridge and a client. `NEVER` means no deadline.
     with closing(OwnConnection(nullcontext, "no server")) as own:
-        # A handler uses the run of its own node, where a transfer can replace an earlier transfer that has stalled.
+        # A handler uses the Trio thread of its own node instead. There, a transfer can replace an earlier transfer of
+        # the same file that has stalled.
         bridge = serving_bridge() or own.opened(NEVER)[0]
         bridge.check()  # This raises if waiting would never end, as in the Trio thread itself.
         job = BridgedTask(bridge, "save_file", NEVER, save)

@@ -82,7 +82,7 @@ class OwnConnection:
     _skips_pauses = False
     """Whether the client's clock stands still while the program is suspended; see ``_pauses.py``.
 
-    That is only safe if the server's clock does the same, because any other server would not wait.
+    That is only safe if the server's clock stands still too. The timers of any other server go on during the pause.
     """
     _is_finalizing = staticmethod(sys.is_finalizing)
     """For ``__del__``, which may run when the globals of modules have been cleared."""

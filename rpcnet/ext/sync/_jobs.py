@@ -238,7 +238,8 @@ class TurnBridge(ThreadBridge):
 class _ForeignCall:
     """Stands in for a served call, when a handler calls through a client that has a run of its own.
 
-    The call's deadline means nothing on the clock of that run, so it is hidden. The job's own deadline includes it.
+    The served call's deadline is a time on the node's clock, which means nothing in that other run. So the stand-in has
+    no deadline. The limit still applies, because :func:`deadline_after` has made it a part of the job's own deadline.
     """
 
     context: Any
@@ -262,8 +263,8 @@ class Job:
     def __init__(self, bridge: ThreadBridge, name: str, until: float, mailbox: Mailbox | None = None) -> None:
         self.bridge = bridge
         self.name = name
-        # With a `PausingClock`, time for which the whole program is suspended does not count. So the deadline is stored
-        # less the pauses so far, and the property `until` adds the current total of pauses.
+        # With a `PausingClock`, time for which the whole program is suspended does not count. So subtract the total of
+        # all pauses so far. The property `until` adds the total again, which by then includes any pause during the job.
         self._until = until if bridge.clock is None else until - bridge.clock.paused()
         self.mailbox: Mailbox = mailbox or new_mailbox()
         self.is_over = False
@@ -334,7 +335,8 @@ class Job:
 
     def result(self) -> Any:
         """Return the result of a job that is over, or raise its error."""
-        error = self.error  # The job gives up its error, because the traceback will refer to the job: a cycle.
+        # The traceback of the raised error will refer to this job. So the job forgets the error, to avoid a cycle.
+        error = self.error
         self.error = None
         if error is None:
             return self.value
@@ -353,8 +355,8 @@ class Job:
 
     def fail(self, error: BaseException) -> None:
         """End the job with an error, unless it is over."""
-        # Drop the variables of rpcnet's own frames from the traceback. The cause of an `Internal` error is in another
-        # process, so those frames are removed entirely.
+        # Drop the variables of rpcnet's own frames from the traceback. For an `Internal` error, remove those frames
+        # entirely: the error was caused in another process, so they say nothing about it.
         clear_own_frames(error)
         if isinstance(error, Internal):
             drop_own_frames(error)

@@ -17,7 +17,7 @@ _TICK = 0.25
 """The longest sleep of the run, in seconds. So a much longer gap between two readings of the clock cannot be idleness,
 and must be a pause. The clock advances by this much for each pause."""
 _SHORTEST_PAUSE = 1.0
-"""The seconds between two readings from which the gap counts as a pause."""
+"""A gap of at least this many seconds between two readings counts as a pause."""
 
 
 class PausingClock(trio.abc.Clock):

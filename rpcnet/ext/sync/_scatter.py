@@ -75,7 +75,7 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
     ) -> None:
         self._window = window = ScatterWindow(items, concurrency, ordered=ordered, return_errors=return_errors)
         if isinstance(method, Method):
-            window.expect_method(method.timeout, now)  # The window then starts small, until it knows the supply.
+            window.expect_method(method.timeout, now)  # The window starts small, until a worker reports its capacity.
         else:
             window.max_limit = concurrency or _MAX_THREADS
         self._called = method if isinstance(method, Method) else FunctionThreads(method, window.farm, window.max_limit)
@@ -104,8 +104,8 @@ class ScatterResults(Iterator[_R], LatestResult[_T], Generic[_T, _R]):
         """
         try:
             if self._ended and isinstance(self._called, Method) and self._called.timeout is not None:
-                # Only with a timeout does the window limit the running calls, in addition to the unread items. So tell
-                # it first which calls have ended, or it would have no room for the next ones.
+                # The window always limits the unread items. With a timeout, it also limits the running calls. So tell
+                # the window first which calls have ended, or it would have no room for the next calls.
                 self._collect_ended()
             self._start_calls()
             while self._jobs and not self._window.is_ready:

@@ -141,6 +141,7 @@ class FunctionCall(Job):
     def _check(self, awaited: Mailbox | None) -> None:
         """Raise if the function has been cancelled. ``awaited`` is the mailbox on which it is about to wait, if any."""
         if awaited is not None:
-            self._awaited = awaited  # first, so that no cancellation is missed
+            # Set this before the check below. A `cancel` that comes after the check then finds the mailbox to wake.
+            self._awaited = awaited
         if self.is_over:
             raise ScatterCancelled

@@ -13,7 +13,8 @@ The rules of this file:
 * A fork waits until all client threads are between two steps of Trio, so that the child inherits no lock that they
   hold.
 * A signal handler may raise anywhere in a calling thread. So a call holds no lock that other threads need, and waits on
-  a ``Latch``, an event that is safe then. The only exception is ``Process.lock``, which is released in any case.
+  a ``Latch``, an event that survives such an interruption. The one lock that a call does take is ``Process.lock``,
+  which it releases in any case.
 * Some servers fork without telling Python. So the process id decides whether a thread was inherited from a parent.
 """
 
@@ -205,7 +206,9 @@ class ClientThread:
         """Make sure that this process, a forked child, never uses the connections."""
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(self))  # leaks the run on purpose, even when Python shuts down
         for port in self._environment.ports:
-            if port.fileno() >= 0:  # do not close it: its number could be reused, and native code would still use it
+            # Replace each open socket instead of closing it. Native code still has its descriptor, and after a close,
+            # that number could come to mean another file.
+            if port.fileno() >= 0:
                 with open(os.devnull, "rb") as nothing:  # noqa: PTH123 - is not a path on every system
                     os.dup2(nothing.fileno(), port.fileno(), inheritable=False)
 
