@@ -58,7 +58,8 @@ class _Table:
         self.data = data
         self.start = start
         vtable = start - self._read("<i", start)
-        # After its two sizes, the vtable has two bytes for each field. Subtracting 3 instead of 4 rounds the count up.
+        # The vtable's two sizes take 4 bytes, and then each field takes 2. So there are (size - 4) / 2 fields.
+        # Subtracting only 3 rounds that up if the size is odd.
         count = min(max(self._read("<H", vtable) - 3, 0) // 2, _MOST_FIELDS)
         self._offsets: tuple[int, ...] = struct.unpack_from(f"<4x{count}H", data, vtable)
 

@@ -67,7 +67,7 @@ def decode_table(data: memoryview) -> pa.Table:
     """Return the table in a stream from a peer."""
     check_stream(data)
     stream = pa.py_buffer(data)
-    if stream.address % _ALIGNMENT:  # Arrow needs aligned memory, which the copy has.
+    if stream.address % _ALIGNMENT:  # Arrow needs aligned memory, so copy the data into a new buffer.
         stream = pa.py_buffer(bytearray(data))
     table = pa.ipc.open_stream(stream, options=pa.ipc.IpcReadOptions(use_threads=False)).read_all()
     validate(table, full=True)  # otherwise a wrong offset would read other memory of the process
@@ -135,8 +135,8 @@ def _viewed_bytes(array: pa.Array) -> int:
     """Do the work of :func:`viewed_bytes` for one chunk."""
     kind = array.type
     if kind.id in _PLAIN and len(array):
-        # Read the views as 32-bit words, without the nulls. Each view has four words, and the first is the length.
-        # The first two buffers of the array are the bitmap of nulls and the views. The others hold the values.
+        # Only the first two buffers of the array are needed: the bitmap of nulls, and the views themselves. Drop the
+        # nulls, and read the views as 32-bit words. Each view has four words, of which the first is the length.
         views = pa.Array.from_buffers(_VIEW, len(array), array.buffers()[:2], offset=array.offset).drop_null()
         words = memoryview(views.buffers()[1] or b"")[16 * views.offset : 16 * (views.offset + len(views))].cast("I")
         return sum(words[::4])
@@ -276,7 +276,8 @@ def _changed(change: Callable[[pa.Field], pa.Field], field: pa.Field) -> pa.Fiel
     if not _has_parts(kind):
         return change(field)
     if pa.types.is_dictionary(kind):
-        # The categories have no field of their own, so this field stands in for one, and gets its mark.
+        # `change` takes a field, but the categories only have a type. So pass the dictionary's own field with that
+        # type. If `change` adds a mark to the metadata, the mark then ends up on the dictionary's field.
         field = change(field.with_type(kind.value_type))
         kind = pa.dictionary(kind.index_type, field.type, kind.ordered)
     elif pa.types.is_struct(kind):

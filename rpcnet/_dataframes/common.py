@@ -40,7 +40,7 @@ def check_class(value: object, cls: type) -> None:
 
 
 def json_cell(cell: Any) -> Any:
-    """Return a cell, or a whole column, as plain data. Missing values become None, and types that JSON lacks text."""
+    """Return a cell, or a whole column, as plain data. A missing value becomes None; a date or the like, text."""
     if type(cell).__name__ in ("NAType", "NaTType") or (isinstance(cell, float) and math.isnan(cell)):
         return None
     if cell is None or isinstance(cell, (int, float, str, bytes)):

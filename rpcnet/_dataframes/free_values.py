@@ -28,9 +28,12 @@ _LONGEST_ESCAPE = 6
 def free_values(value: Any) -> int:
     """Return how many values in an array or a container take no space.
 
-    Each byte of an array pays for ``VALUES_PER_BYTE`` (16) values, and the result is the number of unpaid values. For
-    example, a column of 1,000 nulls without buffers has 1,000 free values. A numpy array of 1,000 single bytes has
-    1,000 - 16,000. Such a negative result makes up for free values in other parts of the same frame.
+    The result for an array is the number of its values, minus ``VALUES_PER_BYTE`` (16) for each of its bytes:
+
+    * A column of 1,000 nulls has no bytes, and gives 1,000.
+    * A numpy array of 1,000 single bytes gives 1,000 - 16 * 1,000, which is negative.
+
+    A negative result makes up for free values in other parts of the same frame.
 
     A Python scalar or container already exists in memory, so it is not free. It counts as -1, plus its contents.
     """
@@ -55,7 +58,7 @@ def _in_array(array: Any) -> int:
     if hasattr(array.dtype, "pyarrow_dtype"):
         return free_values(pa.array(getattr(array, "array", array)))
     if isinstance(array.dtype, np.dtypes.ObjectDType) and array.size:
-        # The cells are Python objects, which may be arrays again. Each cell also pays as much as one byte does.
+        # The cells are Python objects, which may be arrays again. Each cell also counts as one byte of this array.
         return sum(map(free_values, np.asarray(array).flat)) - VALUES_PER_BYTE * int(array.size)
     # An empty dimension counts as 1, because the shape (1000, 0) still becomes 1000 lists.
     return int(math.prod(length or 1 for length in array.shape) - VALUES_PER_BYTE * array.nbytes)
@@ -127,7 +130,8 @@ def _arrow_bytes(array: Any, *, is_repeated: bool) -> int:
         if not arrays_in(inner[0]):  # Simple categories can be measured exactly.
             return size + _label_bytes(inner[0], positions)
     elif getattr(kind, "mode", "") == "dense" and len(array):
-        # One number holds both the offset in a member's array and the member, whose code has 8 bits.
+        # A row of a dense union names a member (a code of 8 bits), and an offset in that member's array. Combine both
+        # into one number, so that two rows get the same number if they refer to the same value.
         positions = np.asarray(array.offsets).astype(np.int64) << 8 | np.asarray(array.type_codes)
 
     # For the upper bound, assume that all inner values occur as often as the most frequent one.

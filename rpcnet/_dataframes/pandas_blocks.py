@@ -57,7 +57,8 @@ def block_numbers(frame: Any, dtypes: Any) -> list[int] | None:
     if len(plain) > MAX_BLOCKS or has_one_per_dtype:
         return None
     numbers = {block: number for number, block in enumerate(plain)}
-    return [numbers.get(block, 0) for block in blocks]  # A column with a dtype of pandas always has its own block.
+    # A column with a dtype of pandas is not in `numbers`. Its 0 is ignored, because it always gets its own block.
+    return [numbers.get(block, 0) for block in blocks]
 
 
 def frame_of(columns: list[Any], numbers: list[Any] | None, index: Any, labels: Any) -> Any:

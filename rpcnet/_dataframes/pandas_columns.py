@@ -343,7 +343,8 @@ def _zoned(instants: Any, sent: Any) -> Any:
     """Return a Timestamp or an array of them in the packed zone ``sent``, given their clock times in UTC."""
     zone = _unpack_zone(sent)
     zoned = instants.tz_localize(dt.UTC).tz_convert(zone)
-    # If this machine lacks pytz, a ZoneInfo stands in for the sender's zone. They may disagree, unless it is fixed.
+    # If this machine lacks pytz, a ZoneInfo stands in for the sender's zone. The two may disagree if the zone's offset
+    # varies, in which case `utcoffset(None)` is None.
     if isinstance(zone, zoneinfo.ZoneInfo) and sent[0] == "pytz" and zone.utcoffset(None) is None:
         _check_pytz_agrees(pd.DatetimeIndex([instants] if isinstance(instants, pd.Timestamp) else instants), zone)
     return zoned
@@ -366,7 +367,10 @@ def _check_pytz_agrees(instants: Any, zone: zoneinfo.ZoneInfo) -> None:
 
 
 def _with_known_zones(table: Any) -> Any:
-    """Return a table after checking that the time zones in its column exist. pandas would open any file so named."""
+    """Return a table after checking that the time zones in its column exist.
+
+    pandas takes the name of a zone for the name of a file, so an unchecked name could make it open any file.
+    """
     for field in fields_in(table.field(0)):
         if (key := getattr(field.type, "tz", None)) and not _OFFSET.fullmatch(key):
             _unpack_zone(["zoneinfo", key])  # This raises for an unknown zone.
@@ -389,8 +393,9 @@ def _set_frequency(labels: Any, name: str) -> None:
         raise ValueError("its frequency is malformed")
     offset = to_offset(name)
     if len(labels):
-        # If the first and last label are too far apart, a later shift() would create every label between them.
-        # A calendar frequency, such as a month, has no fixed length. A year is an upper bound for its unit.
+        # A later shift() creates a label for each step of the frequency between the first and the last label. So these
+        # two must not be far more steps apart than the index has labels. A calendar frequency, such as a month, has no
+        # fixed length, so a year serves as an upper bound for its unit.
         step = offset.nanos if isinstance(offset, (pd.offsets.Tick, pd.offsets.Day)) else offset.n * _YEAR_NANOSECONDS
         span = (int(labels.asi8[-1]) - int(labels.asi8[0])) * pd.Timedelta(1, labels.unit).value
         if abs(span) > 2 * len(labels) * abs(step):
@@ -480,7 +485,8 @@ def _pack_level(labels: Any) -> list[Any]:
 def _unpack_level(sent: Any) -> Any:
     """Return the labels that ``_pack_level`` has packed, after checking that they are distinct."""
     match sent:
-        case ["range", *_, expanded]:  # The expanded labels only prove that the sender has paid for the range's length.
+        case ["range", *_, expanded]:
+            # Only the length of `expanded` is used. It proves that the message is as large as the range will become.
             labels = unpack_axis(sent[:-1])
             if len(labels) == len(_vector(expanded, "i")):
                 return labels

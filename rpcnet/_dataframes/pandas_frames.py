@@ -124,7 +124,7 @@ def _encode_frame(frame: Any) -> PandasFrame:
     # pandas stores columns of one dtype together, in *blocks*. `numbers` has the block of each column, or is None if
     # the receiver should simply make one block for each dtype; see pandas_blocks.py.
     numbers = block_numbers(frame, dtypes)
-    # A single array arrives as one block. A frame with very many columns is sent so even if it had several blocks.
+    # A single array arrives as one block. For a frame with very many columns, losing its blocks is accepted.
     may_be_one_block = numbers is None or len(dtypes) > MAX_BLOCKS
     if may_be_one_block and len(frame) and len(dtypes) > 1 and _has_one_numeric_dtype(dtypes):
         # Send a single array. The codec would copy a slice row by row, which makes its columns slow to use, so a slice
@@ -136,8 +136,8 @@ def _encode_frame(frame: Any) -> PandasFrame:
     sent: PandasFrame = {"pandas": (*head, labels, _each_column(pack_column, columns, frame.columns))}
     _check_free_values(columns)
     if numbers is not None:
-        # The numbers borrow a field of the JSON form, because a new field would change the contract. Release 0.5.0
-        # ignores this field in the exact form.
+        # The numbers borrow a field of the JSON form, because a new field would change the contract. A receiver with
+        # rpcnet 0.5.0 ignores this field in the exact form.
         sent["columns"] = numbers
     return sent
 
@@ -172,8 +172,8 @@ def _decode_frame(sent: PandasFrame) -> Any:
 def _each_column(convert: Callable[[Any], Any], columns: list[Any], labels: Any) -> list[Any]:
     """Convert each column, and name the column in the error if that fails."""
     converted: list[Any] = []
-    # `naming` would need the text of every label in advance. That text can be huge, because a message can repeat one
-    # long label many times without taking space for it.
+    # This does not use `naming`, which would need the text of every label in advance. That text can be huge, because a
+    # message can repeat one long label many times without taking space for it.
     try:
         converted.extend(map(convert, columns))
     except Exception as error:  # noqa: BLE001 - pandas and pyarrow raise many kinds

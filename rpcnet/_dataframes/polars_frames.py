@@ -107,7 +107,8 @@ def _table(frame: Any) -> Any:
     table = None if any(isinstance(dtype, pl.Object) for dtype in dtypes) else _exported(frame)
     # Importing the table without its rows shows which dtypes the receiver would get.
     if table is None or _imported(table.slice(0, 0)).dtypes != dtypes:
-        # The user only sees this error for a frame with one column. The full name of an enum would show its values.
+        # `dtypes[0]` is the right dtype to name, because `_naming_columns` tries each column alone after this error,
+        # and only shows that second error. An enum is named by its base type, because its full name has its values.
         shown = dtypes[0].base_type() if "Enum" in str(dtypes[0]) else dtypes[0]
         raise TypeError(f"the dtype {shown} is not supported; convert it with cast()")
     return table
@@ -192,9 +193,9 @@ def _decode(stream: memoryview) -> Any:
     # of many calls.
     is_shared = message_bytes == 0
     if is_shared:
-        # Each of these calls would copy the small columns again, so copy fewer of them. A column is small if it has
-        # less than an eighth of `message_bytes`. Pretend that the message is as large as two average columns, so that
-        # only a column with less than a quarter of the average is copied.
+        # Each of these calls would copy the small columns again, so copy fewer of them: only those with less than a
+        # quarter of the average column's size. `_detached` copies a column with less than an eighth of `message_bytes`.
+        # So pretend that the message is as large as two average columns.
         message_bytes = 2 * stream.nbytes // max(table.num_columns, 2)
         # An argument is only shared once it repeats, so an earlier call got this frame in an ordinary message, and
         # copied more columns. Arrow's pool would keep the memory of those copies even after they were freed.
