@@ -84,8 +84,10 @@ def encode_demand(method: int, demand: Demand) -> bytes:
 def decode_demand(frame: Frame) -> Demand:
     """Decode a DEMAND frame, or raise ProtocolError."""
     backlog, declined, refused = _unpack(frame)
-    upload = (frame.call_id - 1) / _TICKS_PER_SECOND if frame.call_id else None
-    return Demand(frame.b, backlog, declined, refused, upload)
+    wanted = frame.b
+    ticks = frame.call_id  # See ``encode_demand`` for the 1 that has been added.
+    upload = (ticks - 1) / _TICKS_PER_SECOND if ticks else None
+    return Demand(wanted, backlog, declined, refused, upload)
 
 
 def encode_offer(method: int, offer: Offer) -> bytes:
@@ -97,7 +99,10 @@ def encode_offer(method: int, offer: Offer) -> bytes:
 def decode_offer(frame: Frame) -> Offer:
     """Decode an OFFER frame, or raise ProtocolError."""
     slots, room, ticks = _unpack(frame)
-    return Offer(frame.b, slots, room, ticks / _TICKS_PER_SECOND, frame.call_id)
+    calls = frame.b
+    early = frame.call_id
+    cost = ticks / _TICKS_PER_SECOND
+    return Offer(calls, slots, room, cost, early)
 
 
 def _pack(*numbers: int) -> bytes:
@@ -105,7 +110,8 @@ def _pack(*numbers: int) -> bytes:
 
 
 def _unpack(frame: Frame) -> tuple[int, ...]:
-    if len(frame.body) != _BODY.size or frame.b > MAX_OFFERS:
+    n_offers = frame.b  # The offers that a DEMAND wants, or that an OFFER makes.
+    if len(frame.body) != _BODY.size or n_offers > MAX_OFFERS:
         name = FrameKind(frame.kind).name
         raise ProtocolError(f"{name} frame: must have {_BODY.size} bytes, and concern at most {MAX_OFFERS} calls")
     return _BODY.unpack(frame.body)
