@@ -12,8 +12,10 @@ The rules of this file:
 * Every node of a cluster must use the same strategy. Each node evaluates it from its own view of the cluster.
 * ``KeepMajority`` and ``KeepOldest`` are best effort, because they rely on the failure detector, which may be late.
 * ``StaticQuorum`` and ``LeaseQuorum`` give a guarantee, because a node is only writable while a quorum has answered it
-  recently. An answer counts for four times ``DetectorConfig.pause_tolerance``, and at least for 8 s; by default that is
-  20 s. Two sides are writable together for at most that time. ``docs/reference/failures.md`` lists the assumptions.
+  recently. By default, an answer counts for 20 s, so two sides are writable together for at most 20 s.
+  ``docs/reference/failures.md`` lists the assumptions.
+* To change how long an answer counts, set ``DetectorConfig.pause_tolerance``. An answer counts four times as long as
+  that setting, but never for less than 8 s.
 * The timing that the strategies share, such as ``stable_after``, is set in ``PartitionConfig``.
 * No strategy is a lock: a process can pause between reading ``writable`` and writing.
 * No strategy ends a process. A strategy decides ``writable``, and the application decides what follows from that.
@@ -23,7 +25,8 @@ members that are *voters*:
 
 * On a writable side, a new member becomes a voter within about a minute, and a failed member stops being one.
 * On any other side, a new member gets no vote. It is not writable until it meets a writable side, even if all older
-  nodes of its side are gone. The only other remedy is to stop all nodes of the side together.
+  nodes of its side are gone. If there is no writable side to meet, replacing the nodes one by one does not help: all
+  nodes of the side must be stopped together, and then started again.
 
 For example, five nodes split into three and two, and the operator starts four more nodes beside the two. That side now
 has six members, but still only two of the five voters, so it does not become writable.
@@ -51,7 +54,9 @@ class QuorumStrategy:
 
 @attrs.frozen
 class KeepMajority(QuorumStrategy):
-    """The side with more than half of the members stays writable.
+    """The side with more than half of the voters stays writable.
+
+    The voters are normally all members. But a new member only gets its vote after a while, and only on a writable side.
 
     Of two equal halves, the half with the lowest node id stays writable. This strategy needs no configured size, so it
     suits a cluster that grows and shrinks. If a cluster splits into three parts, possibly none of them stays writable.
@@ -104,16 +109,19 @@ class KeepOldest(QuorumStrategy):
 class LeaseQuorum(QuorumStrategy):
     """The side that holds an external lease stays writable; for example, a database row or an object in cloud storage.
 
-    While the cluster is whole, no lease is needed. A node is then writable as long as all members have answered it
-    recently: by default within 20 s. If an answer is missing, the node requests the lease before that time ends.
+    Whether a node needs the lease depends on the state of the cluster:
 
-    As soon as one member has failed, every node requests the lease independently, and again every ``renew_interval``
-    until the cluster is whole. A node is then writable if it has the lease, and no member has changed its state for
-    ``stable_after``. So every crash stops writes for some seconds.
+    * All members have answered the node recently, by default within 20 s. The node is writable without a lease.
+    * A member's answer is overdue, but no member has failed yet. The node requests the lease before the last answer
+      expires, so that the lease can take its place.
+    * A member has failed. Every node requests the lease independently, and again every ``renew_interval`` until the
+      cluster is whole. A node is writable if it has the lease, and no member has changed its state for
+      ``stable_after``. So every crash stops writes for some seconds.
 
-    ``acquire`` should give the same answer to all nodes of one side. For that, let it name the side after its lowest
-    node id, the first in ``node.membership.partition.reachable``. It tries to store that id as the owner of the lease,
-    and returns whether that id is now the owner. The lease only counts while the node with that id answers.
+    ``acquire`` must give the same answer to all nodes of one side. So it must not request the lease for the node that
+    calls it, but for the side's lowest node id, the first in ``node.membership.partition.reachable``. It tries to store
+    that id as the owner of the lease, and returns whether that id is now the owner. rpcnet relies on this choice: it
+    only counts the lease while the node with that id answers.
     """
 
     acquire: Callable[[], Awaitable[bool]] = attrs.field()

@@ -17,13 +17,15 @@ datagram" or "publish this event". :meth:`MembershipTask._perform` carries them 
 Besides SWIM's own messages, a datagram may contain *strings* of bytes that SWIM only carries for others. The first byte
 of a string says what it is: a report of a node's load, a message of the partition machine, or a user event or query.
 
-These words concern partitions:
+Suppose that the network splits five nodes into three and two. With the default strategy, the three stay *writable*, and
+the two are *halted*. The partition machine decides that from the events about members, and from messages of its own.
+Which messages it needs depends on the strategy:
 
-* A node is *writable* if it is on the side of a partition that may continue. Otherwise it is *halted*.
-* Nodes exchange *standings* to find out which of them has the newer list of the members that count towards a quorum.
-* With some strategies, a node is only writable while it has a *proof*: recent answers from a quorum of nodes. The
-  *prover*, a part of the partition machine, keeps that proof up to date.
-* With ``LeaseQuorum``, the side that holds a *lease* from an external system, such as a database, is writable.
+* ``KeepMajority`` and ``KeepOldest`` count the *voters*: the members that have a vote. Nodes that meet after a split
+  may have different lists of voters. So they ask each other for their *standing*, which shows whose list is newer.
+* With ``StaticQuorum`` and ``LeaseQuorum``, a node keeps asking other nodes for answers, and is only writable while a
+  quorum has answered recently. These answers are its *proof*. The *prover* is the part of the machine that asks.
+* With ``LeaseQuorum``, a *lease* from an external system, such as a database, can replace the missing answers.
 
 The rules of this file:
 
@@ -198,8 +200,9 @@ class MembershipTask:
             user=self._user,
             started=local.boot_id,
         )
-        # Connect the machine with the port and the bus. A sync compares the key hash; a join reads `was_pinged`.
+        # When two nodes compare their records, they also compare a hash of their encryption keys. The port has it.
         self._swim.roster.hash_of_keys = port.hash_of_keys
+        # `Joiner` asks the port whether any ping has arrived. If none has, this node may advertise a wrong address.
         port.was_pinged = lambda: self._swim.was_pinged
         self._routes = membership_routes(self._swim)
         self._mailbox = bus.mailbox("membership", *self._routes, QueryCancelled, ProbesSlowed, IsolationEnded)
@@ -266,7 +269,9 @@ class MembershipTask:
         try:
             self._receive_measured(datagram)
         except Exception as error:  # noqa: BLE001 - the membership task raises it
-            self._port.on_datagram = None  # The machines may be inconsistent now, so they must get no more datagrams.
+            # The machines may be inconsistent now, so let the port queue further datagrams for the restarted task.
+            # Until `_raise` has run, `_read_port` may still pass some of them to these machines.
+            self._port.on_datagram = None
             if self._nursery is not None:
                 self._nursery.start_soon(_raise, error, name="rpcnet membership error")
 
@@ -323,8 +328,8 @@ class MembershipTask:
                 return ()
             case SelfIsolated():  # This concerns the partition machine, and also the SWIM machine below.
                 self._bus.publish(*self._watch.take([event], now))
-        # `_routes` has the function of the SWIM machine for `SelfIsolated`, and for every class not matched above. The
-        # mailbox subscribes to all of its keys. `EventsDropped` needs no subscription: it reports a full mailbox.
+        # The lookup cannot fail: apart from the classes that have returned above, the mailbox only subscribes to the
+        # keys of `_routes`. Each value is the function that passes such an event to the SWIM machine.
         return self._routes[type(event)](event, now)
 
     # --- commands
@@ -395,7 +400,11 @@ class MembershipTask:
             clear_record_caches()
 
     def _rearm(self) -> None:
-        """Send the output of the partition machine and update the timer, after a request for the lease has ended."""
+        """Send the partition machine's pending messages, and then move the timer to the machines' next deadline.
+
+        :class:`PartitionWatch` calls this after each request for the lease. The result of a request changes the machine
+        outside of :meth:`_perform`, which otherwise takes both steps.
+        """
         self._announce_halt(trio.current_time())
         self._timer.rearm()
 
@@ -458,15 +467,16 @@ class MembershipTask:
         self._proof_messages.clear()
 
     def _announce_halt(self, now: float) -> None:
-        """Send all output of the partition machine to other nodes.
+        """Send everything that the partition machine has for other nodes, whether or not this node has halted.
 
-        That is the news that this node has halted or is writable again, and the messages about standings and proofs.
+        If the node has just halted or become writable again, that change is gossiped. The machine's pending messages
+        about standings and proofs are sent in any case.
         """
         snapshot = self._bus.latest(PartitionSnapshot)
         if snapshot is None:
             return
         effects = announce_halt(self._swim, self._watch.machine, snapshot, now)
-        # `_perform` calls this method again. That ends, because the change is now reported and the messages are taken.
+        # `_perform` calls this method again. The recursion ends, because `announce_halt` returns each effect only once.
         if effects:
             self._perform(effects, now)
 
@@ -507,10 +517,10 @@ class MembershipTask:
 
     def _send_user(self, sends: Sequence[user.Send], now: float) -> None:
         """Send strings that are addressed to single nodes. The strings for the same node are sent together."""
-        texts: dict[tuple[str, str | None], list[bytes]] = {}
+        strings_by_node: dict[tuple[str, str | None], list[bytes]] = {}
         for send in sends:
-            texts.setdefault((send.node_id, send.address), []).append(send.data)
-        for (node_id, address), strings in texts.items():
+            strings_by_node.setdefault((send.node_id, send.address), []).append(send.data)
+        for (node_id, address), strings in strings_by_node.items():
             for sent in self._swim.send_user(node_id, address, strings, now):
                 self._port.send(sent.address, sent.payload)
 
@@ -597,7 +607,7 @@ class MembershipTask:
         """Run a *sync*: compare all records with another node's, to repair what gossip has missed (anti-entropy)."""
         exchange = self._swim.exchange()
         request: bytes | None = exchange.start(trio.current_time())
-        # The address may belong to another cluster by now. The first reply shows that, so only that reply is checked.
+        # The address may belong to another cluster by now, which the first reply shows. `accepts` checks that reply.
         accepts: Accepts | None = partial(self._swim.recognizes, effect.address)
         while request is not None:
             reply = await self._port.exchange(effect.address, request, accepts=accepts)
@@ -658,7 +668,8 @@ class PartitionWatch:
         last = bus.latest(PartitionSnapshot)
         self.machine = PartitionMachine(
             local=swim.local.info(),
-            renews=lambda node_id: renews_voters(swim, node_id),  # False for nodes of older releases.
+            # Whether a node's release replaces its voters in the same way as this release. Older releases do not.
+            renews=lambda node_id: renews_voters(swim, node_id),
             config=config.partition,
             detector=config.detector,
             gossip=config.gossip,
@@ -747,7 +758,9 @@ class PartitionWatch:
         post_partition(self._bus, snapshot)
         # Publish `WritableChanged` if the application can see a change of `writable`.
         if snapshot.writable and is_joining(self._bus):
-            pass  # The node does not count as writable yet. `NodeAssembly` publishes the event after the join.
+            # A node with `LeaseQuorum` has not joined yet. The machine takes the lone node for a quorum, but the
+            # application still sees `writable` as False. `NodeAssembly` publishes the event after the join.
+            pass
         elif before is not None and snapshot.writable != before.writable:
             events = [*events, WritableChanged(writable=snapshot.writable, at=now)]
         elif before is not None and before.writable and now >= before.valid_until:
@@ -765,7 +778,8 @@ class PartitionWatch:
 
         for event in events:
             partition_logger.log(_level(event), "%s", _describe(event, snapshot))
-        # A node may have halted before the partition is declared. No `WritableChanged` follows then, so say it again.
+        # If the node has halted before `PartitionDetected`, no `WritableChanged` comes with that event. So repeat in
+        # the log that the node is halted.
         if snapshot.is_halted and any(isinstance(event, PartitionDetected) for event in events):
             partition_logger.warning("this node is still not writable: %s", snapshot.halt_reason)
         return events

@@ -81,7 +81,8 @@ class RpcServerTask:
             config = self._config.rpc
             # This is faster than trio.current_time, and is still the virtual time in a simulation.
             clock = trio.lowlevel.current_clock().current_time
-            # The event loop may block briefly for the thread of a plain handler, but only if no other call is queued.
+            # The event loop may block briefly to wait for the thread of a plain handler, but only if no other call is
+            # queued. So the handlers' threads need to see the queue.
             self._table.threads.queued = endpoint.calls.waiting
             dispatcher = Dispatcher(
                 nursery,
@@ -116,8 +117,10 @@ class RpcServerTask:
         if handler is not None and handler.is_builtin:
             return  # Health checks and administration must still work.
         if handler is not None and handler.slots in self._table.awaited and call.binding is Binding.BOUND:
-            # Callers were already waiting for a slot of this method when the drain began. They get no more offers, so
-            # if they have no other worker, they send those calls without one; see `_clients/waiting.py`.
+            # `awaited` has the methods for which calls were waiting at their callers when the drain began. Usually, a
+            # caller sends such a call when the node offers it a free slot, but a draining node makes no more offers.
+            # So a caller that has no other worker sends the call without an offer; see `_clients/waiting.py`. Such a
+            # call is `BOUND`: it is to stay here, and not to be returned to its caller if no slot is free.
             return
         if call.binding is Binding.QUEUED:
             return  # The call was accepted earlier, and has only waited because of `max_running_handlers`.
@@ -190,7 +193,7 @@ class RpcServerTask:
             if now >= report_at:
                 self._report_peers(now)
                 is_idle = not (calls.active or meter.load or self._endpoint.is_used)
-                if is_idle:  # Without connections there is nothing to observe, so the process need not wake up.
+                if is_idle:  # There are no connections, and so nothing to observe. The process need not wake up.
                     await self._endpoint.wait_used()
                     meter = LoadMeter(trio.current_time())
                 report_at = self._next_report()

@@ -175,7 +175,8 @@ def announce_halt(
     if (reported.is_halted, reported.is_following) != (seen.is_halted, seen.is_following):
         effects += machine.halted(now, is_halted=seen.is_halted, is_following=seen.is_following)
     for node_id, message in partition.take_messages():
-        # Standings travel as user data of the membership protocol. None means that there is no fallback address.
+        # Standings travel as user data of the membership protocol. The None is the address to use if the receiver is
+        # not a known member: there is no such address here.
         effects += machine.send_user(node_id, None, [_encode_for(machine, node_id, message)], now)
     if partition.prover is not None:
         effects += prover_datagrams(machine, partition.prover)

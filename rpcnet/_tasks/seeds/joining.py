@@ -280,11 +280,11 @@ class Joiner:
             _IsSelf: the seed is this node itself.
             NameConflict: another live node has this node's name.
         """
-        # Connect, without the endpoint's pause after a failed dial, because the caller has its own backoff. The node
-        # has dialled itself if the seed has its identity. But a namesake that started in the same millisecond has that
-        # identity too, so this node must also have accepted a connection from its own name.
         local = self._own_record()
+        # Skip the endpoint's pause after a failed dial, because the caller has its own backoff.
         session = await self._endpoint.connect(seed, pause=Pause.IGNORE)
+        # Has the node dialled itself? Then the seed has this node's id and boot id. But so has another node with the
+        # same name that started in the same millisecond. So also check that the connection has arrived here.
         hello = session.peer_hello
         has_own_identity = hello is not None and (hello.node_id, hello.boot_id) == (local.id, local.boot_id)
         if has_own_identity and self._endpoint.has_accepted(local.name):
