@@ -156,7 +156,7 @@ class Launcher:
             program.say(f"was ended by {signal.Signals(-code).name}" if code < 0 else f"ended with code {code}")
             if not program.is_restarted or not program.address:
                 break
-            with trio.move_on_after(RESTART_SECONDS):
+            with trio.move_on_after(RESTART_SECONDS):  # Pause before the restart. A stop during the pause prevents it.
                 await program.stopping.wait()
                 break
             program.start()

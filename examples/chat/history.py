@@ -20,8 +20,7 @@ class Message:
     """A message of a participant. Messages are ordered by their fields, beginning with the first."""
 
     clock: int
-    """Higher than the clock of every message that the author knew (Lamport, 1978), so answers follow their
-    questions."""
+    """A Lamport clock: higher than the clock of every message that the author knew, so answers follow questions."""
     author: str
     boot: int
     """Identifies the start of the author's program, so that no two messages are equal."""

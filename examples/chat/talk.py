@@ -49,7 +49,7 @@ class Talk:
         for outbox in tuple(self._outboxes):
             try:
                 outbox.send_nowait(message)
-            except trio.WouldBlock:
+            except trio.WouldBlock:  # The participant reads too slowly. Closing its outbox ends the link.
                 self._outboxes.discard(outbox)
                 outbox.close()
 

@@ -56,7 +56,8 @@ class Model:
                 is_last = tokens[-1] == self._tokenizer.eos_token_id
                 text = self._tokenizer.decode(tokens[prompt:], skip_special_tokens=True)
                 if left and not is_last:
-                    text = text.rstrip("\N{REPLACEMENT CHARACTER}")  # a character can take several tokens
+                    # A character can take several tokens. Until it is complete, it decodes as U+FFFD, so hold it back.
+                    text = text.rstrip("\N{REPLACEMENT CHARACTER}")
                 yield text[len(said) :], prompt, cached
                 said = text
                 if is_last:

@@ -49,7 +49,8 @@ class Director:
 
     @functools.cached_property
     def _client(self) -> rpcnet.ClusterClient:
-        # Allow so many attempts that only the client's deadline, which is sent along, limits the retries of a piece.
+        # The deadline of the program that has submitted the job arrives with its call, and applies to the pieces too.
+        # Allow so many attempts that this deadline ends the retries of a piece, and not their number.
         return rpcnet.ClusterClient(rpcnet.current_call().node, retry=rpcnet.RetryPolicy(max_attempts=100))
 
     @rpcnet.rpc(idempotent=True)

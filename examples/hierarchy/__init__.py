@@ -11,7 +11,7 @@ PORT = 7950
 def address_at_home(port: int, region: str, number: int) -> str:
     """Return the address of a node in the cluster of its region."""
     index = len(NODES) * REGIONS.index(region) + number - 1
-    return f"127.0.0.1:{port + 2 * index}"  # Each node has two ports; see below.
+    return f"127.0.0.1:{port + 2 * index}"  # The odd offsets are for `address_abroad`.
 
 
 def address_abroad(port: int, region: str, number: int) -> str:

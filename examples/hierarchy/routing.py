@@ -1,6 +1,7 @@
 """Route calls from any node to a worker in any region, through the leaders of both regions.
 
-Each region is a cluster (*home*). The leaders of all regions form one more cluster (*abroad*)::
+Each region is a cluster (*home*). The leaders of all regions form one more cluster (*abroad*). So a leader's process
+runs two nodes, one in each cluster. A call for another region takes this path::
 
     any node --ask_abroad--> its leader --ask--> the other region's leader --report--> a worker there
 """
@@ -44,7 +45,7 @@ class Worker:
 
 @rpcnet.service
 class Router:
-    """Routes calls. Every node of a region serves it there, and the leader also among the leaders.
+    """Routes calls. Every node serves it in its region's cluster, and a leader also in the cluster of the leaders.
 
     Args:
         region: the region of this node.
@@ -89,5 +90,6 @@ class Router:
 
 @functools.lru_cache(maxsize=4)
 def _client_of(node: rpcnet.Node) -> rpcnet.ClusterClient:
-    # Allow so many attempts that only the deadline, which is sent along, limits the retries of a call.
+    # The original caller's deadline, such as the `fail_after` in `ask.py`, travels with the call from node to node.
+    # Allow so many attempts that this deadline ends the retries, and not their number.
     return rpcnet.ClusterClient(node, retry=rpcnet.RetryPolicy(max_attempts=100))

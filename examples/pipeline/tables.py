@@ -78,6 +78,6 @@ def _checked(chunk: dict[int, tuple[str, ...]], header: list[str], columns: dict
     cells = pd.DataFrame(list(chunk.values()), index=list(chunk), columns=header, dtype=str)
     rows = pd.DataFrame({name: cells[name].str.strip() for name in columns})
     for name, (pattern, meaning) in columns.items():
-        for line, value in rows.loc[~rows[name].str.fullmatch(pattern), name].items():
+        for line, value in rows.loc[~rows[name].str.fullmatch(pattern), name].items():  # the invalid cells, if any
             raise ValueError(f"line {line} has the {name} {value!r}, which is not {meaning}")
     return rows.astype({name: "int64" for name, kind in columns.items() if kind is WHOLE}).reset_index(drop=True)

@@ -103,7 +103,7 @@ class Outcome(enum.Enum):
     DONE = "done"
     """It was applied."""
     ABSENT = "absent"
-    """Not applied: the key does not exist."""
+    """The key does not exist. Nothing was written, except that a ``Delete`` still writes its tombstone."""
     PRESENT = "present"
     """Not applied: the key exists."""
     CHANGED = "changed"
@@ -149,8 +149,11 @@ class Request:
     version: Version
     """The version of the first change. Each further change has the next counter."""
     unchanged_since: Version | None = None
-    """Set if ``get_or_load`` stores a value that it has loaded after a miss: the key's version before that load. If the
-    key has changed since, the loaded value may be stale, and is not written."""
+    """If this is set, the change is only applied if the key has no later version than this one.
+
+    ``Cache.get_or_load`` passes the version that the key had before the value was loaded, for example from a database.
+    If the key was written or deleted during the load, the loaded value may be stale, and must not be stored.
+    """
 
 
 @attrs.frozen
@@ -263,8 +266,9 @@ class Touch:
         """Return the effect on the current entry, ``live``, which is None if the key has no value."""
         if live is None:
             return Applied(Outcome.ABSENT)
-        # The version grows as little as possible. With the current time, the old value would beat a later write or
-        # deletion on the other side of a partition.
+        # The version must grow, so that the replicas accept the entry, but it only grows by 1. Suppose that one side of
+        # a partition overwrites the key at 12:00, and the other side touches the old value at 12:01. If the touch had
+        # the version of 12:01, the old value would replace the new one when the partition heals.
         version = Version(live.version.counter + 1, version.writer)
         return Applied(Outcome.DONE, attrs.evolve(live, version=version, seconds_left=self.seconds))
 
@@ -319,10 +323,10 @@ class Replica(Protocol):
 
     @rpcnet.rpc(idempotent=True)
     async def renew(self, request: Request, above: int) -> Version | None:
-        """Give a request that this node has sent a new version, above the counter ``above``.
+        """Return a new version for one of this node's own requests. Its counter is higher than ``above``.
 
-        The deciding node calls this if the key already has a later version than the request. The result is None if
-        this node no longer waits for the request, which must then not be applied.
+        The deciding node calls this on the request's sender if the key already has a later version than the request.
+        The result is None if the sender no longer waits for the request, which must then not be applied.
         """
         ...
 
@@ -338,9 +342,10 @@ class Replica(Protocol):
 
     @rpcnet.rpc
     async def turn(self, key: str) -> AsyncIterator[Found | None]:
-        """Wait for the turn to load a key. The first item is its value, or None if the caller has to load it.
+        """Take the lock for loading a missing key, and yield one item: the key's value, or None if it is still missing.
 
-        Only one caller at a time has the turn, so a missing value is loaded only once. The turn lasts as long as the
-        call, so a caller that dies releases it.
+        A caller that gets None loads and stores the value, and keeps the stream open meanwhile. The next caller then
+        gets the lock and finds the value, so the value is loaded only once. The method is a stream because the lock is
+        held until the call ends. So a caller that dies releases the lock too.
         """
         ...

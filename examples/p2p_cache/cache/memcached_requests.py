@@ -220,6 +220,7 @@ class RequestParser:
         if request.length > self._max_value_bytes and request.is_held:
             too_large: Request = Refuse(TOO_LARGE, is_quiet)
             if line.verb == "set":
+                # Delete the old value, which is outdated now. The made-up verb selects the error as the answer.
                 too_large = Write("too large", Delete(words[0].decode()), is_quiet)
             self._block = _Block(request.length, lambda _: too_large, is_held=False)
         return None
@@ -347,8 +348,10 @@ _LEAST_WORDS_WITH_NOREPLY = {
     **dict.fromkeys((*_STORING, "incr", "decr", "touch", "delete"), 2),
     **dict.fromkeys(("flush_all", "verbosity"), 1),
 }
-"""The commands that support ``noreply``. It is only a keyword if the line has at least this many words after the
-verb."""
+"""The commands that support ``noreply``, each with the number of words after the verb from which it is a keyword.
+
+For example, ``delete noreply`` has only one word after the verb, and so deletes the key ``noreply``.
+"""
 _READERS: dict[str, Callable[[_Line], Request | _Block]] = {
     **dict.fromkeys(("get", "gets"), _read_get),
     **dict.fromkeys(("gat", "gats"), _read_get_and_touch),

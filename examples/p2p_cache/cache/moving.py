@@ -141,7 +141,7 @@ class Mover:
             for key in keys:
                 places = self._peers.places(key)
                 if places and self._peers.node.id not in places:
-                    self.miss(places[0], [key])
+                    self.miss(places[0], [key])  # One hint is enough: `move` offers the key to all of its replicas.
 
     async def follow(self) -> None:
         """Move entries whenever necessary. Runs until it is cancelled, or the node ends."""
@@ -174,7 +174,8 @@ class Mover:
             self._hints.answered(node_id)
         for node_id in failures:
             self.miss(node_id, work[node_id])
-        # If all replicas of a key have answered, this node is not one of them, because it has not asked itself.
+        # Drop a key if all of its replicas have it. This node has not asked itself, and so is never in `having`. So it
+        # keeps the keys of which it is a replica.
         for key, node_ids in places.items():
             if node_ids and having.keys() >= set(node_ids):
                 self._store.drop(key, entries[key].version)

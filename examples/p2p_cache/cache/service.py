@@ -224,6 +224,8 @@ class Cache:
 
         Raises:
             Exception: any error from ``load``, for all callers in this process that waited for it.
+            InvalidArgument: an argument is invalid, or the loaded value is too large.
+            Unavailable: the value was loaded, but no node has confirmed that it is stored.
         """
         _check_ttl(ttl)
         _check_key(key)

@@ -44,7 +44,7 @@ __all__ = ["KeyLocks", "Writer"]
 _ROUNDS = 10
 """How often a change is retried because of a concurrent write; even a single retry is rare."""
 _PATIENCE = 4
-"""The timeout for the deciding node, as a multiple of ``call_timeout``: it calls others up to three times itself."""
+"""The timeout for the deciding node, as a multiple of ``call_timeout``. That node makes up to three calls in turn."""
 _NEVER_WRITTEN = Version(0, "")
 """A version below all real ones."""
 
@@ -164,7 +164,7 @@ class Writer:
 
         async def decide(replica: Replica, numbers: list[int], progress: Progress) -> None:
             for parcel in parcels(numbers, lambda number: _size(changes[number])):
-                for number in parcel:  # unknown until it answers
+                for number in parcel:  # If the call fails or is cancelled, this outcome stays.
                     results[number] = Result(Outcome.UNKNOWN)
                 decided = await self._send(replica, [changes[number] for number in parcel], load)
                 results.update(zip(parcel, decided, strict=True))
@@ -185,7 +185,8 @@ class Writer:
         """Send changes to the node that decides. With ``replica.change``, that node chooses their versions itself."""
         is_draining = self._peers.node.id not in self._peers.ids
         if is_draining and load is None:
-            return await replica.change(changes)  # This node would refuse the call that renews its request.
+            # After `decide`, the deciding node may have to call `renew` here, and a draining node refuses all calls.
+            return await replica.change(changes)
         try:
             if load is not None:
                 return await replica.decide(changes, load)
@@ -227,12 +228,13 @@ class Writer:
             if since is not None and latest > since:  # The key has changed while its value was being loaded.
                 _conclude(todo, Outcome.CHANGED, results)
                 return
-            # A later version exists if the request was abandoned, was overtaken, or comes from a slow clock. Only the
-            # sender knows which. The keys stay locked while it is asked, so the request cannot be overtaken again.
+            # The key may already have a later version. If the sender has given up, the request must not overwrite that
+            # version. If the sender still waits, its request was merely overtaken, or its clock is slow, so ask it for
+            # a new version. The keys stay locked meanwhile, so the request cannot be overtaken again.
             if latest.counter >= version.counter:
                 renewed = await self._ask_to_renew(request, latest.counter)
                 if renewed is None:
-                    # An earlier round may have reached some replicas.
+                    # In round 0, nothing has been written yet. Later, some replicas may already have the changes.
                     _conclude(todo, Outcome.UNKNOWN if round_number else Outcome.UNREACHABLE, results)
                     return
                 version = renewed
