@@ -317,7 +317,7 @@ def _publish(module: object, names: tuple[str, ...]) -> None:
     for name in names:
         if hasattr(module, name):  # False while another thread is importing the module
             globals()[name] = value = getattr(module, name)
-            value.__module__ = __name__
+            value.__module__ = __name__  # For example, `rpcnet.errors.NotFound` then appears as `rpcnet.NotFound`.
 
 
 def _load(home: str) -> ModuleType:

@@ -228,7 +228,7 @@ class ClusterClient:
 
         The call skips the application's middleware, which might ask for a user's token, or add one.
         """
-        # This flag says that the call has passed the middleware already.
+        # `is_inside_layers` marks a call as having passed the middleware already, so the caller does not run it.
         return await self._caller.call(method.target.changed(is_inside_layers=True), *args)
 
     def open_nursery(
@@ -397,6 +397,6 @@ class ClusterClient:
         # The user may expect the call to reach every process, but it reaches only one on each node. Warn of that once.
         if not self._has_warned_of_processes:
             self._has_warned_of_processes = warn_of_processes(self._host.endpoint, target, nodes)
-        # The calls may have revealed further incompatible versions.
+        # The calls may have revealed further incompatible workers. Leave them out too, unless no worker would remain.
         compatible = self._caller.compatible(target, len(args), nodes)
         return {node: results[node] for node in compatible or nodes}

@@ -106,7 +106,7 @@ def _blocks_of_one_version(file: IO[bytes], raw: io.FileIO) -> Iterator[bytes]:
 
     after = os.fstat(raw.fileno())
     name = os.path.basename(str(file.name))  # noqa: PTH119 - it may also be a number
-    # The file may have been truncated after it was read, or before the reading got to its former end.
+    # A truncation shows in one of two ways: the reading has ended early (`end`), or the file is smaller now.
     size = min(end, after.st_size)
     if size < before.st_size:
         raise DataLoss(f"{name}: became shorter while it was sent: {size} bytes instead of {before.st_size}")
@@ -307,8 +307,8 @@ async def save_file(
 class _Transfer:
     """Writes a stream to an output. If the stream stalls, another transfer of the same file may take over.
 
-    The upload protocol tus does the same. The first sender is probably dead, and its connection would take much longer
-    to find that out.
+    The sender of a stalled stream is probably dead, and waiting for its connection to fail would take much longer. The
+    upload protocol tus lets a new transfer take over too.
     """
 
     def __init__(self, output: _Output, progress: Progress | None) -> None:
@@ -351,7 +351,7 @@ class _Transfer:
             try:
                 with trio.CancelScope(shield=True):
                     await run_in_thread(output.close)
-            finally:  # Closing again does no harm, and is needed if the task was ended by force.
+            finally:  # If the task was ended by force, the thread may not have run. Closing twice does no harm.
                 output.close()
                 if transfers.get(output.path) is self:
                     del transfers[output.path]

@@ -48,7 +48,7 @@ __all__ = ["Node"]
 
 T = TypeVar("T")
 
-# The imports above would load nearly all of rpcnet. At run time, forward references stand in for them, so that
+# The imports for type checkers would load nearly all of rpcnet. At run time, forward references replace them, so that
 # `typing.get_type_hints()` still works for the methods of Node.
 if not TYPE_CHECKING:
     globals().update(

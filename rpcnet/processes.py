@@ -86,7 +86,7 @@ class ProcessPool:
 
     # Other parts of rpcnet, such as the command line and the executor, override the following defaults.
     _node_handler: logging.Handler | None = None
-    """A log handler of the node. While the pool runs, a worker process writes its records, into that process's log."""
+    """A log handler of the node, whose records go to the application's log in a worker process while the pool runs."""
     _read_variables: Sequence[str] = ()
     """The environment variables that ``rpcnet run`` has already read.
 

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Server", "ServerStatistics"]
 
-# The imports above would load nearly all of rpcnet. At run time, forward references stand in for them, so that
+# The imports for type checkers would load nearly all of rpcnet. At run time, forward references replace them, so that
 # `typing.get_type_hints()` still works for the classes of this file.
 if not TYPE_CHECKING:
     globals().update(

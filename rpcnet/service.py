@@ -9,8 +9,8 @@ The rules of this file:
 
 * A marked method is called in the same way on a stub and on the service object itself, which is a *local call*: a plain
   ``def`` is awaited, and a method that returns a stream is entered with ``async with``. So ``@rpc`` wraps such methods
-  with ``direct(function)``, and ``written(wrapper)`` returns the function as its author wrote it. Any other method
-  needs no wrapper. No further decorator may be put on top of such a wrapper.
+  with ``direct(function)``. No further decorator may be put on top of that wrapper. ``written(wrapper)`` returns the
+  function as its author wrote it. An ``async def`` with a single result needs no wrapper.
 * Anything unsupported is rejected when the class is defined, not at the first call. The error names the class, the
   method and the parameter.
 * A subclass of a decorated class, protocol or abstract class serves the inherited contract, and may implement each
@@ -258,7 +258,8 @@ def _mark(
     mark = Mark(idempotent, tuple(raises), asyncio, selector, key, spill_over, declines_asyncio, concurrency, timeout)
     setattr(method, _MARK, mark)
     # A decorator whose wrapper is a plain `def` makes an `async def` look plain, and `awaitable` makes it async again.
-    # (For that it may use a thread of Trio, unless `asyncio` is set.) `direct` then adds the wrapper for local calls.
+    # It may call that wrapper in a thread of Trio, which `asyncio` rules out. `direct` then adds the wrapper for local
+    # calls.
     return direct(awaitable(method, asyncio=asyncio))
 
 
@@ -492,8 +493,8 @@ def _make_awaitable(cls: type, name: str, *, asyncio: bool) -> Any:
     If the method is a plain wrapper around an ``async def``, it is replaced in the class with an async wrapper.
     """
     member = getattr(cls, name)
-    # If @rpc has wrapped the method, it has already done this, and `written` returns another function. A *covered*
-    # method has a further decorator on top of that wrapper. It is left alone, because the later checks reject it.
+    # Two kinds of methods are left alone. If `written` returns another function, @rpc has wrapped the method, and has
+    # already called `awaitable`. If `is_covered`, a further decorator is above @rpc, which the later checks reject.
     if isinstance(member, types.FunctionType) and written(member) is member and not is_covered(member):
         replaced = awaitable(member, asyncio=asyncio)
         if replaced is not member:

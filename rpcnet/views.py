@@ -172,8 +172,9 @@ class ClusterMembership:
         checks that against the clock, so read it immediately before each write. With ``LeaseQuorum`` and
         ``join="required"``, it is False until the node has joined.
         """
-        # A snapshot says `writable` even after the quorum's latest answer has become too old. `partition_of` checks
-        # that against the clock. It changes neither the status nor `has_quorum`, so those are read from the snapshot.
+        # The posted snapshot still says `writable` after the quorum's latest answer has become too old. So this
+        # property uses `partition_of`, which checks the clock. `partition` and `has_quorum` above can read the posted
+        # snapshot directly, because that check changes neither the status nor `has_quorum`.
         partition = partition_of(self._bus)
         membership = self._bus.latest(MembershipSnapshot)
         has_left = membership is None or membership.local.state is NodeState.LEFT

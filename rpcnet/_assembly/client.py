@@ -282,9 +282,9 @@ class ClientAssembly:
         """
         timeout = self.config.connect_timeout
         deadline = trio.current_time() + timeout
-        # Should a name that does not resolve be looked up again? With the default timeout, which equals SPARE_INTERVAL,
-        # a mistyped name should fail immediately. A user who sets a longer timeout wants to wait for the server, and
-        # the name of a container only resolves once the container runs.
+        # A name that does not resolve is usually mistyped, and should fail immediately. But a user who has raised the
+        # timeout wants to wait for the server, and the name of a container only resolves once the container runs. So
+        # names are only looked up again if the timeout is above its default, which equals SPARE_INTERVAL.
         waits_for_names = is_required and timeout > SPARE_INTERVAL
         has_warned = False
         while True:
@@ -345,7 +345,7 @@ class ClientAssembly:
         # An address gets one route for each family in which it resolves.
         routes: list[Route] = []
         for address, ips in ips_by_address.items():
-            families = dict.fromkeys(":" in ip for ip in ips)
+            families = dict.fromkeys(":" in ip for ip in ips)  # An ordered set, with True for IPv6 and False for IPv4.
             routes += [Route(endpoints[is_ipv6], address) for is_ipv6 in families if is_ipv6 in endpoints]
         if routes and is_required:
             # Names whose lookup has not finished get a route too, because the other seeds may be down. They are tried

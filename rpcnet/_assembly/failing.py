@@ -69,7 +69,8 @@ class FailureAnnouncer:
     async def run(self, calls: CallQueue, publish: Callable[[], Awaitable[None]]) -> None:
         """Observe the calls of a queue, and call ``publish`` whenever ``tags`` has changed, until cancelled."""
         calls.on_outcome = self._count
-        calls.watched = self._methods.watched  # The queue only reports successes of methods that have failed recently.
+        # The queue only reports a success if its method is in `watched`, which has the methods that failed recently.
+        calls.watched = self._methods.watched
         while True:
             self._changed = trio.Event()
             next_expiry = self._methods.expire(trio.current_time())

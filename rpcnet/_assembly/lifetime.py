@@ -124,7 +124,7 @@ async def _serve(
     start_errors: list[Exception],
 ) -> None:
     """Run the services until ``scope`` is cancelled. Set ``started`` when their start has succeeded or failed."""
-    # A simulation needs no protection from Ctrl-C here, because its watchdog must be able to interrupt a stuck task.
+    # Keep `KeyboardInterrupt` out of the services, except in a simulation, whose watchdog must interrupt stuck tasks.
     if not is_simulated():
         protect_task_tree()
     try:

@@ -226,7 +226,7 @@ class NodeAssembly(ServerAssembly):
         self.registry._await_proof = functools.partial(await_proof, self.bus)  # noqa: SLF001 - private only for users
 
         # Choose the name, and check the settings that depend on it or on the credentials.
-        # Without a `name_prefix`, as with a shared secret, a caller can claim any name, including that of an admin.
+        # Without a `name_prefix`, as with a shared secret, a caller can use any name, including the name of an admin.
         check_admins(self.config.admins, names_are_free=not security.name_prefix)
         self.name = self._default_name(environment, security) if self._given_name is None else self._given_name
         self._check_metadata(self.name, self.tags)
@@ -260,7 +260,8 @@ class NodeAssembly(ServerAssembly):
             is_ipv6=self.endpoint.address.startswith("["),
         )
         self._joiner = Joiner(self.bus, self.endpoint, self.local, self.config, joining_rng)
-        # Alone, a node with LeaseQuorum would be its own quorum. So it is not writable while `is_joining(bus)` is true,
+        # Before its join, a node knows only itself. With LeaseQuorum, all members would then have answered, and the
+        # node would be writable without a lease. So it counts as not writable while `is_joining(bus)` is true,
         # which is from here until `_after_start` posts `is_pending=False`.
         if self._must_join and isinstance(self.config.partition.strategy, LeaseQuorum):
             self.bus.post(RequiredJoin(is_pending=True))
@@ -653,8 +654,8 @@ class NodeAssembly(ServerAssembly):
             dropped_events={**self.bus.dropped(), "subscriptions": self.hub.dropped},
             restarts=dict(self.supervisor.restarts),
             avoided=self._failures.avoided(),
-            # (running calls, limit) for each method that has a `concurrency` of its own, as opposed to a limit that it
-            # shares with its whole service. The argument of `capacity` has no effect on the number of slots.
+            # (running calls, limit) for each method that has a `concurrency` of its own. `slots.service` is only set if
+            # a whole service shares the limit. The 0 for `capacity` has no effect on the number of slots.
             method_slots={
                 method: (slots.running, slots.capacity(0).slots)
                 for method, slots in self.table.slots.items()

@@ -129,8 +129,8 @@ class ProcessPools:
                 listeners = pool._on_reload  # noqa: SLF001
                 listeners.append(reload)
                 stack.callback(listeners.remove, reload)
-                # The pool may want a log handler of the node to write through one of its worker processes. While the
-                # pool runs, `NodeLog` diverts the records of that handler.
+                # If the application configures logging in the worker processes, the node's own records may go there
+                # too. `_node_handler` is the log handler whose records `NodeLog` then diverts to a worker process.
                 log_handler = pool._node_handler  # noqa: SLF001
                 if log_handler is not None:
                     stack.enter_context(NodeLog(log_handler, supervisor.running_processes).diverting())

@@ -111,7 +111,7 @@ def main(arguments: Sequence[str]) -> int:
     # Serve. If a signal handler of the application calls `sys.exit`, that exit is postponed until the end.
     services: list[object] = []
     signal_exit = SignalExit()
-    # `_run_application` fills `services`. They are freed afterwards, so that they close their files.
+    # `_run_application` fills `services`. `release` then frees these objects, so that they close their files.
     code = _run_application(app, settings, sock, other_descriptors, services, signal_exit=signal_exit)
     release(services)
     signal_exit.raise_if_requested()
@@ -138,7 +138,8 @@ def _run_application(
         signal_exit: postpones a ``sys.exit`` in a signal handler until the services have been left.
     """
     homes = Homes()  # Some services need all of their code to run in one thread, their *home*. This object assigns it.
-    # The environment variables that the node has already read. If the application sets one of them, that is too late.
+    # The environment variables that the node has already read. If the application sets one of them while it is loaded,
+    # the node does not see the new value, so `warn_of_changes` below logs a warning.
     read_variables = ReadVariables(settings.get("read_variables", ()))  # A node of 0.8.0 or earlier names none.
     # Whether this process runs the tasks of a `concurrent.futures` executor, instead of the application's services.
     is_executor = settings.get("is_executor", False)  # A node of 0.9.0 or earlier does not say.

@@ -513,8 +513,8 @@ class ServerAssembly:
 
         There is one exception to rejecting new calls. If a method with ``concurrency`` is busy, further calls wait at
         their callers, in a *backlog*. When the drain begins, some of these calls may already be on their way. So the
-        first ``_hand_back`` puts the slots of the busy methods into the set ``table.awaited``. These methods accept
-        calls until that set is cleared below, which is not before ``backlogs_end``.
+        methods that are busy at that moment go on accepting calls, at least until ``backlogs_end``. The set
+        ``table.awaited`` stands for these methods: the first ``_hand_back`` fills it, and it is cleared below.
         """
         backlogs_end = trio.current_time() + min(_BACKLOG_TIME, self.config.drain_timeout / 2)
         self._hand_back(elsewhere=())  # It is not known yet which other nodes keep running.

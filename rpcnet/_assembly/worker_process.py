@@ -255,9 +255,9 @@ class WorkerProcessAssembly:
             parts: the file descriptor through which the node passes large arguments that several calls share; None if
                 the node runs an older release.
         """
+        self._health.thread = enter_run()  # Only this thread may set the health.
         # Set the context that the services and their handlers inherit. It includes all context variables that the
         # application has set while it was imported.
-        self._health.thread = enter_run()  # Only this thread may set the health.
         logged_as.set(self._name)
         inherited_context = AppContext(takes_all=True)
         app_context.set(inherited_context)
@@ -325,15 +325,15 @@ class WorkerProcessAssembly:
         If the whole node drains, also refuse the waiting calls that should go to other nodes.
 
         Args:
-            argument: the argument of ``Message.DRAIN``. It is false if only this process is being replaced. Otherwise
-                it is ``(the services that other nodes have, the seconds until the drain ends)``. An older node omits
-                the seconds, and a node with version 1 only sends True.
+            argument: the argument of ``Message.DRAIN``. If the whole node drains, it is ``(the services that other
+                nodes have, the seconds until the drain ends)``. An older node omits the seconds, and a node with
+                version 1 only sends True. If only this process is being replaced, the argument is false.
         """
         self._draining.set()
         if not argument:
             return  # This process is only being replaced, so it finishes all of its calls.
         # `hand_back` refuses the waiting calls of the services in `elsewhere`, so that their callers try other nodes.
-        # With None, it refuses those of all services. `seconds` is a list of at most one number.
+        # With None, it refuses the waiting calls of all services. `seconds` is an empty list if the node has sent none.
         if argument is True:
             elsewhere = None
             seconds = []

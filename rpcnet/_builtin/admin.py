@@ -188,8 +188,8 @@ class AdminService(Admin):
         now = trio.current_time()
         since = registry.snapshot().since
         # The stream begins with a NodeJoined for each known member, the oldest first. These members may have joined
-        # long ago, so their events get the time at which they entered their state. That time is used only once for each
-        # member, so a member that joins again later gets the time of the new event.
+        # long ago, so their events get the time at which they entered their state. `pop` uses that time only once, so
+        # if a member joins again later, that event keeps its own time.
         known = sorted(registry.nodes(), key=lambda node: since.get(node.id, now))
         joined_at = {node.id: since.get(node.id, now) for node in known if node.is_usable}
         with self._followers.follow((ClusterEvent,), known) as events:

@@ -219,7 +219,7 @@ class ClusterFollower(ClientPorts):
             old_addresses = {seed.address for seed in self.seeds}  # To recognize new seeds after the pause.
             has_followed = await self._round(self._routes(first=new_seeds))
             new_seeds = []
-            # `_follow` sets this event as soon as it has a node's state, so here the very first round has failed.
+            # `_has_result` is set when a node first sends its state. If it is still unset, the first round has failed.
             if not self._has_result.is_set():
                 self._has_result.set()
                 if self.keeps_trying is None:
@@ -380,8 +380,8 @@ class ClusterFollower(ClientPorts):
         """Apply one report of the followed node: post the new snapshot, and then publish the resulting events."""
         events = self._followed.take(report, source, trio.current_time())
         self.bus.post(self._followed.snapshot())
-        # The loads of the members are updated event by event. A complete state discards the known loads, so they start
-        # from `NO_REPORTS`, the empty table. The node sends its current loads next.
+        # Update the members' loads with each event. After a complete state, the node sends all loads again. So the old
+        # loads are then discarded, and the update starts from `NO_REPORTS`, the empty table.
         loads = None if report.kind is ReportKind.LAST_PIECE else self.bus.latest(ReportedLoads)
         for event in events:
             loads = (loads or NO_REPORTS).after(event)

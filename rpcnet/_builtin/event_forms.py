@@ -62,7 +62,7 @@ def _details(event: ClusterEvent) -> str:
             return f": {_difference(event.previous, node)}"
         case NodeEvent(node=node):
             return f" at {node.address}"
-        case NameConflictDetected():
+        case NameConflictDetected():  # `is_lost` means that this node has to give the name up.
             return f": another node at {event.address} has this name{', and keeps it' if event.is_lost else ''}"
         case UserEvent() | QueryReceived():
             return f" {event.name}: {event.payload!r}" if event.payload else f" {event.name}"

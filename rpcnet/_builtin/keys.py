@@ -321,8 +321,8 @@ class ClusterKeys:
                     check(before)
                 ring_sync.change(ring)
                 report = await self._ask_all(deadline, compares_rings=True, last=before.errors)
-                # The comparisons may have replaced this node's ring with the ring of another operator. If the step
-                # would change nothing now, then the current ring still contains it.
+                # The comparisons may have replaced this node's ring with the ring of another operator. To find out
+                # whether the change is still there, compute the step again: it then returns the same object.
                 has_survived = step(ring_sync.ring) is ring_sync.ring
                 if has_survived:
                     return report

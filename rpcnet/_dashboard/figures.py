@@ -92,7 +92,8 @@ class Rates:
                 # The calls lie evenly between `mean - spread` and `mean + spread`, as positions from 0 to 1.
                 mean = self.positions[number] / calls
                 spread = min(mean, 1 - mean)  # as far as the nearer end of the bucket
-                position = mean + spread * (2 * rank / calls - 1)  # The bracket runs from -1 to 1 through the calls.
+                # `2 * rank / calls - 1` is -1 for the fastest call in the bucket, and 1 for the slowest.
+                position = mean + spread * (2 * rank / calls - 1)
                 return start + (DURATIONS[number] - start) * position
             rank -= calls
         return DURATIONS[-1]
@@ -197,14 +198,16 @@ class CallBook:
     def take_statistics(self, node_id: str, statistics: Mapping[str, Any]) -> None:
         """Store the calls, slots and worker processes from a node's statistics. An older node may lack any of them."""
         client = statistics.get("client", {})
-        # Calls may wait in the node's own client. If it has reported them to a worker, that worker already counts them.
+        # Calls wait in two places: in the node's server (`statistics`), and in its client, for a worker to become free.
+        # The client reports some of its waiting calls to a worker, which counts them too. Subtract these calls, so that
+        # the sum over all nodes has each call only once.
         unreported = Counter[str](client.get("waiting_calls")) - Counter[str](client.get("reported_calls"))
         self.waiting[node_id] = Counter[str](statistics.get("waiting_calls")) + unreported
         self.running[node_id] = statistics.get("running_calls", {})
         self.slots[node_id] = statistics.get("slots", {})
         self.method_slots[node_id] = statistics.get("method_slots", {})
         self.processes[node_id] = statistics.get("processes", ())
-        # The node reports where its callers avoid it, and its own client reports which other nodes it avoids.
+        # The node lists its own methods that callers avoid; "" stands for its name. Its client lists other nodes.
         avoided_by_callers = [("", *entry) for entry in statistics.get("avoided", ())]
         self.avoided[node_id] = [*avoided_by_callers, *map(tuple, client.get("avoided", ()))]
 
@@ -269,10 +272,11 @@ def _difference(last: MethodReport | None, counted: MethodReport) -> tuple[list[
     if last is None or sum(counted.durations) < sum(last.durations):  # The method is new, or the worker has restarted.
         last = MethodReport({}, [0] * len(counted.durations))
     durations = [max(0, now - then) for now, then in zip(_durations(counted), _durations(last), strict=True)]
-    # The total time of the calls if each were at the start of its bucket, and if each were at the end. The real total
-    # lies between the two, and where it lies is the mean position. The last bucket has no end, so `most` leaves it out.
-    # If the real total is outside that range, the middle is assumed.
+    # `least` is the total time if each call were at the start of its bucket, and `most` if each were at the end. Where
+    # the real total lies between them is the mean position. For two calls between 10 and 25 ms, the range is 20 to
+    # 50 ms, so a real total of 26 ms gives 0.2. If the real total is outside the range, the middle is assumed.
     least = sum(map(mul, durations, (0.0, *DURATIONS)))
+    # The last bucket has no end, so `DURATIONS` is one item shorter than `durations`, and `map` leaves that bucket out.
     most = sum(map(mul, durations, DURATIONS))
     seconds = counted.seconds - last.seconds  # An older node always reports 0, which is outside the range.
     position = (seconds - least) / (most - least) if least < seconds <= most else 0.5
@@ -280,10 +284,11 @@ def _difference(last: MethodReport | None, counted: MethodReport) -> tuple[list[
 
 
 def _durations(counted: MethodReport) -> list[int]:
-    """Return the number of calls in every bucket.
+    """Return the number of calls in each bucket of this file's histogram, which reaches up to hours.
 
-    The last bucket of a report's ``durations`` has all calls above 30 seconds, and its ``longer`` divides these calls
-    into further buckets. An older node does not send ``longer``. Its long calls count as the first of those buckets.
+    A report has these numbers in two lists. ``counted.durations`` has the buckets up to 30 seconds, followed by one
+    total of all longer calls. ``counted.longer`` divides that total into buckets, and so replaces it here. An older
+    node does not send ``longer``, and all its long calls then count as taking 30 to 60 seconds.
     """
     known = [*counted.durations[:-1], *counted.longer] if counted.longer else counted.durations
     return known + [0] * (len(DURATIONS) + 1 - len(known))

@@ -147,7 +147,8 @@ def _pools(nodes: Iterable[Sequence[Mapping[str, Any]]]) -> list[_Row]:
     """Return a row for each pool, which counts its processes by state, given the worker processes of each node."""
     counts = defaultdict[str, Counter[str]](Counter)
     for processes in nodes:
-        # While a process is being replaced, two processes have the same number. They count as one.
+        # The processes of a pool are numbered. While one is being replaced, its successor has the same number, and the
+        # two count as one process.
         by_number = defaultdict[tuple[str, int], list[Mapping[str, Any]]](list)
         for process in processes:
             by_number[process["pool"], process["index"]].append(process)

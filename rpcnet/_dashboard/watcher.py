@@ -134,8 +134,8 @@ class Watcher:
             self._wake_pages()
             previous_duration = duration
             duration = trio.current_time() - begun
-            # This first pause grows with the duration of a poll, and not even an event can shorten it. It is based on
-            # the faster of the last two polls. Otherwise one stall of three seconds would freeze the list for a minute.
+            # This first pause is `_SHARE` times as long as a poll, and not even an event can shorten it. The faster of
+            # the last two polls counts. Otherwise one stall of three seconds would freeze the list for a minute.
             # A poll that has failed may have run into its timeout, so a fixed pause follows it instead.
             least_pause = _SHARE * min(duration, previous_duration) if problem is None else _MEMBERS_INTERVAL
             await trio.sleep(max(_SOON, least_pause))

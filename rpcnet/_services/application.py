@@ -193,7 +193,7 @@ def _import(name: str) -> ModuleType:
         # If the module itself or one of its parent packages is missing, the name is wrong. Any other missing module is
         # an error in the application's own imports.
         missing = failure.__cause__.name if isinstance(failure.__cause__, ModuleNotFoundError) else None
-        if missing is not None and f"{name}.".startswith(f"{missing}."):
+        if missing is not None and f"{name}.".startswith(f"{missing}."):  # The dots compare whole parts of the name.
             where = f"in {Path.cwd()}, nor elsewhere on" if str(Path.cwd()) in sys.path else "on"
             raise ApplicationConfigError(f"{name!r}: there is no module {missing!r} {where} sys.path") from None
         raise
@@ -294,7 +294,7 @@ def _as_middleware(origin: str, found: object) -> object:
 
 
 def _accepts(function: Callable[..., Any], *arguments: object) -> bool:
-    """Return whether a function can be called with these positional arguments; True if that cannot be known."""
+    """Return whether a function can be called with this many positional arguments; True if that cannot be known."""
     if hasattr(function, "__wrapped__"):  # a decorator may take other arguments than its function
         return True
     try:

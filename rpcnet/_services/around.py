@@ -176,9 +176,9 @@ async def run_inside(blocks: AsyncAround, function: Callable[[], Awaitable[T]]) 
             except Exception as error:
                 raised.append(error)
                 raise
-        # This line is only reached if the context manager has suppressed an error or a cancellation, so there is no
-        # result. An error is raised again. A cancellation, as from a `move_on_after` around the method's `yield`, must
-        # not be raised again outside of the scope that has caught it, so it becomes `CallCancelled`.
+        # This line is only reached if the context manager has suppressed an exception, so there is no result. If that
+        # was an error, raise it again. Otherwise it was a cancellation, as from a `move_on_after` around the method's
+        # `yield`. `trio.Cancelled` must not be raised outside of the scope that has caught it, so use `CallCancelled`.
         raise raised[0] if raised else CallCancelled("a method with @around_calls has cancelled the handler")
     finally:
         raised.clear()  # The traceback of the error refers to this frame.

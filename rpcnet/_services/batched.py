@@ -247,8 +247,8 @@ def _rows(array: Any, annotation: Any) -> list[Any]:
     # Callers expect the array's own class. A tensor, which has `clone`, is copied, as the handler may fill it again.
     if any(member.form is Form.CUSTOM and isinstance(array, member.type) for member in wanted):
         return list(array.clone() if hasattr(array, "clone") else array)
-    # Each row is a single value, and callers get it as a Python object, such as a float. The exception is callers that
-    # only accept NumPy arrays: the next case serves them, unless the array holds Python objects (`hasobject`).
+    # The array has one dimension, so each caller gets a single Python object, such as a float. If callers only accept
+    # NumPy arrays, the next case applies instead. But an array of Python objects (`hasobject`) is always split here.
     if array.ndim == 1 and (forms != {Form.ARRAY} or getattr(array.dtype, "hasobject", False)):
         return list(array.tolist())
     # Callers expect NumPy arrays, or accept anything. The rows are views of the array, and not copies.
@@ -293,8 +293,8 @@ def item_annotations(hints: Mapping[str, Any], method: str) -> dict[str, Any]:
 
 def _is_array_class(annotation: Any) -> bool:
     """Return whether an annotation is an array, or a registered class that behaves like an array, such as a tensor."""
-    # A library type is one that rpcnet itself converts, and `sent_as` is None for a class without any conversion. So
-    # what remains are the classes with `ndim` that the application has registered.
+    # A class with `ndim` only counts if the application has registered a conversion for it. That is so if it has a
+    # conversion (`sent_as`), and that conversion is not one of rpcnet's own (`is_library_type`).
     is_array_like = hasattr(annotation, "ndim") and not is_library_type(annotation)
     return read_array_type(annotation) is not None or (is_array_like and sent_as(annotation) is not None)
 

@@ -3,9 +3,9 @@
 On the wire, all arguments are positional, in the order of the *contract*: the class with ``@service``. The
 *implementation* is the method of the served object, and may be an override in a subclass. It may have keyword-only
 parameters, and other defaults than the contract. :func:`by_position` bridges these differences.
+
 For example, the contract declares ``def resize(self, image, width=100)``, and the implementation is
 ``def resize(self, image, *, width)``. A call with ``[image]`` then becomes ``resize(image, width=100)``.
-
 
 The rules of this file:
 
@@ -61,7 +61,7 @@ def misplaced(function: Callable[..., Any], method: MethodDefinition) -> str | N
         if name not in contract_names:
             continue
         contract_position = contract_names.index(name)
-        # The order only matters for arguments that are passed by position.
+        # Only the first `n_positional` arguments are passed by position. Beyond them, the order does not matter.
         if contract_position != position and min(contract_position, position) < n_positional:
             return name
     return None

@@ -183,9 +183,9 @@ def stamps() -> Stamps:
         # Its inode shows that. Its modification time is ignored, because that also changes when jobs write files there.
         stamp_by_path[os.fsencode(working_directory)] = _stamp(working_directory)[:1]
     for source in _sources.values():
-        # No file has the inode -1, so a file whose imported version is unknown always counts as changed.
-        # `source_of` (from `layout.py`, unlike `_source_of`) returns the file that was really read. On a remote host,
-        # that is a temporary copy.
+        # On a remote host, the file that was really read is a temporary copy, whose path `layout.source_of` returns.
+        # An empty stamp means that it is unknown which version was imported. No file has the inode -1, so such a file
+        # always counts as changed.
         stamp_by_path[os.fsencode(source_of(source.path))] = source.stamp or (-1,)
     return stamp_by_path
 

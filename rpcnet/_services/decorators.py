@@ -80,5 +80,6 @@ def referents(wrapper: object) -> Iterator[object]:
     elif isinstance(wrapper, property):
         yield wrapper.fget
     elif not isinstance(wrapper, type):
-        with contextlib.suppress(AttributeError):  # With vars(), a proxy object would run its own code.
+        # `vars(wrapper)` would run the `__getattribute__` of a proxy object. The error means there is no `__dict__`.
+        with contextlib.suppress(AttributeError):
             yield from list(object.__getattribute__(wrapper, "__dict__").values())

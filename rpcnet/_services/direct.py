@@ -53,7 +53,8 @@ CLOSE_TIMEOUT = 5.0
 _WRITTEN = "__rpcnet_written__"
 """The attribute of a wrapper that holds ``(wrapper, original function)``.
 
-``functools.wraps`` copies the attribute to any further wrapper. The first element shows whether that has happened.
+``functools.wraps`` copies the attribute to any further wrapper. So if a function has the attribute, but is not its
+first element, another decorator was applied on top.
 """
 
 

@@ -157,8 +157,8 @@ class Inheritance:
 
             multiprocessing.set_start_method(self.start_method, force=True)
         if self.warning_filters:
-            # A new filter goes to the front of the list, so the filters that the import has added come before all older
-            # ones. If the program does not have such a filter too, it keeps its precedence over the inherited filters.
+            # The import may have added filters, which are at the front of the list. Those that the parent program lacks
+            # must stay in front of the inherited filters, so they are installed again together with them.
             added_by_import = takewhile(lambda entry: entry not in filters_before_import, _current_filters())
             only_here = [entry for entry in added_by_import if entry not in self.warning_filters]
             # `install` puts each filter at the front, so the filters are installed in reverse order.

@@ -38,7 +38,8 @@ from rpcnet.errors import ConfigError
 DEFAULT_SPILL_OVER = 8
 """The default of ``spill_over``. If there are many keys, random differences in load then move under 1 % of the calls.
 
-A call spills over if the number of calls at its owner exceeds twice the average of the other owners by this much.
+A call spills over if the number of calls at its owner exceeds twice the average of the other owners by this much. For
+example, if the other owners have 5 calls on average, the limit is 2 * 5 + 8 = 18 calls.
 """
 NEVER = 0
 """The threshold that stands for no spill-over, since JSON and frames have no infinity."""
@@ -234,5 +235,6 @@ def _can_be_key(annotation: Any) -> bool:
     if not is_simple:
         return False
     sent_types = {kind for member in members for kind in wire_types(member)} - {_NONE}
-    # If two members of a union look alike on the wire, each value is wrapped with a tag that names its member.
+    # If two members of a union look alike on the wire, each value is wrapped with a tag that names its member. It is
+    # then no longer sent as just a string, integer or bytes, so a union with such tags cannot be a key.
     return bool(sent_types) and sent_types <= {str, int, bytes} and not union_tags(members)

@@ -103,7 +103,7 @@ class Loader:
         """
         if not self.is_generator:
             return _awaiting(start) if self.is_async else nullcontext(start())
-        # The generator is created first, because only the result shows whether the method has a decorator.
+        # Call the method now, which runs none of its code yet. Only the result shows whether it has @contextmanager.
         started = start()
         if isinstance(started, (AbstractContextManager, AbstractAsyncContextManager)):
             return started  # The method is already decorated with @contextmanager.

@@ -191,7 +191,10 @@ async def _in_thread(service: AbstractContextManager[Any], home: HomeThread | No
 async def _live_at_home(
     service: AbstractContextManager[Any], home: HomeThread, stay: Callable[[], Awaitable[None]]
 ) -> None:
-    """Enter a service object in its home thread, await ``stay``, and leave it. Meanwhile the thread runs handlers."""
+    """Enter a service object in its home thread, await ``stay``, and leave the object.
+
+    ``stay`` is awaited in this task, so that the home thread is free to run handlers in the meantime.
+    """
     # Both methods run in one context, because `__exit__` may reset a context variable that `__enter__` has set.
     context = copy_context()
     entered = ExitStack()

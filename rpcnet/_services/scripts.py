@@ -36,8 +36,8 @@ GUARD = '`if __name__ == "__main__":`'
 _PROFILERS = ("cProfile", "profile", "trace", "profiling.tracing.__main__")
 """The modules of Python that run a script for ``python -m MODULE script.py``, and are then the main module."""
 
-# The second name is registered on import, and not only when a worker starts. A later run of the program may load the
-# pickled result of a job before it starts any worker.
+# A result that a worker process has pickled names its class as `__mp_main__.Class`. A later run of the program may load
+# such a result before it starts any worker. So that name is registered on import, and not only when a worker starts.
 if MAIN in sys.modules:
     sys.modules.setdefault(MAIN_IN_WORKER, sys.modules[MAIN])
 
@@ -86,9 +86,8 @@ def _load(path: Path) -> tuple[Any, Any]:
 def running_script() -> Script | None:
     """Return the script of this program; None in a notebook, in a REPL and with ``python -c``."""
     main = vars(sys.modules[MAIN])
-    path = Path(
-        main.get("__file__") or ""
-    )  # Without a file, this is the current directory, which fails the test below.
+    # Without a `__file__`, the path is the current directory, for which `is_file` below is false.
+    path = Path(main.get("__file__") or "")
     name = getattr(main.get("__spec__"), "name", "")
     if _is_profiled():
         path = Path(sys.argv[0])  # The profiler has put the profiled script here.

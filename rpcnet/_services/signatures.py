@@ -118,7 +118,8 @@ def define(  # noqa: PLR0917 - one caller, which passes them all
     if is_covered(member):
         raise ConfigError(f"{where}: there is another decorator above @rpc; put @rpc on top")
     function = written(member)  # The method without that wrapper.
-    # A closure with another name and without annotations is the wrapper of a decorator, not the method itself.
+    # A decorator without `functools.wraps` leaves a function such as `def wrapper(*args, **kwargs)` in the class. It is
+    # recognized as a closure that has another name than the method, and no annotations.
     if function.__name__ != name and not own_annotations(function) and getattr(function, "__closure__", None):
         raise ConfigError(f"{where}: the decorator below @rpc hides the signature; it must use functools.wraps")
     # Each source overrides the one before it: the assumed annotations, the written ones, and those with constraints.
@@ -168,8 +169,8 @@ def _key(function: Callable[..., Any], parameters: Sequence[Parameter], mark: Ma
     default_threshold = DEFAULT_SPILL_OVER
     batching = batching_of(function)
     if batching is not None:
-        # Calls that wait for their batch to fill are no sign of overload. Sending them to another process would only
-        # make that process load the same model too.
+        # Calls that wait for their batch to fill are no sign of overload. So at least a whole batch may wait before
+        # calls go to another process, which would have to load the same model too.
         default_threshold = min(max(DEFAULT_SPILL_OVER, batching.max_size), MAX_SPILL_OVER)
     threshold = threshold_of(default_threshold if mark.spill_over is None else mark.spill_over, where)
     # The key may be any parameter, or a field of one. `choices` has the annotation and the default of each parameter.
@@ -421,8 +422,8 @@ def _check_errors(errors: Iterable[type[ApplicationError]], where: str) -> None:
         location = f"{where}: raises {error.__name__}"
         try:
             fields = class_fields(error)
-            # `fields` is what is sent for an error without a custom __init__, or whose __init__ takes these fields.
-            # `field.argument` is the name under which __init__ takes a field.
+            # Usually, these are the fields that are sent. The exception is an error with a custom __init__ that takes
+            # none of them. (`field.argument` is the name under which __init__ takes a field.)
             has_custom_init = error.__init__ is not ApplicationError.__init__
             if has_custom_init and not any(field.argument for field in fields.values()):
                 # The attributes that the custom __init__ sets are the error's only data, so all of them must be sent.
@@ -473,7 +474,7 @@ def check_override(cls: type, contract: type, method: MethodDefinition, marks: S
     _check_promises(mark, method, contract.__name__, where)
     kind = _kind(function, method.shape, mark, where)
     _check_streams(_streams_of(cls, function, kind), kind, where)
-    # Combine the options. Every `allow` applies. For the other two, the most derived class that sets them wins.
+    # Every `allow` applies. For `concurrency` and `timeout`, the most derived class that sets the option wins.
     allow = functools.reduce(both, [mark.allow for mark in marks], method.allow)
     concurrency = next((mark.concurrency for mark in marks if mark.concurrency is not None), method.concurrency)
     timeout = next((mark.timeout for mark in marks if mark.timeout is not None), method.timeout)
@@ -519,7 +520,7 @@ def _check_result_shape(
     """
     streams = answers_with_stream(function)  # None if the annotation cannot be read.
     if method.shape.streams_results:
-        # An override without an annotation of its result is accepted.
+        # Only an annotation proves that the result is not a stream, so an override without one is accepted.
         if "return" in own_annotations(function) and streams is False:
             raise ConfigError(f"{where}: must be a generator or return an iterator, {like}")
         return

@@ -95,7 +95,8 @@ def may_move_to_thread(values: object) -> bool:
 
     These objects only work in their own thread. To find them, this function does a breadth-first search of the objects
     close to the iterable: its attributes, variables and arguments, then the objects that these refer to, and so on.
-    Many harmless objects lead to Trio indirectly. So Trio only counts if a generator's code refers to a Trio object.
+    Any cursor or connection of sqlite3 among them forbids the move. But many harmless objects lead to Trio indirectly,
+    so a Trio object only forbids it if the code of a generator refers to that object.
     """
     sqlite3 = sys.modules.get("sqlite3")
     reached = [values]
@@ -448,7 +449,8 @@ class _ValuesFromThread(AsyncIterator[_T_co], Generic[_T_co]):
 
     def _announce(self) -> None:
         """Wake the reader, because there are new values."""
-        # The flag is cleared before the reader looks at the deque. So a value that is added later is announced again.
+        # Clear the flag before the reader wakes. If the thread adds a value after the reader has emptied the deque, it
+        # then finds the flag cleared, and wakes the reader again.
         self._is_announced = False
         self._news.set()
 
