@@ -92,7 +92,7 @@ def prepare_call(
 
 
 def _without_attempts(fail: Callable[[], Awaitable[object]], _: OnAttempt | None) -> Awaitable[object]:
-    """Make a call that fails before its first attempt."""
+    """Make a call that fails before its first attempt. The second argument is ignored: there is nothing to watch."""
     return fail()
 
 

@@ -9,9 +9,9 @@ contract. Such a call is sent unchecked, and only examined if the server rejects
 The rules of this file:
 
 * Equal hashes mean that the versions are compatible. ``Caller`` compares them itself, and then needs nothing from here.
-  If the hashes differ, it fetches the server's description of the method, once per connection. It stores the verdict
-  as ``Limit(most_arguments, version, reason, status)``: how many arguments the server accepts, its version of the
-  service, and why and with which status it rejects other calls.
+  If the hashes differ, :func:`compare_contracts` fetches the server's description of the method, once per connection.
+  It stores the verdict as ``Limit(most_arguments, version, reason, status)``: how many arguments the server accepts,
+  the server's version of the service, and why and with which status the server rejects other calls.
 * An incompatible call is rejected before anything is sent, and the error names the method and each difference. A
   caller that can choose another server does so; see :class:`Incompatible`.
 * A server whose method has fewer parameters still accepts the calls that do not use the additional parameters.

@@ -136,9 +136,9 @@ class JobPlaces:
         cooldown = self._cooldown
         before = self._cooldown.until  # The end of the current cooldown; None if there is none.
         if before is not None:
-            # A cooldown ends when its time is up, or when a place works again. It also ends with the last job that
-            # began before the failures did. Until then the batch could not have finished anyway, so the wait was free.
-            # From then on, it would delay a batch whose failures may only be bad inputs.
+            # A cooldown ends when its time is up, when a place works again, or when no job from before the failures
+            # is running any more. While such a job runs, the batch cannot finish anyway, so holding the retries back
+            # costs nothing. After that, a cooldown would delay a batch whose failures may only be bad inputs.
             has_earlier_job = any(attempt.begun < cooldown.failing_since for attempt in self._running)
             if now >= before or not has_earlier_job or any(map(self.judge.works, places)):
                 cooldown.end()
@@ -154,8 +154,9 @@ class JobPlaces:
         """Return whether retries must not go to a node now, because all nodes fail."""
         if (until := self._cooldown.until) is None or place_of(node) not in self._failing:
             return False
-        # A cooldown must not cost any job its deadline, so the earliest deadline decides. After the cooldown, it must
-        # leave `PATIENT_AFTER` seconds more than all retries need. All nodes fail now, so `_failing` counts the nodes.
+        # A cooldown must not cost any job its deadline. So the time from the end of the cooldown to the earliest
+        # deadline must suffice for all retries, with `PATIENT_AFTER` seconds to spare. All nodes fail now, so the
+        # length of `_failing` is the number of nodes.
         return self._first_deadline - until > PATIENT_AFTER + self._seconds_for_retries(len(self._failing))
 
     def _seconds_for_retries(self, nodes: int) -> float:
@@ -169,7 +170,7 @@ class JobPlaces:
         the same moment as A, and a third attempt on C would be wasted. So the job rests for the usual duration of a
         job, in which other jobs find out which nodes still work. A checkpoint.
         """
-        # `retrying` already counts this job. If it is the only one, the deadlines of earlier jobs are dropped.
+        # `retrying` already counts this job. If no other job is retrying, the stored deadlines are stale: start afresh.
         self._first_deadline = min(request.deadline, self._first_deadline if self.retrying > 1 else inf)
         self._last_deadline = max(request.deadline, self._last_deadline if self.retrying > 1 else -inf)
         self.backing_off += 1

@@ -56,7 +56,7 @@ class LazyStub(Stub):
     def __dict__(self) -> dict[str, Any]:  # type: ignore[override]
         """The attributes, including the methods that have not been used yet."""
         for name in self._names:
-            getattr(self, name)
+            getattr(self, name)  # The first access makes the method, and stores it as an attribute.
         return super().__dict__
 
     def __reduce__(self) -> tuple[object, ...]:

@@ -115,7 +115,7 @@ class WarmBlock:
         for node in self.chosen():
             session = endpoint.session(node.address, node.name)
             if session is not None:
-                session.link.ping()
+                session.link.ping()  # The traffic keeps the connection from reaching its idle timeout.
             elif node.id not in self._dialling and not endpoint.avoids(node.address, node.name):
                 self._dialling.add(node.id)
                 nursery.start_soon(self._dial, node, limiter)

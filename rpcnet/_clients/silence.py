@@ -119,7 +119,7 @@ class Silence:
         if session.is_closed and wait.is_silent and endpoint.session(*key) is None:
             # Mark the node as unreachable. It is then dialled in the background, and not by a call.
             endpoint.redialling.failed(key, Unavailable(f"{wait.node.name} does not answer", never_ran=True), now)
-        # If no data is in flight, the rest waits for the node's flow control, and there is nothing to acknowledge.
+        # Without data in flight, the node owes no acknowledgement. Any buffered data then waits for its flow control.
         return session.is_closed or session.progress != wait.progress or not session.link.statistics().bytes_in_flight
 
     def _falls_silent(self, wait: _Wait, now: float) -> bool:

@@ -46,6 +46,7 @@ class Verdict:
     ) -> None:
         """Keep an attempt that has returned a result, and the function that judges it. This is ``hold_verdict``."""
         if self._earlier is not None:
+            # Put the failures of the earlier call in front, as if they were earlier attempts of this call.
             request.failures[:0] = self._earlier._failures  # noqa: SLF001 - of this class
         # Drop the selector, so that the node is compared with all workers, including those that the call has avoided.
         attempt.target = attempt.target.changed(where=Selector(), hold_verdict=None)

@@ -61,9 +61,9 @@ def _may_run_code(annotations: Iterable[Any]) -> bool:
 def home_of_validators(services: Sequence[object], home_of: Callable[[object], HomeThread | None]) -> HomeThread | None:
     """Return the main thread if the arguments with validators are to be decoded there; None for the event loop.
 
-    The main thread must be the home of a service. And all validators must be able to run there, which is not so for
-    two kinds of arguments, because they may arrive while a handler occupies that thread: streams of requests, and the
-    arguments of a service with another home or none.
+    The main thread is only chosen if it is the home of a service, and all validators can run there. Two kinds of
+    arguments rule that out if they have validators, because they may arrive while a handler occupies the main thread:
+    streams of requests, and the arguments of a service whose home is not the main thread.
     """
     main = None
     for service in services:

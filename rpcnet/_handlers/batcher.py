@@ -209,7 +209,8 @@ class Batcher:
         """
         batches = list(self._aside.values())
         batch = self._running
-        # The leader's task is the parent of the batch's task, and so has to wait for it.
+        # The batch goes on while any call but the leader, `members[0]`, still waits for it. The leader's task is the
+        # parent of the batch's task, and so cannot end before the batch does.
         if batch is not None and any(member.batch is batch for member in batch.members[1:]):
             batches.append(batch)
         return [owned.members[0].call for owned in batches]
@@ -268,8 +269,8 @@ class Batcher:
         if member.outcome is None:  # the call has expired, or its batch was cancelled
             await trio.lowlevel.checkpoint()  # raises if its caller has cancelled it
             raise DeadlineExceeded("the deadline passed before the batch had ended")
-        # Copy an error of the handler. The exception is a refusal from `overloaded`, which is the call's `final_error`:
-        # only that very object tells the caller that the call never ran.
+        # Give this call its own copy of the handler's error. But a refusal from `overloaded`, which is the call's
+        # `final_error`, must not be copied: only that very object tells the caller that the call never ran.
         if isinstance(member.outcome, Failed) and member.outcome.error is not member.call.final_error:
             note_failure()  # Saves the call's context variables, for logging the error later.
             # A shared error would collect the frames, and so the variables, of the middleware of other callers.
@@ -410,7 +411,8 @@ class Batcher:
         members = list(itertools.islice(live, self._max_size))
         for member in members:
             self._handler_timeouts.start(member.call, self._method.timeout)
-        # `start` may have moved a call's own deadline forward, to the end of the method's timeout.
+        # The batch may run until the last of its calls expires. `start` may have made a call's own deadline earlier, by
+        # applying the method's timeout.
         deadline = max(min(member.deadline, member.call.deadline) for member in members)
         batch = _Batch(self, members, deadline, trio.CancelScope(deadline=deadline, shield=True))
         for member in members:
@@ -510,7 +512,7 @@ def _captured(batch: _Batch, rows: list[object], result: Callable[..., Any] = Ca
     A long array is only sent without a copy if nothing else refers to it. So each row is popped from ``rows``, and is
     never stored in a variable. For the same reason, ``result`` gets the row in a list, from which it can pop the row.
     """
-    rows.reverse()
+    rows.reverse()  # `pop` takes the last row, and the first call needs the first row.
     outcomes: list[Captured[Any]] = []
     for member in batch.members:
         if isinstance(rows[-1], Exception):

@@ -94,6 +94,7 @@ def answer_to(error: BaseException, codec: MethodCodec, *, may_block: bool) -> S
         TypeError: the error is declared, but a field does not have the annotated type or cannot be sent.
     """
     error = leading_error(error)
+    # asyncio is not imported for this check. The empty tuple matches nothing.
     if isinstance(error, getattr(sys.modules.get("asyncio"), "CancelledError", ())):
         return CallCancelled("the asyncio task was cancelled")
     if isinstance(error, NoWorkers) and not isinstance(error, StatusError):
@@ -138,7 +139,7 @@ def _wrong_type(error: BaseException, method: str) -> str:
 def _hops_behind(error: BaseException) -> tuple[Hop, ...]:
     """Return the hops of the first failed call among the causes of an error, in a depth-first search."""
     to_visit: list[BaseException | None] = [error]
-    seen = set[int]()  # an error that was raised out of its group has that group as its context
+    seen = set[int]()  # There may be cycles: an error that was raised out of its group has that group as its context.
     while to_visit:
         cause = to_visit.pop()
         if cause is None or id(cause) in seen:
@@ -148,5 +149,5 @@ def _hops_behind(error: BaseException) -> tuple[Hop, ...]:
             return cause.hops
         to_visit.append(cause.__cause__ if cause.__suppress_context__ else cause.__context__)
         if isinstance(cause, BaseExceptionGroup):
-            to_visit.extend(reversed(cause.exceptions))
+            to_visit.extend(reversed(cause.exceptions))  # Reversed, so that `pop` returns the first error first.
     return ()

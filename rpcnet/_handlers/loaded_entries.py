@@ -112,7 +112,7 @@ class Entry:
     def with_holders(self) -> list[Entry]:
         """Return this value, its holders, their holders, and so on."""
         group = [self]
-        for entry in group:
+        for entry in group:  # The list grows during the loop, so the holders of holders are visited too.
             for use in list(entry.uses):
                 if use.holder is not None and use.holder not in group:
                     group.append(use.holder)

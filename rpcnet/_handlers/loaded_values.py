@@ -270,16 +270,16 @@ class ValueCache:
 
             # Close unused values while places are lacking. A node that stops closes all of them.
             # A waiting key lacks a place, unless it only waits because its own open value is paused. The values that
-            # are being closed are subtracted, because their places will soon be free. So a key that waits for its own
-            # old value to be closed adds 1 and subtracts 1.
+            # are being closed are subtracted, because their places will soon be free. For example, a key that waits for
+            # its own old value to be closed is counted once and subtracted once, so no other value is closed for it.
             lacking = sum(not self._is_open(key) for key in self._waiting) - self._n_ending
             if lacking > 0 or self._is_stopping:
                 for entry in list(self._placed.values()):
                     if (lacking > 0 or self._is_stopping) and self.evict(entry):
                         lacking -= 1
 
-            # If places are still lacking, pause as many busy values. That choice reads all uses, so it is only repeated
-            # when the number has changed, or when it is due. With 0 places lacking, this resumes the paused values.
+            # Pause one busy value for each place that is still lacking, or resume the paused values if none is. The
+            # choice reads all uses, so it is only repeated with `is_due`, or when `lacking` has changed.
             if is_due or max(lacking, 0) != self._lacking:
                 self._lacking = max(lacking, 0)
                 self._pause(choose_to_pause(list(self._placed.values()), self._lacking, self._owner.now()))
@@ -384,7 +384,7 @@ class ValueCache:
             with entry.scope:
                 if self._may_have_remains:
                     self._may_have_remains = False
-                    await self._owner.collector.collect(SLOW_LOAD)  # For so slow a load, it always collects.
+                    await self._owner.collector.collect(SLOW_LOAD)  # This argument forces a collection.
                     begun = trio.current_time()
                 self._owner.on_load(entry)  # This reports that the load begins.
                 await self._open_and_close(entry, partial(self._stay_open, entry, begun))
@@ -417,8 +417,8 @@ class ValueCache:
     def _note_error(self, entry: Entry, error: BaseException) -> None:
         """Store an error of the load for the waiting calls, or log it if the value was open already.
 
-        Errors of the method are passed to this function in the thread or task that has raised them. If they were raised
-        on into Trio, they would become part of a reference cycle. :meth:`_keep` only passes the remaining errors.
+        An error of the loading method is caught and passed to this function in the thread or task that has raised it.
+        If it propagated into Trio, it would become part of a reference cycle. :meth:`_keep` passes all other errors.
         """
         if entry.settled.is_set():
             log.error("%s failed after its value was open", self.name, exc_info=error)

@@ -58,7 +58,7 @@ class LoopWatch:
             self._report(name, now - begun, now)
 
     def on_late_timer(self, due: float) -> None:
-        """Report that a timer has fired. If it is late, and no step explains that, blame the methods in threads."""
+        """Check a timer that has fired. If it is late, and no step explains that, blame the methods in threads."""
         now = self.clock()
         is_unexplained = now - due > self.limit and self._blocked_at < due
         if is_unexplained and (methods := self.in_threads(due)):

@@ -98,7 +98,7 @@ class _Offloaded:
         self._owner.finish(self.running, captured)
 
     def give_task(self) -> None:
-        """Let a Trio task wait for its work."""
+        """Let a Trio task wait for the call's work."""
         del self._owner.calls[self]
         self.pending.watch(None)
         self._owner.move(self.running, self.pending.wait)

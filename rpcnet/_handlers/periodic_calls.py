@@ -127,7 +127,8 @@ class PeriodicCalls:
         started = -every  # the Unix time of the latest run; at first, long ago
         while True:
             await trio.sleep(every - wall_clock() % every)
-            # If the timer fired just before the due time, the next sleep ends almost immediately. Do not run twice.
+            # Suppose that a sleep ends at 59.999 s instead of 60 s, and the run is quick. The next sleep then lasts
+            # only until 60 s, and the method must not run again for the same due time.
             is_repeated = 0 <= wall_clock() - started < every / 2
             if not is_repeated and self._may_run(method):
                 started = wall_clock()

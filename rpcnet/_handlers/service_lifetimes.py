@@ -136,7 +136,7 @@ class ServiceLifetimes:
                 await self._wait_exited(exit_timeout())
             # Without this shield, leaving the nursery could raise `Cancelled` in place of the outcome.
             nursery.cancel_scope.shield = True
-        # If entering has failed, the block has not run, and that error comes before a cancellation of the start.
+        # If entering has failed, the block has not run. That failure is raised even if the start was cancelled too.
         if (outcome := self._start_failure or outcome) is not None:
             raise outcome
 
@@ -199,7 +199,7 @@ class ServiceLifetimes:
             exiting = stack.enter_context(trio.CancelScope())
             await stack.enter_async_context(manager)
             note_app_context()  # The service may have set further context variables for its handlers.
-            if self._entering.cancel_called:  # too late to stop it, so it gets its time to exit too
+            if self._entering.cancel_called:  # The manager was entered after all, so it gets the usual time to exit.
                 exiting.shield = True
                 exiting.deadline = trio.current_time() + exit_timeout()
         self._entering = None

@@ -43,7 +43,7 @@ class SignalExit:
         """
         for number in signal.valid_signals():
             if has_own_handler(number):
-                # rpcnet's own handler stays as it is. A forked process would take a wrapper for a handler of the
+                # rpcnet's own handler is not wrapped. A forked process would mistake the wrapper for a handler of the
                 # application, and would ignore SIGTERM.
                 continue
             handler = signal.getsignal(number)

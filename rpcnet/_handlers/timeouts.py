@@ -58,7 +58,7 @@ class HandlerTimeouts:
         """Record that the handler of a call starts now."""
         call.started_at = now = self._now()
         if timeout is None or call.deadline <= now + timeout:
-            return
+            return  # There is no timeout, or the caller's deadline comes first.
         call.timeout = timeout
         call.deadline = now + timeout
         if self.tell_node is not None:
@@ -92,7 +92,8 @@ class HandlerTimeouts:
             if call.deadline > now:
                 due = min(due, call.deadline)
                 continue
-            # Only a node answers now. A worker process leaves that to its node, and answers when the handler has ended.
+            # `tell_node` is None in a node, which answers the caller now. A worker process leaves that to its node, and
+            # only answers the node when the handler has ended.
             if self.tell_node is None:
                 call.session.refuse(call, timeout_error(running))
                 call.is_answered = True

@@ -52,7 +52,7 @@ def may_have_cycle(value: object) -> bool:
             inner = _parts_of(part)
             path.append((part, inner))
             references += len(inner)
-    return bool(path)  # the search was cut short, because the value is too large
+    return bool(path)  # If a path remains, the search was cut short, and the value is assumed to have a cycle.
 
 
 def _parts_of(owner: object) -> list[object]:

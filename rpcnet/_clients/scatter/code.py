@@ -92,7 +92,7 @@ class CodeCheck:
         """The functions that this check has registered to see results, each with the pump that reads those results."""
         self._is_stopped = False
         self._warnings = itertools.count()
-        """Only the thread that draws 0 from this counter logs a warning."""
+        """Limits the check to one warning, without a lock: ``next`` is atomic, so only one thread ever gets the 0."""
 
     @property
     def is_asking(self) -> bool:
@@ -105,7 +105,7 @@ class CodeCheck:
         self._nodes.setdefault(target.name, {})
         caller.pump.code_watchers[watcher] = None
         self._watchers.append((caller.pump, watcher))
-        if self._is_stopped:  # another thread may have ended the `scatter` meanwhile
+        if self._is_stopped:  # Another thread has ended the `scatter`, and its `stop` may have missed this watcher.
             self.stop()
 
     def stop(self) -> None:

@@ -146,9 +146,11 @@ class Farm:
 
         ``size`` is the size of one request in bytes, and ``timeout`` the timeout of each call in seconds.
 
-        Free slots only count while the requests that are being uploaded need less than a quarter of the timeout, and no
-        upload has taken longer than that. Connections do not share a link equally, so new uploads could starve an old
-        one.
+        For example, with a timeout of 8 s, the uploads have 2 s. At 10 MB/s, that is enough for 20 MB. If 5 MB are
+        still unsent, three more requests of 5 MB may start, provided that there are slots for them.
+
+        If an upload has already lasted longer than a quarter of the timeout, no more may start. Connections do not
+        share a link equally, so new uploads could starve the old upload.
         """
         unsent = min(supply.unsent_bytes, supply.in_flight * size)  # the rest belongs to other calls
         is_slow = size > _SHORT_BYTES and supply.sending_for > timeout / 4
@@ -185,9 +187,9 @@ class Stage:
     age: float = 0.0
     """The seconds since the first poll, as the sum of the intervals."""
     stands_at: tuple[int, float] = (0, STALL)
-    """For noticing a stall: how many items had been taken, and the ``age`` at which to log if that is unchanged.
+    """For noticing a stall: ``farm.taken`` at the last poll that has seen no stall, and the ``age`` at which to log.
 
-    That age is ``STALL`` seconds after the last poll that has seen no stall.
+    That age is at least ``STALL`` seconds after that poll.
     """
     is_busy: bool = False
     """Whether its calls occupy all slots, or wait for a slot."""

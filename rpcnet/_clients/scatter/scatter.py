@@ -146,8 +146,9 @@ class ManyCalls(ABC):
         """Make the call of every item; return when all are done, or at the first error.
 
         Args:
-            items: a list whose only entry is the iterable. That entry is removed, so that this task does not keep
-                a plain generator alive. Unless the application keeps it, it is then closed in the thread that ran it.
+            items: a list whose only entry is the iterable. The code that iterates removes the entry, so that this task
+                keeps no reference to a plain generator. The thread that runs the generator then has the last reference,
+                unless the application keeps one too, and so the generator is closed in that thread.
         """
         self.window.farm.on_change = self._on_slots
         self._context = copy_context()
@@ -172,9 +173,9 @@ class ManyCalls(ABC):
     async def _take_items(self, items: list[Any]) -> None:
         """Make the calls, in the way that suits the kind of iterable."""
         if isinstance(items[0], AsyncIterable):
-            # An asyncio generator runs in another task, and could change an item before this task gets it. So that
-            # other task makes the slots, and `slot_for` only converts what is not a slot yet. For any other iterable,
-            # `slot_for` is `_slot_for` itself.
+            # An asyncio generator runs in another task, and could change an item before this task gets it. To prevent
+            # that, the generator's task calls `_slot_for` as soon as the item is yielded, and `slot_for` only converts
+            # what is not a slot yet. For any other iterable, `slot_for` is `_slot_for` itself.
             slot_for = converting_at_source(items[0], self._slot_for)
             await self._call_each(self._counted(items), slot_for)
         elif is_in_memory(items[0]):
@@ -314,7 +315,8 @@ class ManyCalls(ABC):
     def cancel_queued(self) -> None:
         """Cancel the calls that wait for a worker's slot.
 
-        The calling task would do so too, but it may first be slow to close the items, and the calls could start.
+        The calling task cancels them too, but only after it has closed the iterator of the items. That may be slow, and
+        the calls could start meanwhile.
         """
         for attempt in self._pending:
             if attempt.leave_queue is not None:  # This is only set for an attempt that is queued.
@@ -353,7 +355,8 @@ class _MethodCalls(ManyCalls):
         except Exception as error:  # noqa: BLE001 - the reader gets it
             return Slot(item, error=error)  # a variable for the slot would form a cycle with the error's traceback
         if type(request) is not bytes:  # It has long parts, such as arrays, or is a function that makes the call.
-            expect_repeats(request, len(self._args))  # the common arguments will occur in every request
+            # All arguments but the item, whose index is `len(self._args)`, will occur again in every request.
+            expect_repeats(request, len(self._args))
         return Slot(item, request)
 
     def _begin(self, slot: Slot, deadline: float) -> None:

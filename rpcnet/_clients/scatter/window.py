@@ -94,8 +94,8 @@ class Slot:
     is_ahead: bool = False
     """Whether it has finished before an earlier item, which is read first."""
     begun: float = -math.inf
-    """When its call began, if the call has a timeout. ``finish`` lets more calls wait if this time is recent. A quick
-    failure must not have that effect, so ``fail`` resets the time."""
+    """When the item's call began, if the call has a timeout. After a quick call, ``finish`` lets one more call wait for
+    a slot. A quick failure must not have that effect, so ``fail`` resets this time."""
 
     def watch(self, target: Target, peer: Peer) -> tuple[Target, Callable[[BaseException | None], None]]:
         """Note the peer if an attempt on it succeeds.
@@ -187,8 +187,8 @@ class ScatterWindow:
             held -= self._ahead
             held_bytes -= self._ahead_bytes
         # Each call that waits for a retry makes room for one more item. With a timeout, the farm reports only a few
-        # retries, because a broken node would otherwise start the timeouts of a whole batch. Retries beyond this
-        # window's running calls belong to other calls of the client.
+        # retries: a broken node would otherwise make room for a whole batch, and so start the timeouts of all items.
+        # The farm counts the retries of the whole client, of which at most `_running` belong to this window.
         retries = min(supply.retries, self._running)
         room = min(max(self._limit, 2 * supply.room) + retries, self.max_limit) - held
 
@@ -204,6 +204,7 @@ class ScatterWindow:
         reason = WaitReason.MEMORY if lacks_memory else _WINDOW
 
         # 3. The limit that a timeout sets. `slots_in_time` is how many calls can have a slot and be uploaded in time.
+        # Added to that are the calls that may wait for a slot, and the retries, which occupy no slot while they wait.
         if self._timeout is not None:
             in_time = farm.slots_in_time(supply, size, self._timeout) + self._may_wait + retries - self._running
             room, reason = min((room, reason), (in_time, WaitReason.TIMEOUT))  # the smaller limit, with its reason
@@ -263,9 +264,11 @@ class ScatterWindow:
             return self._slots[0] is slot  # only `take` makes room then, so only the next result matters
         if self._timeout is not None and supply is not None:
             # Adapt how many calls may wait for a slot: one more after a call that has ended early, else one fewer.
-            # While fewer calls may wait than there are slots, a call waits for at most one other call. That doubles its
-            # time, which is safe if calls end within a quarter of the timeout. Letting even more calls wait only pays
-            # for very short calls, so "early" then means within a twentieth of the timeout.
+            # What counts as early depends on how many calls may wait already:
+            # * Fewer than there are slots: a call then waits for at most one other call, which doubles its time. That
+            #   is safe if calls end within a quarter of the timeout.
+            # * At least as many: letting even more calls wait only pays for very short calls, which end within a
+            #   twentieth of the timeout.
             early_within = self._timeout / (4 if self._may_wait < supply.slots else 20)
             step = 1 if self._now() - slot.begun < early_within else -1
             self._may_wait = min(max(self._may_wait + step, 0), max(MIN_WINDOW, 2 * supply.room))

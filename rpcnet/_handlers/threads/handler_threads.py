@@ -80,7 +80,7 @@ class Job(ThreadWait):
         self.unreported: Outcome[Any] | None = None
         """The outcome between the end of the function and ``HandlerThreads._report``, which moves it to ``outcome``."""
         self.blocked_seconds = 0.0
-        """Its share of the time for which the event loop has blocked. That counts as loop time that the call used."""
+        """The job's share of the time for which the event loop has blocked. It counts as the call's use of the loop."""
 
     def run(self) -> None:
         """Call the function in the current thread."""
@@ -146,7 +146,7 @@ class HandlerThreads:
                 home.submit(job.run, partial(self._report, job, looks_again=False))
             else:
                 if not self._looking:
-                    self._wake_thread()
+                    self._wake_thread()  # This comes first, so that the job is not queued if no thread can start.
                 self._waiting.append(job)
             if is_short:
                 self._awaited.add(job)
@@ -234,7 +234,9 @@ class HandlerThreads:
 
     def _deliver(self) -> None:
         """Deliver the ended jobs, in the event loop, which a thread has woken for that."""
-        self._is_reported = False  # before looking, so that no result is missed
+        # Clear the flag first. In the other order, a job that ends between the two statements would find the flag set,
+        # would not wake the loop, and would stay in `_ended`.
+        self._is_reported = False
         self._finish_ended()
 
     def _finish_ended(self) -> None:

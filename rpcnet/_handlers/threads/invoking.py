@@ -12,12 +12,13 @@ The rules of this file:
 * A streaming handler runs in one thread until its last value. It gets requests as a plain iterator, and may be a
   generator. The thread counts towards ``max_threads`` all that time, and the stream only opens once it has the thread.
 * The service's ``@around_calls``, such as a transaction, runs in the same thread, around the function and its streams.
-  For a single result, the capture enters it. For a stream of results, ``send_from_thread`` enters it, because it must
-  stay open until the last value.
+  For a single result, ``Capture.called_inside`` enters that block. For a stream of results, ``send_from_thread`` does,
+  because the block must stay open until the last value.
 * The outcome is *captured*, which means encoded or copied, in the handler's thread; see ``../capture.py``. A capture
   takes a result as the only item of a list.
-* Trio raises ``RuntimeError`` if it cannot start a thread, but so may a handler. With a single result, the handler's
-  errors are captured and never raised here. With a stream they are raised too, so that code must tell the two apart.
+* Trio raises ``RuntimeError`` if it cannot start a thread, but a handler may raise that class too. With a single
+  result, the handler's errors are captured and never raised here, so the error must be Trio's. With a stream of
+  results, the handler's errors are also raised, so the code checks whether the handler has started.
 """
 
 from __future__ import annotations

@@ -230,9 +230,10 @@ class ThreadLimiter:
         if self._calling:
             stalls_at = self._stuck_since() + self._stall_seconds
             if stalls_at <= trio.current_time():
-                # The nested calls that would end the stall may be waiting at their callers. So report fewer calls, to
-                # let some more in: the calling handlers and the queue, which are `lendable`, no longer count. Only the
-                # calls that have joined the queue since the stall still count, or the room would never be used up.
+                # This is a stall. The nested calls that would end it may be waiting at their callers, because this node
+                # reports that it is full. To let them in, stop counting the calling handlers and the queue, which
+                # together are `lendable`. But do count the calls that have joined the queue since the stall. Otherwise
+                # the node would report room however many calls it has let in.
                 arrived_since = sum((use.waits_since or 0.0) >= stalls_at for use in self._waiting)
                 used += arrived_since - self.lendable
         return 1, used, 0, 0, None
@@ -341,7 +342,8 @@ class ThreadLimiter:
         # by then. So while more calls are queued, this path is only used if the dispatcher starts them one by one.
         if self.claims_calls and self.queued and not self.is_paced:
             return None
-        # Blocking the event loop for each of these single calls would keep them from overlapping.
+        # If a worker process blocked its event loop after each of the calls that it starts one by one, these calls
+        # would not overlap. So it only blocks for a call that is alone.
         may_block = not (self.claims_calls and (self._running or self.queued))
         now = trio.current_time()
         use = ThreadUse(call.number, method, call.deadline, False, now, id(call), call.note.depth)  # noqa: FBT003 - keywords are slower
@@ -463,7 +465,8 @@ class ThreadLimiter:
 
     def _stuck_since(self) -> float:
         """Return since when the threads have been stuck; infinity if they are not."""
-        # Count the threads that may never become free by themselves. A calling stream is already among the streams.
+        # Count the threads that may never become free by themselves. A streaming handler that is calling is already
+        # counted in `_streams`.
         held = self._streams + self._blocked + sum(not use.is_stream for use in self._calling)
         is_stuck = self._calling and held >= max(len(self._running), self._config.max_threads)
         if not is_stuck:
@@ -521,10 +524,12 @@ class ThreadLimiter:
             returned = self._returning.setdefault(use, trio.Event())
             with trio.move_on_after(_DEADLOCK_AFTER):
                 await returned.wait()
-            # If no thread was released in all that time, stop waiting. The caller then counts the handler as running.
-            # The other returning handlers see the new `_released_at` as progress, and wait for another period.
+            # If no thread was released in all that time, stop waiting. `while_blocked` then counts the handler as
+            # running, above the limit.
             if self._released_at == released_at:
-                self._released_at = trio.current_time()  # so that only one handler exceeds the limit at a time
+                # The other returning handlers take this for progress, and wait for another period. So the handlers
+                # exceed the limit one at a time.
+                self._released_at = trio.current_time()
                 return
 
     def _return(self, use: ThreadUse) -> None:
@@ -551,8 +556,8 @@ class ThreadLimiter:
         if use in self._waiting:
             self._leave_queue(use)
         elif self._aside:
-            # The handler may end while it is aside, if the wait is that of a thread that the handler has started.
-            # `_return` does nothing for a handler that is not aside.
+            # A handler can end while it is aside: it may have started a thread of its own, which still waits for a
+            # loaded value. `_return` does nothing for a handler that is not aside.
             self._return(use)
         begun = self._running.pop(use, None)
         if begun is None:
@@ -669,8 +674,10 @@ class ThreadLimiter:
         if timeout is None:
             timeout = DEFAULT_QUEUE_TIMEOUT
             # Below, `since` becomes the time from which that default timeout counts.
-            # A nested call normally passes the queue, and gets an extra thread. With `max_threads=1`, it gets none,
-            # which is a deadlock if the one handler has made the call. Otherwise the extra threads may be used up.
+            # A nested call normally passes the queue, and gets an extra thread. There are two exceptions:
+            # * With `max_threads=1`, there are no extra threads. That is a deadlock if the one running handler has
+            #   made the call, which `is_own` suggests.
+            # * With a higher limit, the extra threads may be used up.
             cannot_pass = is_own if self._config.max_threads == 1 else not self._can_grow()
             if self._streams >= self._config.max_threads:  # streams may keep their threads forever
                 since = max(since, self._released_at)
