@@ -70,7 +70,10 @@ def memory_owner(view: Any) -> Any:
 
 
 def _is_read_only(memory: memoryview) -> bool:
-    """Return whether the object that owns the memory forbids writing. A read-only view of writable memory does not."""
+    """Return whether the object that owns the memory forbids writing.
+
+    It is not enough that the view is read-only, because the memory may still be changed through its owner.
+    """
     owner = memory_owner(memory)
     if hasattr(owner, "flags"):  # an ndarray
         return not owner.flags.writeable

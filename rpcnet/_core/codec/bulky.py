@@ -128,7 +128,8 @@ def has_more_values(data: bytes | bytearray, limit: int) -> bool:
     one_value, full_step, partial_step = _patterns()
     count = 0
     at = 0
-    # Each further value takes at least a byte, so the loop also ends when too few bytes are left to exceed the limit.
+    # The loop ends when the count exceeds the limit, or can no longer do so: each further value takes at least a byte,
+    # so the final count is at most `count` plus the remaining bytes.
     while count <= limit < count + len(data) - at:
         # A match only tells how many values it covers if it is a full step. The shorter run before a long string or
         # before the end must be counted value by value.

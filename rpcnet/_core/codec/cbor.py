@@ -126,7 +126,10 @@ _encoders: list[tuple[cbor2.CBOREncoder, _Measured]] = []
 
 
 class _SameFile:
-    """A second object that writes to the same file. A cbor2 encoder only flushes its buffer when it gets a new file."""
+    """A second object that writes to the same file, used to flush a cbor2 encoder.
+
+    The encoder only flushes its buffer when it gets a new file. So it is given this object, which looks like one.
+    """
 
     def __init__(self, file: _Measured) -> None:
         self.write = file.write
@@ -340,7 +343,8 @@ def _load_stream(data: bytes, trailer: Trailer | None, **options: Any) -> Any:
 # A reader consists of three functions, from the outside in:
 #
 # * `read` is the result. A short message without a trailer goes straight to `load`, and any other to `load_long`.
-#   Short means not bulky and, with `other_keys`, with room for at most `MAX_COLLISIONS` map entries of two bytes.
+#   Short means too short to be bulky. With `other_keys`, it means too short for more than `MAX_COLLISIONS` map entries,
+#   each of which takes at least two bytes.
 # * `load_long` takes the precautions: it counts the values of a bulky message, and checks the keys of long maps. It
 #   then calls `load`, or `_load_stream` with the same options (`load.keywords`).
 # * `load` is one call of cbor2 with the strict options.
@@ -390,7 +394,9 @@ def reader(
         function = functools.partial(_load_stream, trailer=expected, **load.keywords) if is_paced or expected else load
         decode = functools.partial(function, data, **options)
         if other_keys and _LONG_MAP.search(data):  # The message may have a long map, whose keys could collide.
-            if may_repeat:  # Most maps only have text keys, which need no check. So first try to allow no others.
+            # Most maps only have text keys, which need no check. So first decode with `strict_hashable_types`, which
+            # fails at any other kind of key. Only if that fails are the keys checked, and the data decoded again.
+            if may_repeat:
                 with contextlib.suppress(cbor2.CBORDecodeError):
                     return decode(strict_hashable_types=True)
             check_maps(data, max_depth)

@@ -113,7 +113,7 @@ def _packer(
     ]
     derived = [(field.name, conversion.pack) for field, conversion in members if field.argument is None]  # init=False
     finish = _finisher(members, rebuilder)
-    coerce = rebuilder.coerced if model.knows_unset else None  # `knows_unset` is only true for pydantic's classes.
+    coerce = rebuilder.coerced if model.knows_unset else None  # `knows_unset` is only true for pydantic's models.
 
     def pack(value: Any) -> dict[str, Any]:
         if is_dict:
@@ -124,7 +124,8 @@ def _packer(
         content: Any = _guarded(cls, model.content, value) if has_content else None
         # `content` has the declared fields by name. The extra fields are in a dict of their own, under EXTRA_KEY.
 
-        # First come the fields that the constructor takes. Only in a `content` may one be absent, as in a typed dict.
+        # First come the fields that the constructor takes. A field only has `may_be_absent` in classes that have a
+        # `content`, such as typed dicts, so `name in content` never meets None.
         packed = {}
         for name, may_be_absent, exact, pack_field in arguments:
             if not may_be_absent or name in content:
@@ -162,7 +163,8 @@ def _packer(
 def _flattened(packed: dict[str, Any]) -> dict[str, Any]:
     """Move the extra fields out of their own dict, to the end of the other fields.
 
-    This is the last step of packing, because the check of the round trip looks up each packed key in the ``content``.
+    This must be the last step of packing. The check of the round trip looks up each packed key in the ``content``,
+    where the extra fields are still under ``EXTRA_KEY``.
     """
     packed.update(packed.pop(EXTRA_KEY, ()))
     return packed

@@ -80,7 +80,8 @@ def check_elements(hashes: Sequence[int]) -> None:
         table.place(hashes[count:full])
         count = full
         size = 1 << (count * (2 if count > _LARGE_SET else 4)).bit_length()
-        # The generator has already taken hold of the old list of slots when `refill` replaces that list.
+        # Python evaluates `table.slots` when it creates the generator, before `refill` replaces that list. So the
+        # generator reads the old slots.
         table.refill(size, (slot for slot in table.slots if slot is not None))
     table.place(hashes[count:])
 

@@ -131,7 +131,8 @@ class Conversions:
         sizer = self.sizer
 
         def pack(value: Any) -> Any:
-            # Objects that contain their own class are counted here, because a tree of them needs no container.
+            # Elsewhere, only containers count values. But a class with a field such as `left: Node | None` can form a
+            # huge tree without any container. Each of its objects passes through this stand-in, and is counted here.
             # In the event loop, too many objects raise `Bulky`. In the thread, `checkpoint` lets other threads run.
             sizer.tally.count += 1
             if sizer.tally.count > sizer.max_count:
@@ -280,8 +281,8 @@ def _list(name: str, accepted: Any, element: Conversion, sizer: MessageSizer) ->
             raise Bulky
         if sizer.is_for_bulky:
             value = list(value)  # Other tasks may change the original.
-        # The fast path: if no element needs a conversion, the list is packed data already. Up to `HUGE`, `_elements`
-        # would just return the list, so that call is skipped.
+        # The fast path: if no element needs a conversion, the list is packed data already. `_elements` only matters for
+        # a list that is longer than `HUGE`, so the comparison with `count` saves its call.
         if element.exact.issuperset(map(type, value if count <= HUGE else _elements(value))):
             sizer.tally.count = count
             return value
@@ -318,7 +319,7 @@ def _check_hashes(keys: list[Any], key: Conversion, check: Callable[[list[int]],
 def _most_alike(hashes: list[int]) -> int:
     """Return how often the most common hash occurs.
 
-    The hashes are counted as strings. As numbers, they would collide in the Counter just as in the real container.
+    The Counter is a dict itself, which chosen numbers could slow down too. So its keys are the hashes as strings.
     """
     return max(collections.Counter(map(hex, _elements(hashes))).values())
 
@@ -495,7 +496,8 @@ def _union(described: Annotation, members: Mapping[Any, Conversion]) -> Conversi
     # With tags, even a plain value must be wrapped in a pair, so no type is exact.
     exact = frozenset[type]() if tags else frozenset(kind for member in members.values() for kind in member.exact)
     if tags:
-        # `_tagged_pack` selects the member by the value's class. `overlapping_pack` takes over if that is ambiguous.
+        # `_tagged_pack` selects the member by the value's class. If several members have that class, as two typed dicts
+        # do, `overlapping_pack` selects by the content instead.
         pack = overlapping_pack(members, tags, _tagged_pack(name, members, tags))
         return Conversion(exact, pack, _tagged_unpack(name, members, tags))
 
@@ -534,14 +536,14 @@ def members_by_class(members: Collection[Any]) -> dict[type, Any]:
     if float in members and int not in by_class:  # An int is accepted as a float, unless some member takes ints.
         by_class[int] = float
 
-    # A member such as `np.float64` also takes the builtin that it is sent as, here `float`. It does not if another
-    # member is that builtin, or if two such scalars are sent as the same builtin.
+    # A member such as `np.float64` also takes the builtin that it is sent as, here `float`. There are two exceptions:
+    # in `np.float64 | float`, the member `float` wins, and in `np.float64 | np.float32`, no member takes a `float`.
     scalars = [(CUSTOM_TYPES[member].sent_as, member) for member in members if is_library_scalar(member)]
     builtins = [builtin for builtin, _ in scalars]
-    standing_in = {builtin: member for builtin, member in scalars if builtins.count(builtin) == 1}
-    if float in standing_in and int not in builtins:
-        standing_in[int] = standing_in[float]
-    by_class = standing_in | by_class
+    scalar_by_builtin = {builtin: member for builtin, member in scalars if builtins.count(builtin) == 1}
+    if float in scalar_by_builtin and int not in builtins:
+        scalar_by_builtin[int] = scalar_by_builtin[float]
+    by_class = scalar_by_builtin | by_class
 
     # The pydantic model `Page[int]` also takes objects of the bare `Page`, unless there is a `Page[str]` too.
     bare = [(origin, annotation) for kind, annotation in by_class.items() for origin in same_classes(kind)]

@@ -196,8 +196,8 @@ def copied(value: Any, originals: dict[int, Any]) -> Any:
     """
     if type(value) in IMMUTABLE:
         return value
-    # The branches that return early record no original, so `restored` puts their copy in the place of the original.
-    # Tuples are an exception: `restored` builds them anew, around the originals of their elements.
+    # Only the last lines record the original of a copy. For the branches that return earlier, `restored` finds no
+    # original, and uses the copy instead. Tuples are an exception: it builds them anew, from their restored elements.
     clone: Any
     if (layout := layout_of(type(value))) is not None:  # type: ignore[arg-type]
         clone = layout.copy(value, lambda inner: copied(inner, originals))

@@ -49,9 +49,10 @@ def custom_conversion(cls: type, sent_as: Conversion, sizer: MessageSizer) -> Co
             raise Bulky
         if custom.least_bytes(value) > sizer.max_bytes:
             raise TooLarge
-        try:  # `explain` returns the place of an error and its reason, and only the reason is used.
+        try:
             encoded = custom.encode(value)
         except Exception as error:  # noqa: BLE001 - code of the application
+            # `explain` returns the pair (place, reason).
             raise refusal(f"the {name} cannot be sent: {explain(error)[1]}") from None
         return sent_as.pack(encoded)
 

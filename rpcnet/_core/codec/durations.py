@@ -3,7 +3,8 @@
 The rules of this file:
 
 * Equal durations have equal text, which contains every microsecond.
-* Years, months and weeks are rejected, because a ``timedelta`` has none, and their length varies.
+* Years, months and weeks are rejected, because a ``timedelta`` stores none of these units. Years and months also vary
+  in length.
 """
 
 from __future__ import annotations

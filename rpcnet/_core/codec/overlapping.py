@@ -132,7 +132,7 @@ class _Choice:
         """Return ``[tag, packed value]``, or raise ``Mismatch``."""
         outcomes = _outcomes.get()
         key = (id(self), id(value))
-        if outcomes is None:  # This is the outermost union, so it provides the memory for the inner ones.
+        if outcomes is None:  # This is the outermost union. Create the cache that the inner unions share, and restart.
             token = _outcomes.set({})
             try:
                 return self.pack(value)

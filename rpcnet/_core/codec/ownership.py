@@ -35,7 +35,10 @@ _MOST = 10_000
 """The search stops after it has met this many objects."""
 _SAMPLE = {0: object()}
 _REFERENCES = sys.getrefcount(_SAMPLE[0]) if COUNTS_ARE_EXACT else 0
-"""What ``sys.getrefcount`` returns for an object to which only a dict refers, as ``met`` does in ``_owned_by``."""
+"""What ``sys.getrefcount`` returns for an object to which only a dict refers.
+
+``_owned_by`` keeps each object in the dict ``met``. It subtracts this number, so that its own references do not count.
+"""
 
 
 def owned_buffers(value: list[object], buffers: Sequence[object]) -> list[bool]:

@@ -165,9 +165,9 @@ class Planner:
             case Form.CLASS if not is_root_model(kind):
                 return self._class(described)
             case Form.CUSTOM if is_message_type(kind):
-                # The native codec only reads protobuf messages. If it wrote them, it would decline a long one after
-                # serializing it, and the work would be done twice. So the first argument, the classes whose objects
-                # the codec sends, is empty. The other arguments are the wire type and the two conversions.
+                # The native codec reads protobuf messages, but does not write them: it would decline a long message
+                # after serializing it, and the work would be done twice. So the first argument, the classes whose
+                # objects the codec sends, is empty. The other arguments are the wire type and the two conversions.
                 return plans.Leaf((), bytes, CUSTOM_TYPES[kind].encode, CUSTOM_TYPES[kind].decode)
         return plans.Unsupported()
 
@@ -209,7 +209,7 @@ class Planner:
         has_code = _has_code(cls, model)
 
         # attrs classes, dataclasses and named tuples: code only runs when an object is created.
-        if not model.is_validated:
+        if not model.is_validated:  # Neither pydantic nor msgspec validates the class.
             can_read = _has_plain_attributes(cls, model.fields)
             if has_code:
                 return plans.Attributes(can_read)  # The native codec can send such objects, but not receive them.
@@ -289,8 +289,8 @@ def _layout(cls: Any) -> plans.Layout | None:
     # The first two checks find attrs classes that cache their hash, and pydantic classes with `Iterable` fields.
     if layout is None or caches_hash(cls) or has_iterators(cls) or _has_properties(cls, layout.names):
         return None
-    # Any `__getattr__` rules the class out, except for pydantic's own, which is harmless. A class without one gets
-    # the same module name as a default, so that it passes too.
+    # Any `__getattr__` rules the class out, except for pydantic's own, which is harmless. If the class has none,
+    # `getattr_module` falls back to the name of pydantic's module, so that the class passes the same test.
     getattr_module = getattr(getattr(cls, "__getattr__", None), "__module__", "pydantic.main")
     slots_are_visible = all(inspect.getattr_static(cls, name) is slot for name, slot in layout.slots.items())
     if getattr_module != "pydantic.main" or not slots_are_visible or _is_python(cls, "__getattribute__"):

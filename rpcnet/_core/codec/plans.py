@@ -294,7 +294,8 @@ class Search:
                     return True
                 seen[id(part)] = part
                 waiting += attrs.astuple(part, recurse=False)  # type: ignore[arg-type]
-        # Only a search that has found nothing has looked into all of the parts that it has seen.
+        # The search has found nothing, so no part in `seen` contains a wanted part. A search that returns early cannot
+        # cache anything, because it has not finished looking into the parts that it has seen.
         self._without |= seen
         return False
 

@@ -14,8 +14,8 @@ The rules of this file:
   writable copy instead.
 * A value that is not known to be data stays as it is: middleware may convert it, or else the codec reports it. An
   object with a ``__del__`` stays too, because its finalizer would run twice.
-* A *bulky* value has so many elements that copying all of them would block the event loop. There, only its outer parts
-  are copied, by :class:`OuterCopy`.
+* A *bulky* value has so many elements that copying all of them would block the event loop. In the event loop, only its
+  outer parts are copied, by :class:`OuterCopy`.
 """
 
 from __future__ import annotations
@@ -146,7 +146,7 @@ class _DeepCopy:
 
     def _without_fields(self, value: Any) -> Any:
         """Copy a value whose class has no layout: a registered type, a container or a buffer. Keep any other value."""
-        # A subclass of a container may be registered. Only if it is not, it is copied like its base class.
+        # This test comes first, because a registered class may be a subclass of a container.
         if type(value) not in _CONTAINERS and (custom := custom_type_of(value)) is not None:
             return self._registered(value, custom)
         if isinstance(value, (list, dict, tuple, set, deque, Mapping)):
@@ -205,7 +205,8 @@ class _DeepCopy:
         return clone
 
     def _each(self, values: Any) -> list[Any]:
-        """Copy the elements of a container. With ``may_block``, ``paced`` lets other threads run in between."""
+        """Copy the elements of a container."""
+        # `_elements_left` is infinite with `may_block`. The loop may then be long, so `paced` lets other threads run.
         return [self.of(inner) for inner in (values if self._elements_left < math.inf else paced(values))]
 
 

@@ -68,5 +68,6 @@ class QuickCopier:
         except Exception:  # noqa: BLE001 - the Python copier decides what becomes of it
             return NotImplemented
         # The native copier copies an object twice if it occurs twice, whereas `private_copies.py` keeps it one object.
+        # Such an object appears twice among the originals, and the copy is then declined.
         has_part_twice = len(originals) > 1 and len(set(map(id, originals.values()))) < len(originals)
         return NotImplemented if has_part_twice else clone

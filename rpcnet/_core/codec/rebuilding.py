@@ -91,8 +91,8 @@ class Rebuilder:
         rebuilt = self.make(self._copied(inputs, {}) if model.has_code else inputs)
         arrived = self._content(rebuilt)
 
-        # Delegated fields have a comparison of their own. They then get the same value on both sides, so that the
-        # general comparison below ignores them.
+        # Delegated fields have a comparison of their own. Afterwards, `sent` and `arrived` both get the JSON data for
+        # these fields, so that the general comparison below finds no difference in them.
         if dumped:
             for name in dumped:
                 self._check_delegated(name, sent[name], self._read(rebuilt, name))

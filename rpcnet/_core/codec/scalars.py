@@ -8,8 +8,9 @@ The rules of this file:
 
 * Values are not coerced, except that an int is accepted as a float, as in the type system. The numbers and bools of
   numpy are sent as the equal builtins.
-* Nothing is lost. An instance of a builtin's subclass is sent as that builtin, for example an IntEnum as an int. It is
-  rejected if it has attributes of its own.
+* Nothing is lost. Where the annotation is ``str``, an object of a subclass of ``str`` is sent as a plain ``str``, and
+  likewise for the other builtins. Such an object is rejected if it has attributes of its own, because they would not
+  arrive. Members of enums are exempt, so an ``IntEnum`` can be passed for an ``int``.
 * An error message names the type that arrived, but not the value, which may be secret. The exception is a value that
   should have been one of a list of names, such as the members of an enum.
 
@@ -386,9 +387,13 @@ def text_conversion(kind: type) -> Conversion:
         # The value is of a subclass, and it either has changed in the round trip, or could not make the round trip.
         raise Mismatch(f"expected {name}, got {type(value).__name__}, which is more precise")
 
-    # Only the unpacking is borrowed from `_leaf`. It expects `bytes`, but long bytes may arrive as a memoryview.
-    read = _leaf(kind, f"{name} as {'text' if text.wire is str else 'bytes'}", text.wire, pack, text.read).unpack
-    return Conversion(frozenset(), pack, lambda value, _: read(bytes(value) if type(value) is memoryview else value, _))
+    # Only the `unpack` of `_leaf` is used. It checks the type that has arrived, calls the parser `text.read`, and turns
+    # the parser's errors into `Mismatch`.
+    parse = _leaf(kind, f"{name} as {'text' if text.wire is str else 'bytes'}", text.wire, pack, text.read).unpack
+    # Long bytes may arrive as a memoryview, which `parse` would reject.
+    return Conversion(
+        frozenset(), pack, lambda value, _: parse(bytes(value) if type(value) is memoryview else value, _)
+    )
 
 
 def constrained(conversion: Conversion, constraint: Constraint) -> Conversion:
@@ -451,9 +456,11 @@ def any_conversion(max_depth: int, sizer: MessageSizer, *, is_forwarded: bool) -
             raise Mismatch(f"nests deeper than {max_depth} levels, the limit of max_depth")
 
         # The value is a container. The sender adds its elements to `tally`, the count of values in the whole message.
-        # The condition only saves a call: it lists the three cases in which `_large_plain` has something to do.
         if is_sent:
             sizer.tally.count += len(value)
+            # Three cases need more work, in this order. The message has too many values for the event loop, so packing
+            # must start again in a thread. Or this is that thread, which must copy the container. Or the container is
+            # so long that it may exceed the size limit. `_large_plain` tests each case again; this only saves a call.
             if sizer.tally.count > sizer.max_count or sizer.is_for_bulky or len(value) > _LONG:
                 value = _large_plain(value, sizer)
         # Keys must be plain scalars. `paced` lets other threads run while the keys of a long dict are checked.
@@ -506,8 +513,11 @@ def _large_plain(value: Any, sizer: MessageSizer) -> Any:
 def drop_unset_key(fields: dict[Any, Any]) -> None:
     """Remove ``UNSET_KEY`` from a dict that the sender has made from a pydantic model.
 
-    Under that key, a model lists the fields that it sends although they were never set. A plain dict has no use for it.
-    If the value under that key is not a list of the dict's own keys, it is data of the application, and stays.
+    The sender may have a model where the receiver expects a plain dict. A model remembers which of its fields were set.
+    If the field ``id`` only got its value from a default factory, the model arrives as
+    ``{"id": 7, UNSET_KEY: ["id"]}``, and the receiver should get ``{"id": 7}``.
+
+    If the value under ``UNSET_KEY`` is not a list of the dict's own keys, it is data of the application, and stays.
     """
     names = fields[UNSET_KEY]
     if type(names) is list and names and all(type(name) is str and name in fields for name in names):
@@ -519,11 +529,12 @@ def _other(make: Callable[[TypedArray], Any], value: Any, *, is_sent: bool) -> A
 
     ``make`` creates an array that has arrived. The cases are:
 
-    * Received: a ``memoryview`` of the message becomes ``bytes``, and a ``TypedArray`` becomes an array.
-    * Sent: a buffer of the application is packed, and a number of numpy becomes a builtin. An array stays as it is
-      until the message is written.
+    * Received: a ``memoryview``, which is a long string of bytes inside the message, becomes ``bytes``. A
+      ``TypedArray`` becomes an array.
+    * Sent: a ``bytearray`` or ``memoryview`` of the application is packed as bytes. A number of numpy becomes a Python
+      number. An array is returned unchanged, because ``cbor.py`` encodes it when the message is written.
 
-    Only a ``memoryview`` has a different meaning in each direction, so only its case tests ``is_sent``.
+    Of these types, only ``memoryview`` occurs in both directions, so only its case tests ``is_sent``.
     """
     if type(value) is memoryview and not is_sent:
         return bytes(value)
@@ -570,10 +581,11 @@ def _with_plain_keys(value: dict[Any, Any]) -> dict[Any, Any]:
 
 
 def is_closed_flag(cls: type[enum.Enum]) -> bool:
-    """Return whether a class is an ``enum.Flag`` that rejects bits without a member.
+    """Return whether a class is an ``enum.Flag`` for which rpcnet rejects bits that belong to no member.
 
-    An ordinary ``Flag`` counts too. By default it rejects such bits, except in the first releases of Python 3.11, where
-    it drops them silently. That is why the class's setting is also compared with the default of ``Flag``.
+    That is so if the class has ``boundary=STRICT``, or the default boundary of ``Flag``. The default is ``STRICT`` too,
+    except in the first releases of Python 3.11. There, a flag silently drops unknown bits, so a value would arrive
+    changed unless rpcnet rejects it.
     """
     return issubclass(cls, enum.Flag) and cls._boundary_ in (enum.STRICT, enum.Flag._boundary_)  # type: ignore[attr-defined]
 
@@ -593,7 +605,8 @@ def enum_conversion(cls: type[enum.Enum]) -> Conversion:
     """Return the conversion of an enum, whose members are sent as their values."""
     values = [member.value for member in cls.__members__.values()]
     wire = frozenset(map(type, values))  # the types that may arrive
-    mask = functools.reduce(operator.or_, values) if is_closed_flag(cls) else None  # the bits that a flag may have
+    # `mask` has the bits that a flag may have. `values` is not empty, because a service cannot use an empty enum.
+    mask = functools.reduce(operator.or_, values) if is_closed_flag(cls) else None
     if issubclass(cls, enum.Flag):
         bound_combinations(cls)  # A flag caches each combination of members, so a peer could fill the memory.
 

@@ -21,8 +21,8 @@ In packed data, a wrapper takes the place of each piece::
 
 The rules of this file:
 
-* The Python codec leads. It converts everything outside the pieces, and runs all code of the application, in its usual
-  order and with its usual errors.
+* The Python codec converts everything outside the pieces, and runs all code of the application, in its usual order and
+  with its usual errors.
 * When sending, the native codec may still decline a piece. The Python codec then packs that piece and goes on. Nothing
   starts again, so no code runs twice.
 * When receiving, the native codec reads the whole message first, and finishes the pieces. If it declines, no code has
@@ -122,11 +122,12 @@ class SplitConversions(Conversions):
         """Create the usual conversion. If the values can be pieces, let its functions write and accept wrappers."""
         conversion = super()._make(described)
         plan = self._planner.without_constraints(described)
-        # Sending. A union as a whole is no piece here; each of its members gets its own call of this method.
-        # `may_not_encode` is true if the plan has a part that the native codec does not support, or an array. Arrays
-        # are excluded because their elements would not count towards the limit on the size of a message in cbor.py.
-        # Any other plan can still meet an unusual value, which is declined. `_whole` then packs that value, and so
-        # makes no attempts with the smaller pieces inside it.
+        # Sending. A value is tried as a piece, except in these cases:
+        # * It is a scalar, or a union. Each member of a union gets its own call of this method.
+        # * `may_not_encode`: its plan has a part that the native codec does not support, or an array. The elements of
+        #   an array in a piece would not count towards the limit on the size of a message in cbor.py.
+        # If the native codec declines an unusual value anyway, `_whole` packs that value entirely in Python, without
+        # trying the smaller pieces inside it.
         if described.form not in (*_SCALARS, Form.UNION) and not self._planner.may_not_encode(plan):
             conversion = attrs.evolve(
                 conversion, pack=self._or_encoded(self._whole.without_constraints(described).pack, plan)

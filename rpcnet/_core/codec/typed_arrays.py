@@ -98,7 +98,7 @@ class Parts:
 
     Args:
         parts: the pieces.
-        owner: an object to keep until the message has been sent.
+        owner: an object to keep alive until the message has been sent, such as the value whose memory the pieces are.
     """
 
     __slots__ = ("_owner", "_parts", "_starts")
@@ -143,7 +143,7 @@ class Parts:
     def captured(self) -> Parts:
         """Return the message with copies of all pieces that could change. Equal long pieces share their copy.
 
-        The new message has no owner, because it no longer refers to the memory of the value.
+        The new message keeps no ``owner`` alive, because it no longer refers to the memory of the encoded value.
         """
         return Parts([part if type(part) is bytes else unchanging(memoryview(part)) for part in self._parts])
 
@@ -448,7 +448,9 @@ def drop_start(body: bytearray, count: int) -> None:
     """Remove the first bytes of a long message in place, so that the rest begins at an aligned address again."""
     odd = count % ALIGNMENT
     del body[: count - odd]  # This is quick, because it only moves the start of the bytearray.
-    if odd:  # For the last few bytes, the whole content has to move.
+    # Deleting the remaining bytes in the same way would leave the start at an address that is not aligned. So the
+    # content moves down instead, and the bytearray is shortened at its end.
+    if odd:
         with memoryview(body) as memory:
             memory[:-odd] = memory[odd:]
         del body[-odd:]
@@ -535,8 +537,8 @@ def _cut_out(body: bytearray, *, buffers: bool) -> tuple[bytes, list[bytes | sli
     for head, start, end, is_array_data in long_strings(body):
         parts += body[at:head], placeholder(len(strings))
         if is_array_data:
-            # Move the elements down to an aligned address, by at most 7 bytes. That only overwrites their own tag and
-            # head, which take at least 2 and 5 bytes, and are no longer needed in the body.
+            # Move the elements down to an aligned address, by at most 7 bytes. The 7 bytes before the elements are no
+            # longer needed in the body: they belong to the array's tag (at least 2 bytes) and head (at least 5 bytes).
             aligned = start & -ALIGNMENT  # This rounds down to a multiple of the alignment.
             place = slice(aligned, aligned + end - start)
             view[place] = view[start:end]

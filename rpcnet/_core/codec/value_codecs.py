@@ -151,8 +151,8 @@ class ValueCodec(ABC):
             raise self._size_error(size)
         native = self._native
         value = native.reader.decode(body) if type(body) is bytes and size <= BULKY_BYTES else self._decode_long(body)
-        # `finishing` has the conversions that remain after the native reader: usually none, otherwise one for the whole
-        # value, or one for each parameter.
+        # `finishing` is usually empty. It is filled if the annotation has parts that only Python can convert, such as a
+        # class with a validator. The native reader then leaves those parts as packed data, for `_finish` to unpack.
         if value is not NotImplemented and not native.finishing:
             return value  # The native codec has done all the work.
         try:
@@ -333,9 +333,9 @@ class ArgumentsCodec(ValueCodec):
         # A single argument is written alone, and the head of the list is added afterwards.
         body: bytes | Parts = self._sizer.encode(packed[0] if len(packed) == 1 else packed, may_change=False)
         if isinstance(body, Parts):
-            # The body still refers to the caller's arrays. `captured` copies them here, instead of the sizer, so that
-            # equal arrays of several calls share a copy. A body that is too large needs no copy, because `encode` is
-            # about to refuse it. `after` prepends bytes.
+            # With `may_change=False`, the sizer has not copied the caller's arrays, although they may change. They are
+            # copied by `captured` instead, which lets equal arrays of several calls share one copy. A body that is too
+            # large needs no copy, because `encode` is about to refuse it. `after` prepends bytes.
             body = body.captured() if len(body) <= self._max_bytes else body
             return cast(bytes, body.after(_LIST_OF_ONE) if len(packed) == 1 else body)
         return _LIST_OF_ONE + body if len(packed) == 1 else body

@@ -39,7 +39,10 @@ _LONG = 5000
 """Loops over more values than this let other threads run; see ``paced`` in ``bulky.py``."""
 _NO_TEXT = frozenset({type(None), bool, int, float, bytes})
 _NO_STEP = (-1, ("", 0))
-"""The step that follows the last real one. Its count is below zero already, so counting down never ends at a string."""
+"""Takes the place of a step after the last one, so that no further string gets a zone.
+
+A string gets a zone when counting down reaches -1. This count starts at -1, so the next string takes it to -2.
+"""
 
 
 class ZonedText(str):

@@ -217,8 +217,9 @@ class _Comparison:
         """Compare the writer's type with the reader's type at one place."""
         if len(self.problems) >= MAX_PROBLEMS:
             return
-        # Even if the reader accepts the data, it gets other values in these two cases. A reader of `Any` gets text for
-        # a date, for example. And the [name, value] of a union is an ordinary list to the side without names.
+        # In two cases, the reader may accept the data but get other values than were sent. A reader of `Any` converts
+        # nothing, so it gets text for a date. And if only one side's union uses [name, value], the other side takes
+        # such a pair for an ordinary list.
         stays_unconverted = read.type == "any" and not _is_plain_data(written)
         only_one_has_names = bool(written.tags) is not bool(read.tags)
         if stays_unconverted or only_one_has_names:
@@ -330,7 +331,8 @@ class _Comparison:
                 step = f"as {tag}" if tag is not None and number == 2 else f"element {number}"
                 self.compare(f"{path}, {step}", written_item, read_item)
             return True
-        # A list or a set may have the wrong length for a tuple. A list or a tuple may repeat an element of a set.
+        # The reader's tuple would reject a list or a set of another length. The reader's set would reject a duplicate
+        # element, which the writer's list or tuple may have.
         may_repeat = written.type != "set" and not _has_at_most_one_item(written)
         if read.type == "tuple" or (read.type == "set" and may_repeat):
             return False

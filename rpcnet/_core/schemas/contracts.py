@@ -251,13 +251,12 @@ def described_service(description: Mapping[str, Any]) -> type:
         requests_index=method.requests_index,
         key=method.key,
     )
-    # Build what `@service` would produce: a class that carries its definition. Here `contract` is that class, as in
-    # `ServiceDefinition.contract`, and not a `Contract`. The number 1 is the version of the service.
-    contract = type("Described", (), {"__doc__": f"The service {method.service}, as a server has described it."})
-    service = ServiceDefinition(method.service, 1, types.MappingProxyType({method.name: definition}), contract)
-    contract.__rpcnet_service__ = service  # type: ignore[attr-defined]
+    # Build what `@service` would produce: a class that carries its definition. The 1 is the version of the service.
+    service_class = type("Described", (), {"__doc__": f"The service {method.service}, as a server has described it."})
+    service = ServiceDefinition(method.service, 1, types.MappingProxyType({method.name: definition}), service_class)
+    service_class.__rpcnet_service__ = service  # type: ignore[attr-defined]
     use_description(service, {method.name: description})
-    return contract
+    return service_class
 
 
 def _shape(method: MethodSchema) -> Shape:

@@ -369,7 +369,7 @@ class _Shared:
     names: dict[Annotation, str] = attrs.field(factory=dict)
     """The unique name of each class and enum."""
     conversions: Conversions = attrs.field(factory=lambda: Conversions(_MAX_DEPTH))
-    """Packs defaults. Compiling its code again for each field would take minutes if classes refer to each other."""
+    """Packs defaults. A new one for each field would compile again, for minutes if classes refer to each other."""
     defined: dict[Annotation, tuple[NamedSchema, list[Annotation]]] = attrs.field(factory=dict)
     """The classes and enums that have been described, each with the classes and enums that its fields mention."""
 
@@ -410,11 +410,11 @@ class _Describer:
         )
 
     def read(self, annotation: Any, above: tuple[Annotation, ...] = ()) -> TypeSchema:
-        """Describe an annotation. ``above`` are the types that enclose it, which reveal an alias that repeats."""
+        """Describe an annotation. ``above`` has the enclosing types, to notice an alias that contains itself."""
         described = describe(annotation)
         members = map(describe, described.arguments) if described.form is Form.UNION else ()
-        # An example is `type Json = int | list[Json] | None`. A union also counts as a repetition if one of its
-        # members is an enclosing type.
+        # In `type Json = int | list[Json] | None`, the inner `Json` repeats an enclosing type, and is described as
+        # `any`. A union also counts as a repetition if one of its members is an enclosing type.
         if any(part in above for part in (described, *members)):
             return TypeSchema("any")
         read_part = functools.partial(self.read, above=(*above, described))
@@ -488,7 +488,7 @@ class _Describer:
 
     def _field_default(self, field: Field) -> Any:
         """Return the default of a class's field, as it would be sent; ``ABSENT`` if it must not or cannot be shown."""
-        # If pydantic converts the field, which then has a `delegate`, rpcnet does not know its type, and the default
+        # A field has a `delegate` if only pydantic can convert it. rpcnet then does not know its type, so the default
         # might be a secret. The default None reveals nothing.
         is_unknown = field.delegate is not None and field.default is not None
         return ABSENT if is_unknown else self._default(field.annotation, field.default)
